@@ -45,8 +45,7 @@ pub(super) struct Batch<'a> {
     /// reads devices from the transaction.
     devices: BTreeMap<DeviceId, CachedDevice>,
     meta: StateMeta,
-    /// The position and the time of the state before the current entry.
-    previous: (Position, Timestamp),
+    previous: PreviousState,
     requests: &'a mut RequestIndex,
     max_remembered_requests: u64,
     supported_version: StateVersion,
@@ -54,6 +53,13 @@ pub(super) struct Batch<'a> {
     /// resulting state is the same.
     is_awaited: bool,
     auditing: AuditState,
+}
+
+/// The position and the time of the state before the current entry.
+#[derive(Clone, Copy, Default)]
+struct PreviousState {
+    position: Position,
+    time: Timestamp,
 }
 
 /// A decoded device record in the cache of a batch of log entries.
@@ -114,12 +120,14 @@ impl<'a> Batch<'a> {
         supported_version: StateVersion,
         is_awaited: bool,
     ) -> Self {
-        let (txn, devices) = (Txn::new(store), BTreeMap::new());
+        let txn = Txn::new(store);
+        let devices = BTreeMap::new();
+
         Self {
             txn,
             devices,
             meta,
-            previous: Default::default(),
+            previous: PreviousState::default(),
             requests,
             max_remembered_requests,
             supported_version,
@@ -146,10 +154,15 @@ impl<'a> Batch<'a> {
         {
             return Err(StoreError::OutOfOrder { last: last.index, next: position.index });
         }
-        self.previous = (self.meta.position.unwrap_or_default(), self.meta.time);
+
+        self.previous = PreviousState {
+            position: self.meta.position.unwrap_or_default(),
+            time: self.meta.time,
+        };
         self.meta.position = Some(position);
         self.auditing = AuditState::default();
         let previous_sequence = self.meta.audit.sequence;
+
         let outcome = match entry {
             Entry::Blank => Ok(Accepted::Nothing),
             Entry::Membership { bytes, members } => {
@@ -165,12 +178,13 @@ impl<'a> Batch<'a> {
                 // The leader has decoded this entry, so skipping it would fork the state.
                 let index = position.index;
                 let (command, body_digest, reading) =
-                    codec::decode_entry(&bytes, self.meta.version).map_err(|why| {
-                        StoreError::UnsupportedEntry { index, why: why.to_string() }
+                    codec::decode_entry(&bytes, self.meta.version).map_err(|error| {
+                        StoreError::UnsupportedEntry { index, why: error.to_string() }
                     })?;
                 self.apply_command(position, &command, body_digest, reading)?
             }
         };
+
         if let Some(fault) = self.auditing.fault.take() {
             return Err(fault);
         }
@@ -197,6 +211,7 @@ impl<'a> Batch<'a> {
             is_dry_run: false,
             approver: None,
         };
+
         self.advance_clock(&context, reading)?;
         match self.run_rule(&context) {
             Ok(accepted) => Ok(Ok(accepted)),
@@ -229,25 +244,32 @@ impl<'a> Batch<'a> {
     /// its first write.
     fn run_rule(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
         let command = context.command;
-        let early = matches!(command.body, CommandBody::Bootstrap(_) | CommandBody::Refusals(_));
-        if self.meta.cluster.is_none() && !early {
+        let needs_no_cluster =
+            matches!(command.body, CommandBody::Bootstrap(_) | CommandBody::Refusals(_));
+        if self.meta.cluster.is_none() && !needs_no_cluster {
             return Err(Rejection::NotBootstrapped.into());
         }
+
         self.refuse_denied(context)?;
         self.refuse_outdated_login(context)?;
+
         if !uses_only_device_cache(&command.body) {
             self.flush_devices()?;
         }
-        let audited = self.meta.audit.sequence;
+
+        let previous_sequence = self.meta.audit.sequence;
         let mut accepted = self.apply_or_hold(context)?;
+
         // The response to a retry has no audit record, and must have no consequences either.
         if let Accepted::Done { changed } = accepted
-            && self.meta.audit.sequence != audited
+            && self.meta.audit.sequence != previous_sequence
         {
             accepted = self.void_outdated_changes(context, changed)?;
         }
+
         self.record_login(context)?;
         self.cancel_interrupted_deletions(context, &accepted)?;
+
         Ok(accepted)
     }
 
@@ -278,7 +300,7 @@ impl<'a> Batch<'a> {
             CommandBody::AdmitNode { node, certificate, .. } => {
                 self.admit_node(context, *node, *certificate)
             }
-            CommandBody::RaiseVersion(to) => self.raise_version(context, *to),
+            CommandBody::RaiseVersion(version) => self.raise_version(context, *version),
             CommandBody::BeginBackup(newest) => self.begin_backup(context, *newest),
             CommandBody::FinishBackup(stored) => self.finish_backup(context, stored),
             CommandBody::FailBackup(error) => self.fail_backup(context, error),
@@ -331,9 +353,9 @@ impl<'a> Batch<'a> {
             CommandBody::RetireSilentDevices(ids) => self.retire_silent_devices(context, ids),
             CommandBody::AuditEvidence(device) => self.audit_evidence(context, *device),
             CommandBody::SetDisclosurePolicy(set) => self.set_policy(context, set),
-            CommandBody::RequestApproval(wanted) => self.request_approval(context, wanted),
+            CommandBody::RequestApproval(request) => self.request_approval(context, request),
             CommandBody::DecideApproval(decide) => self.decide_approval(context, decide),
-            CommandBody::StartMassRecovery(wanted) => self.start_mass_recovery(context, wanted),
+            CommandBody::StartMassRecovery(request) => self.start_mass_recovery(context, request),
             CommandBody::SetMode(mode) => self.set_mode(context, *mode),
             CommandBody::AppointAdministrator(appointment) => self.appoint(context, appointment),
             CommandBody::EndMassRecovery(number) => self.end_mass_recovery(context, *number),
@@ -393,6 +415,7 @@ impl<'a> Batch<'a> {
         if let Some(cached) = self.devices.get(&id) {
             return Ok(Some(Arc::clone(&cached.device)));
         }
+
         let Some(device) = self.txn.get_device(id)? else { return Ok(None) };
         let cached = CachedDevice { device: Arc::clone(&device), changed: false };
         self.devices.insert(id, cached);
@@ -409,6 +432,7 @@ impl<'a> Batch<'a> {
 
     fn put_device(&mut self, mut device: Device) -> Arc<Device> {
         self.correct_device(&mut device);
+
         let device = Arc::new(device);
         let cached = CachedDevice { device: Arc::clone(&device), changed: true };
         self.devices.insert(device.id, cached);

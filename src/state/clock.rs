@@ -91,7 +91,8 @@ impl ClusterClock {
     }
 
     const fn status(&self) -> ClockStatus {
-        let (wall, counted) = (self.wall.as_millis(), self.counted.as_millis());
+        let wall = self.wall.as_millis();
+        let counted = self.counted.as_millis();
         match wall.abs_diff(counted) {
             0..=MAX_CLOCK_SKEW_MS => ClockStatus::Trusted,
             ms if wall > counted => ClockStatus::Ahead(Duration::from_millis(ms)),
@@ -109,12 +110,14 @@ impl ClusterClock {
         self.counted = later(self.counted, reading.elapsed_ms.saturating_sub(self.elapsed_ms));
         self.elapsed_ms = self.elapsed_ms.max(reading.elapsed_ms);
         self.wall = follow(self.wall, reading.wall);
-        if let ClockStatus::Behind(by) = self.status()
-            && self.is_undoing_recent_steps(by)
+
+        if let ClockStatus::Behind(lag) = self.status()
+            && self.is_undoing_recent_steps(lag)
         {
             self.accept();
             return true;
         }
+
         let steady_ms = self.elapsed_ms.saturating_sub(self.steady_since.elapsed_ms);
         let expected = later(self.steady_since.wall, steady_ms);
         if self.wall.as_millis().abs_diff(expected.as_millis()) > MAX_CLOCK_SKEW_MS
@@ -123,30 +126,33 @@ impl ClusterClock {
             self.steady_since = self.reading();
             return true;
         }
-        let (steady, limit) =
-            (Duration::from_millis(steady_ms), Duration::from_millis(ACCEPTANCE_DELAY_MS));
+
+        let steady = Duration::from_millis(steady_ms);
+        let limit = Duration::from_millis(ACCEPTANCE_DELAY_MS);
         let is_accepted = match self.status() {
             ClockStatus::Trusted => steady >= limit,
-            ClockStatus::Ahead(by) => steady >= by.min(limit),
+            ClockStatus::Ahead(lead) => steady >= lead.min(limit),
             ClockStatus::Behind(_) => false,
         };
         if is_accepted {
             self.accept();
         }
+
         false
     }
 
-    /// Returns true if a clock that is behind `by` this much only takes back forward steps of the
-    /// last day. Small steps are accepted early, and that must not make their correction harder.
-    fn is_undoing_recent_steps(&self, by: Duration) -> bool {
+    /// Returns true if a clock that is behind by `lag` only takes back forward steps of the last
+    /// day. Small steps are accepted early, and that must not make their correction harder.
+    fn is_undoing_recent_steps(&self, lag: Duration) -> bool {
         let is_recent = |step: &&ClockStep| {
             // A step is accepted as long after the jump as its size.
             let age_ms =
                 self.elapsed_ms.saturating_sub(step.elapsed_ms).saturating_add(step.size_ms);
             step.size_ms > MAX_CLOCK_SKEW_MS && age_ms < ACCEPTANCE_DELAY_MS
         };
+
         let recent_ms: u64 = self.steps.iter().filter(is_recent).map(|step| step.size_ms).sum();
-        by <= Duration::from_millis(recent_ms.saturating_add(MAX_CLOCK_SKEW_MS))
+        lag <= Duration::from_millis(recent_ms.saturating_add(MAX_CLOCK_SKEW_MS))
     }
 
     /// Returns the sum of the accepted forward steps, which only an accepted step back reduces.
@@ -156,21 +162,27 @@ impl ClusterClock {
 
     /// Sets the counted time to the wall clock, without letting any delay end sooner.
     fn accept(&mut self) {
-        let (wall, counted) = (self.wall.as_millis(), self.counted.as_millis());
+        let wall = self.wall.as_millis();
+        let counted = self.counted.as_millis();
         if wall > counted {
             self.steps.push(ClockStep { elapsed_ms: self.elapsed_ms, size_ms: wall - counted });
         }
+
         // A step back undoes the newest forward steps, so that they lengthen no delay any more.
         let mut back_ms = counted.saturating_sub(wall);
         for step in self.steps.iter_mut().rev() {
             let undone_ms = step.size_ms.min(back_ms);
-            (step.size_ms, back_ms) = (step.size_ms - undone_ms, back_ms - undone_ms);
+            step.size_ms -= undone_ms;
+            back_ms -= undone_ms;
         }
         self.steps.retain(|step| step.size_ms > 0);
+
         if self.steps.len() > MAX_CLOCK_STEPS {
             self.merge_smallest_step();
         }
-        (self.counted, self.steady_since) = (self.wall, self.reading());
+
+        self.counted = self.wall;
+        self.steady_since = self.reading();
     }
 
     /// Adds the smallest step to its successor. A later date can only lengthen a delay.
@@ -190,6 +202,7 @@ impl StateMeta {
     pub fn advance_clock(&mut self, reading: ClockReading) -> bool {
         let clock = self.clock.get_or_insert_with(|| ClusterClock::new(reading, self.time));
         let has_changed = clock.advance(reading);
+
         let is_behind = matches!(clock.status(), ClockStatus::Behind(_));
         self.time = follow(self.time, if is_behind { clock.counted } else { clock.wall });
         let lag_ms = clock.counted.as_millis().saturating_sub(self.time.as_millis());
@@ -197,6 +210,7 @@ impl StateMeta {
         if !matches!(clock.status(), ClockStatus::Ahead(_)) {
             clock.trusted_until = self.time;
         }
+
         has_changed
     }
 
@@ -204,7 +218,8 @@ impl StateMeta {
     pub(crate) fn accept_clock(&mut self) {
         if let Some(clock) = &mut self.clock {
             clock.accept();
-            (self.time, clock.trusted_until) = (clock.wall, clock.wall);
+            self.time = clock.wall;
+            clock.trusted_until = clock.wall;
         }
     }
 
@@ -232,8 +247,8 @@ impl StateMeta {
 
     /// Returns the time for audit records: the servers' clock, even if it is in doubt.
     pub(crate) fn audit_time(&self) -> Timestamp {
-        let behind = |clock: &&ClusterClock| matches!(clock.status(), ClockStatus::Behind(_));
-        self.clock.as_ref().filter(behind).map_or(self.time, |clock| clock.wall)
+        let is_behind = |clock: &&ClusterClock| matches!(clock.status(), ClockStatus::Behind(_));
+        self.clock.as_ref().filter(is_behind).map_or(self.time, |clock| clock.wall)
     }
 
     /// Returns the time, at most `now`, against which the end of a delay or a retention period of
@@ -241,6 +256,7 @@ impl StateMeta {
     /// the cluster has run for the whole period, whatever the wall clock did.
     pub fn verified(&self, now: Timestamp, period_ms: u64) -> Timestamp {
         let Some(clock) = &self.clock else { return now };
+
         // Everything from before an older step has already waited for the whole period.
         let is_recent =
             |step: &&ClockStep| clock.elapsed_ms.saturating_sub(step.elapsed_ms) < period_ms;

@@ -424,8 +424,8 @@ pub struct Forwarded {
 
 impl Forwarded {
     /// Returns the sequence number up to which audit records were forwarded to a destination.
-    pub const fn last(&self, to: Destination) -> u64 {
-        match to {
+    pub const fn last(&self, destination: Destination) -> u64 {
+        match destination {
             Destination::File => self.file,
             Destination::Syslog => self.syslog,
             Destination::Webhook => self.webhook,

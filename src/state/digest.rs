@@ -26,6 +26,7 @@ impl Digest {
         if table == Table::Meta {
             return Self::ZERO;
         }
+
         // Keys are at most a few hundred bytes long.
         let length = u32::try_from(key.len()).unwrap_or(u32::MAX).to_be_bytes();
         Self::from_bytes(&sha256(&[&[table.tag()][..], &length, key, value].concat()))
@@ -34,10 +35,10 @@ impl Digest {
     /// Adds a record's digest, or another sum, to this state digest, modulo 2^256.
     pub fn add(&mut self, other: Self) {
         let mut carry = false;
-        for (mine, theirs) in self.0.iter_mut().zip(other.0) {
-            let (sum, over) = mine.overflowing_add(theirs);
+        for (limb, other_limb) in self.0.iter_mut().zip(other.0) {
+            let (sum, over) = limb.overflowing_add(other_limb);
             let (sum, over_again) = sum.overflowing_add(u64::from(carry));
-            *mine = sum;
+            *limb = sum;
             carry = over || over_again;
         }
     }
@@ -45,10 +46,10 @@ impl Digest {
     /// Subtracts a record's digest, or another sum, from this state digest, modulo 2^256.
     pub fn remove(&mut self, other: Self) {
         let mut borrow = false;
-        for (mine, theirs) in self.0.iter_mut().zip(other.0) {
-            let (rest, under) = mine.overflowing_sub(theirs);
+        for (limb, other_limb) in self.0.iter_mut().zip(other.0) {
+            let (rest, under) = limb.overflowing_sub(other_limb);
             let (rest, under_again) = rest.overflowing_sub(u64::from(borrow));
-            *mine = rest;
+            *limb = rest;
             borrow = under || under_again;
         }
     }
@@ -66,9 +67,9 @@ impl Digest {
     pub fn from_bytes(bytes: &[u8; 32]) -> Self {
         let mut limbs = [0; 4];
         for (limb, chunk) in limbs.iter_mut().zip(bytes.rchunks_exact(8)) {
-            let mut eight = [0; 8];
-            eight.copy_from_slice(chunk);
-            *limb = u64::from_be_bytes(eight);
+            let mut limb_bytes = [0; 8];
+            limb_bytes.copy_from_slice(chunk);
+            *limb = u64::from_be_bytes(limb_bytes);
         }
         Self(limbs)
     }
@@ -84,6 +85,7 @@ impl Digest {
                 count += 1;
             }
         }
+
         (sum, count)
     }
 }
@@ -103,11 +105,14 @@ mod tests {
         let a = Digest::of_record(Table::Keys, b"a", b"1");
         let b = Digest::from_bytes(&[0xff; 32]);
         let mut sum = Digest::ZERO;
+
         sum.add(a);
         sum.add(b);
         assert_ne!(sum, a);
+
         sum.remove(a);
         assert_eq!(sum, b);
+
         sum.remove(b);
         assert_eq!(sum, Digest::ZERO);
     }
@@ -117,8 +122,10 @@ mod tests {
         let mut sum = Digest::from_bytes(&[0xff; 32]);
         let mut one = [0; 32];
         one[31] = 1;
+
         sum.add(Digest::from_bytes(&one));
         assert_eq!(sum, Digest::ZERO);
+
         sum.remove(Digest::from_bytes(&one));
         assert_eq!(sum.to_bytes(), [0xff; 32]);
     }

@@ -25,7 +25,8 @@ pub(super) const COMMAND: u8 = 0xff;
 pub fn entries(bytes: &[u8]) -> bool {
     let Ok(machine) = Machine::open(Arc::new(MemoryStore::default())) else { return false };
     let mut machine = machine.with_supported_version(StateVersion::new(u32::MAX));
-    let mut taken = false;
+
+    let mut any_accepted = false;
     for part in parts(bytes).into_iter().take(MAX_ITEMS) {
         let entry = match part.split_first() {
             None => Entry::Blank,
@@ -35,29 +36,38 @@ pub fn entries(bytes: &[u8]) -> bool {
             },
             Some(_) => Entry::Command(Bytes::copy_from_slice(part)),
         };
+
         // The leader does not propose such a command. No other one may stop the state machine.
         let is_refused = matches!(&entry, Entry::Command(command)
             if codec::check_entry(command, machine.meta().version).is_err());
         if is_refused {
             continue;
         }
+
         let index = machine.meta().position.map_or(1, |last| last.index + 1);
         let applied = machine.apply([(Position { term: 1, index }, entry)]);
         // An error would be a local fault, which the in-memory store never has.
         assert!(applied.is_ok(), "{applied:?}");
+
         for applied in applied.unwrap_or_default() {
-            taken |= applied.outcome.is_ok();
-            let read = codec::decode_applied(&codec::encode_applied(&applied));
-            assert!(read.is_ok_and(|read| read == applied), "an answer changed on its way");
+            any_accepted |= applied.outcome.is_ok();
+            let decoded = codec::decode_applied(&codec::encode_applied(&applied));
+            assert!(
+                decoded.is_ok_and(|decoded| decoded == applied),
+                "an answer changed on its way"
+            );
         }
     }
+
     let meta = machine.meta();
     let store = machine.store();
     assert_eq!(Digest::recount(store.records()), (meta.sum, meta.records));
+
     let chain = query::audit_records(store.as_ref(), 1, u64::MAX, usize::MAX);
     let verified = verify_chain(AuditPosition::default(), &chain.unwrap_or_default());
     assert_eq!(verified, Ok(meta.audit));
-    taken
+
+    any_accepted
 }
 
 /// Opens a state that contains these records, runs every query, and applies commands. Any step may
@@ -71,9 +81,9 @@ pub fn records(bytes: &[u8]) -> bool {
     let mut commands = Vec::new();
     for record in parts(bytes).chunks_exact(2).take(MAX_ITEMS) {
         let [key, value] = record else { continue };
-        let (value, Some((tag, key))) = (Bytes::copy_from_slice(value), key.split_first()) else {
-            continue;
-        };
+        let Some((tag, key)) = key.split_first() else { continue };
+        let value = Bytes::copy_from_slice(value);
+
         match Table::from_tag(*tag) {
             Some(table) => {
                 records.0.insert((table, Bytes::copy_from_slice(key)), Some(value));
@@ -82,16 +92,18 @@ pub fn records(bytes: &[u8]) -> bool {
             None => {}
         }
     }
+
     let keys: Vec<_> = records.0.keys().cloned().collect();
     if store.commit(records).is_err() {
         return false;
     }
     let queries_ok = run_queries(&store, &keys);
+
     // The records may be of any earlier state version, like those of a backup.
     let Ok(mut machine) = Machine::open_for_restore(store) else { return false };
     let first = machine.meta().position.map_or(0, |last| last.index.saturating_add(1));
-    let entries = (0..).zip(commands).map(|(n, command)| {
-        (Position { term: u64::MAX, index: first.saturating_add(n) }, Entry::Command(command))
+    let entries = (0..).zip(commands).map(|(offset, command)| {
+        (Position { term: u64::MAX, index: first.saturating_add(offset) }, Entry::Command(command))
     });
     queries_ok && machine.apply(entries).is_ok()
 }
@@ -110,19 +122,22 @@ fn run_queries(store: &MemoryStore, keys: &[(Table, Bytes)]) -> bool {
         query::pending_changes(store, 0, MAX_ITEMS).is_ok(),
         query::audit_records(store, 1, u64::MAX, MAX_ITEMS).is_ok(),
     ];
-    let mut all = listed.iter().all(|answered| *answered);
+    let mut all_ok = listed.iter().all(|answered| *answered);
+
     for (_, key) in keys.iter().filter(|(table, _)| matches!(table, Table::DeviceGroups)) {
         let id = key.first_chunk::<16>().copied().unwrap_or_default();
-        all &= query::groups_of(store, DeviceId::from_bytes(id)).is_ok();
+        all_ok &= query::groups_of(store, DeviceId::from_bytes(id)).is_ok();
     }
+
     for (table, key) in keys.iter().filter(|(table, _)| matches!(table, Table::Keys)) {
         let id = key.first_chunk::<16>().copied().unwrap_or_default();
         let protector = ProtectorId::from_bytes(id);
-        all &= query::key(store, protector, KeyVersion::NONE).is_ok();
-        all &= query::package(store, protector, KeyVersion::new(1)).is_ok();
-        all &= store.get(*table, key).is_ok();
+        all_ok &= query::key(store, protector, KeyVersion::NONE).is_ok();
+        all_ok &= query::package(store, protector, KeyVersion::new(1)).is_ok();
+        all_ok &= store.get(*table, key).is_ok();
     }
-    all
+
+    all_ok
 }
 
 #[cfg(test)]

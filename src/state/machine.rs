@@ -28,6 +28,14 @@ pub enum Entry {
     },
 }
 
+/// A remembered request and the digest of its record.
+#[derive(Debug)]
+struct RememberedRequest {
+    actor: Actor,
+    request_id: RequestId,
+    digest: Digest,
+}
+
 /// The in-memory index of remembered requests. It recognises a retry, and allows the oldest request
 /// to be evicted without reading its record.
 #[derive(Debug, Default)]
@@ -35,8 +43,8 @@ pub(super) struct RequestIndex {
     /// The sequence number of each request, by request id and actor. The id comes first because it
     /// is faster to compare.
     sequences: BTreeMap<(RequestId, Actor), u64>,
-    /// The actor, id and record digest of each remembered request, oldest first.
-    in_order: VecDeque<(Actor, RequestId, Digest)>,
+    /// The remembered requests, oldest first.
+    in_order: VecDeque<RememberedRequest>,
 }
 
 impl RequestIndex {
@@ -50,13 +58,13 @@ impl RequestIndex {
     pub(super) fn push(&mut self, sequence: u64, request: RequestRecord, digest: Digest) {
         let RequestRecord { actor, request_id, .. } = request;
         self.sequences.insert((request_id, actor.clone()), sequence);
-        self.in_order.push_back((actor, request_id, digest));
+        self.in_order.push_back(RememberedRequest { actor, request_id, digest });
     }
 
     /// Removes the oldest remembered request from the index and returns the digest of its record;
     /// `None` if the index is empty.
     pub(super) fn pop(&mut self) -> Option<Digest> {
-        let (actor, request_id, digest) = self.in_order.pop_front()?;
+        let RememberedRequest { actor, request_id, digest } = self.in_order.pop_front()?;
         self.sequences.remove(&(request_id, actor));
         Some(digest)
     }
@@ -83,6 +91,7 @@ impl<S: Store> Machine<S> {
         let requests = load_requests(store.as_ref(), &meta)?;
         let max_remembered_requests = limits::MAX_REMEMBERED_REQUESTS;
         let supported_version = StateVersion::NEWEST;
+
         Ok(Self {
             #[cfg(test)]
             recorder: crate::tests::Recorder::new(store.as_ref()),
@@ -95,9 +104,9 @@ impl<S: Store> Machine<S> {
         })
     }
 
-    /// Opens the state of a backup, and raises its version with the next batch, because this program
-    /// may lack the backup's rules. No log entry records that, so other servers must receive the
-    /// result as a snapshot.
+    /// Opens the state of a backup, and raises its version with the next batch, because this
+    /// program may lack the backup's rules. No log entry records that, so other servers must
+    /// receive the result as a snapshot.
     pub fn open_for_restore(store: Arc<S>) -> Result<Self, StoreError> {
         let mut machine = Self::open(store)?;
         machine.meta.version.check(StateVersion::NEWEST)?;
@@ -130,8 +139,10 @@ impl<S: Store> Machine<S> {
         if groups.is_empty() {
             return Ok(());
         }
+
         #[cfg(test)]
         self.recorder.capture_groups(&groups);
+
         let mut txn = crate::txn::Txn::new(self.store.as_ref());
         for group in &groups {
             txn.put(Table::Controls, &crate::records::keys::group(group), Bytes::new())?;
@@ -178,6 +189,7 @@ impl<S: Store> Machine<S> {
         if std::mem::replace(&mut self.failed, true) {
             return Err(StoreError::Failed);
         }
+
         #[cfg(test)]
         let batch = self.recorder.capture(batch, &self.meta, self.max_remembered_requests);
         let meta = self.meta.clone();
@@ -189,10 +201,12 @@ impl<S: Store> Machine<S> {
             self.supported_version,
             is_awaited,
         );
+
         let mut answers = Vec::new();
         for (position, entry) in batch {
             answers.push(work.entry(position, entry)?);
         }
+
         if !answers.is_empty() {
             self.meta = work.commit()?;
         }
@@ -210,17 +224,20 @@ fn load_requests(store: &impl Store, meta: &StateMeta) -> Result<RequestIndex, S
         for (key, value) in &records {
             let sequence = codec::sequence_from(key).map_err(corruption_error(Table::Requests))?;
             if sequence != next || sequence >= meta.requests.end {
-                let what = format!("found request {sequence}, expected request {next}");
-                return Err(StoreError::Corrupt { table: Table::Requests, what });
+                let problem = format!("found request {sequence}, expected request {next}");
+                return Err(StoreError::Corrupt { table: Table::Requests, what: problem });
             }
+
             let request = codec::decode(key, value).map_err(corruption_error(Table::Requests))?;
             index.push(sequence, request, Digest::of_record(Table::Requests, key, value));
             next += 1;
         }
+
         if records.is_empty() {
-            let what = format!("request {next} is missing");
-            return Err(StoreError::Corrupt { table: Table::Requests, what });
+            let problem = format!("request {next} is missing");
+            return Err(StoreError::Corrupt { table: Table::Requests, what: problem });
         }
     }
+
     Ok(index)
 }

@@ -215,6 +215,7 @@ impl StateMeta {
             Some(clock) => state_time.min(clock.trusted_until),
             None => state_time,
         };
+
         let periods = &mut self.lost_periods;
         periods.push(LostPeriod { from, until: self.time.max(state_time) });
         periods.sort_by_key(|period| period.from);

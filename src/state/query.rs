@@ -214,9 +214,9 @@ impl<S: Store> Source for S {
 /// Returns a function that converts a decoding error into a corruption error for `table`.
 pub(super) fn corruption_error(table: Table) -> impl Fn(CodecError) -> StoreError {
     move |error| {
-        let what = std::error::Error::source(&error)
+        let problem = std::error::Error::source(&error)
             .map_or_else(|| error.to_string(), |source| format!("{error}: {source}"));
-        StoreError::Corrupt { table, what }
+        StoreError::Corrupt { table, what: problem }
     }
 }
 
@@ -283,6 +283,7 @@ pub fn key(
     let Some(key) = requested_key(store, KeyRef { protector, version }, &DeviceScope::ALL)? else {
         return Ok(None);
     };
+
     let device = device_of_key(store, &key)?;
     Ok(Some(StoredKey {
         summary: summary_of(store, &key, &device)?,
@@ -314,13 +315,15 @@ pub(super) fn device_of_key(source: &impl Source, key: &KeyRecord) -> Result<Dev
     if let Some(device) = device_from(source, key.device)? {
         return Ok(device);
     }
+
     // A correction may have moved the key, and deleted its empty record, since the key was read.
     let current = key_record(source, key.at.protector, key.at.version)?;
     if current.is_some_and(|current| current.device != key.device) {
         return Err(StoreError::Deleted);
     }
-    let what = format!("device {} of key {} is missing", key.device, key.at.protector.prefix());
-    Err(missing_record_error(source, key.at.protector, Table::Devices, what))
+
+    let problem = format!("device {} of key {} is missing", key.device, key.at.protector.prefix());
+    Err(missing_record_error(source, key.at.protector, Table::Devices, problem))
 }
 
 /// Returns the encrypted key package of a key version, if there is one.
@@ -339,13 +342,14 @@ pub fn similar_sounding_prefixes(
     prefix: KeyIdPrefix,
     scope: &DeviceScope,
 ) -> Result<Vec<KeyIdPrefix>, StoreError> {
-    let mut found = Vec::new();
+    let mut similar = Vec::new();
     for other in prefix.misheard() {
         if !summaries_by_prefix(store, other.as_bytes(), 1, scope)?.0.is_empty() {
-            found.push(other);
+            similar.push(other);
         }
     }
-    Ok(found)
+
+    Ok(similar)
 }
 
 /// Returns the part of [`key_history`] that belongs to one device record.
@@ -361,30 +365,40 @@ fn own_key_history(
     let Some(device) = device_from(store, device)? else {
         return Ok(Vec::new());
     };
+
     let last = match after_key {
         None => None,
         // The client supplies this key, so it may not exist or may belong to another device.
-        Some(at) => match key_record(store, at.protector, at.version)? {
+        Some(key_ref) => match key_record(store, key_ref.protector, key_ref.version)? {
             Some(key) if key.device == device.id => Some(key),
             Some(_) | None => return Ok(Vec::new()),
         },
     };
+
     let imported = last.as_ref().filter(|last| last.at.version == KeyVersion::IMPORTED);
     let imported = imported.map(|last| last.at.protector);
-    let mut found = Vec::new();
+    let mut history = Vec::new();
     if imported.is_none() {
         let foreign = last.as_ref().filter(|last| last.at.version.is_foreign());
         if foreign.is_none() {
-            found = escrowed_history(store, &device, volume, last.as_ref(), limit, scope)?;
+            history = escrowed_history(store, &device, volume, last.as_ref(), limit, scope)?;
         }
         let next = foreign.map_or(device.foreign_key, |last| last.previous);
-        let left = limit.saturating_sub(found.len());
-        found.extend(foreign_summaries(store, &device, volume, next, left, scope)?);
+        let remaining = limit.saturating_sub(history.len());
+        history.extend(foreign_summaries(store, &device, volume, next, remaining, scope)?);
     }
+
     let matches_volume = |id| volume.is_none_or(|volume| volume == id);
-    let left = limit.saturating_sub(found.len());
-    found.extend(summaries_of_imports(store, &device, matches_volume, imported, left, scope)?);
-    Ok(found)
+    let remaining = limit.saturating_sub(history.len());
+    history.extend(summaries_of_imports(
+        store,
+        &device,
+        matches_volume,
+        imported,
+        remaining,
+        scope,
+    )?);
+    Ok(history)
 }
 
 /// Returns at most `limit` escrowed keys in scope, of one volume of a device or of all: volume by
@@ -397,54 +411,61 @@ fn escrowed_history(
     limit: usize,
     scope: &DeviceScope,
 ) -> Result<Vec<KeySummary>, StoreError> {
-    let (mut found, mut from) = (Vec::new(), last.map(|last| last.volume).or(only));
+    let mut history = Vec::new();
+    let mut from = last.map(|last| last.volume).or(only);
     loop {
         let mut page = volumes_of_device(source, device, from, SCAN_RECORDS + 1)?;
         from = page.get(SCAN_RECORDS).map(|next| next.id).filter(|_| only.is_none());
         page.truncate(SCAN_RECORDS);
+
         for volume in page.iter().filter(|volume| only.is_none_or(|id| id == volume.id)) {
             let last = last.filter(|last| last.volume == volume.id);
             let mut next = last.map_or(volume.key, |last| last.previous);
-            while let Some(at) = next
-                && found.len() < limit
+            while let Some(key_ref) = next
+                && history.len() < limit
             {
-                let key = referenced_key(source, at)?;
+                let key = referenced_key(source, key_ref)?;
                 next = key.previous;
                 if is_in_scope(source, &key, scope)? {
-                    found.push(summary_of(source, &key, device)?);
+                    history.push(summary_of(source, &key, device)?);
                 }
             }
         }
-        if from.is_none() || found.len() >= limit {
-            return Ok(found);
+
+        if from.is_none() || history.len() >= limit {
+            return Ok(history);
         }
     }
 }
 
 /// Returns true if an agent would report the id of this key if the key were on a volume.
-pub fn is_key_reportable(store: &impl Store, at: KeyRef) -> Result<bool, StoreError> {
-    Ok(referenced_key(store, at)?.is_reportable())
+pub fn is_key_reportable(store: &impl Store, key_ref: KeyRef) -> Result<bool, StoreError> {
+    Ok(referenced_key(store, key_ref)?.is_reportable())
 }
 
 /// Returns the first [`SCAN_RECORDS`] imported keys of a device, and as many of its foreign keys.
 pub fn imported_keys(store: &impl Store, device: &Device) -> Result<Vec<KeySummary>, StoreError> {
     let store = &DeviceCache::new(store);
-    let all = &DeviceScope::ALL;
-    let mut keys = summaries_of_imports(store, device, |_| true, None, SCAN_RECORDS, all)?;
-    keys.extend(foreign_summaries(store, device, None, device.foreign_key, SCAN_RECORDS, all)?);
+    let scope = &DeviceScope::ALL;
+    let mut keys = summaries_of_imports(store, device, |_| true, None, SCAN_RECORDS, scope)?;
+    keys.extend(foreign_summaries(store, device, None, device.foreign_key, SCAN_RECORDS, scope)?);
     Ok(keys)
 }
 
 /// Returns a key that a volume or another key refers to. A missing key is corruption.
-pub(super) fn referenced_key(source: &impl Source, at: KeyRef) -> Result<KeyRecord, StoreError> {
-    let key = if at.version == KeyVersion::NONE {
+pub(super) fn referenced_key(
+    source: &impl Source,
+    key_ref: KeyRef,
+) -> Result<KeyRecord, StoreError> {
+    let key = if key_ref.version == KeyVersion::NONE {
         None
     } else {
-        key_record(source, at.protector, at.version)?
+        key_record(source, key_ref.protector, key_ref.version)?
     };
     key.ok_or_else(|| {
-        let what = format!("version {} of key {} is missing", at.version, at.protector.prefix());
-        missing_record_error(source, at.protector, Table::Keys, what)
+        let problem =
+            format!("version {} of key {} is missing", key_ref.version, key_ref.protector.prefix());
+        missing_record_error(source, key_ref.protector, Table::Keys, problem)
     })
 }
 
@@ -462,6 +483,7 @@ pub(super) fn summaries_by_prefix(
     let mut truncated = records.len() > max_scanned;
     records.truncate(max_scanned);
     records.sort_by_key(|(key, _)| keys::key_ref(key).is_some_and(|at| at.version.is_foreign()));
+
     let mut devices: BTreeMap<DeviceId, Device> = BTreeMap::new();
     let mut summaries = Vec::with_capacity(records.len().min(limit));
     for (key, value) in &records {
@@ -469,10 +491,12 @@ pub(super) fn summaries_by_prefix(
         if !is_in_scope(source, &key, scope)? {
             continue;
         }
+
         if summaries.len() >= limit {
             truncated = true;
             break;
         }
+
         let device = match devices.entry(key.device) {
             std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
             std::collections::btree_map::Entry::Vacant(new) => {
@@ -481,6 +505,7 @@ pub(super) fn summaries_by_prefix(
         };
         summaries.push(summary_of(source, &key, device)?);
     }
+
     Ok((summaries, truncated))
 }
 
@@ -502,16 +527,18 @@ pub(super) fn summaries_of_volumes(
     recent.sort_by_key(|volume| volume.gone);
     let volumes = recent.into_iter().chain(&volumes).filter(|volume| matches_volume(volume.id));
     let mut round: Vec<KeyRef> = volumes.filter_map(|volume| volume.key).collect();
+
     let mut summaries: Vec<KeySummary> = Vec::new();
     let mut truncated = false;
     while !round.is_empty() && !truncated {
         let mut next = Vec::with_capacity(round.len());
-        for at in round {
+        for key_ref in round {
             if summaries.len() >= limit {
                 truncated = true;
                 break;
             }
-            let key = referenced_key(source, at)?;
+
+            let key = referenced_key(source, key_ref)?;
             next.extend(key.previous);
             if is_in_scope(source, &key, scope)? {
                 summaries.push(summary_of(source, &key, device)?);
@@ -519,12 +546,14 @@ pub(super) fn summaries_of_volumes(
         }
         round = next;
     }
-    let left = limit.saturating_sub(summaries.len());
-    let wanted = left.saturating_add(1);
+
+    let remaining = limit.saturating_sub(summaries.len());
+    let wanted = remaining.saturating_add(1);
     let mut others = summaries_of_imports(source, device, matches_volume, None, wanted, scope)?;
     others.extend(foreign_summaries(source, device, only, device.foreign_key, wanted, scope)?);
-    truncated |= has_unread_volumes || others.len() > left;
-    summaries.extend(others.into_iter().take(left));
+    truncated |= has_unread_volumes || others.len() > remaining;
+    summaries.extend(others.into_iter().take(remaining));
+
     summaries.sort_by_key(|key| (key.protector, std::cmp::Reverse(key.version)));
     Ok((summaries, truncated))
 }

@@ -102,7 +102,8 @@ pub struct Device {
     /// How many of the last entries of `users` are not main users.
     pub occasional_users: u32,
     /// The device's volumes in ascending id order: at most 64 present ones with a key, 64 gone ones
-    /// with a key, and 64 without. Older volumes with keys are in [`super::Table::ArchivedVolumes`].
+    /// with a key, and 64 without. Older volumes with keys are in
+    /// [`super::Table::ArchivedVolumes`].
     pub volumes: Vec<Volume>,
     /// The foreign key that the device escrowed last. Each refers to the one before it.
     pub foreign_key: Option<KeyRef>,
@@ -277,13 +278,13 @@ impl Device {
 
     /// Returns the volume with this id.
     pub fn volume(&self, id: VolumeId) -> Option<&Volume> {
-        let at = self.volumes.binary_search_by_key(&id, |volume| volume.id).ok()?;
-        self.volumes.get(at)
+        let index = self.volumes.binary_search_by_key(&id, |volume| volume.id).ok()?;
+        self.volumes.get(index)
     }
 
     pub(super) fn volume_mut(&mut self, id: VolumeId) -> Option<&mut Volume> {
-        let at = self.volumes.binary_search_by_key(&id, |volume| volume.id).ok()?;
-        self.volumes.get_mut(at)
+        let index = self.volumes.binary_search_by_key(&id, |volume| volume.id).ok()?;
+        self.volumes.get_mut(index)
     }
 
     /// Returns the volume with this id, inserting it in sorted order if it does not exist.
@@ -292,15 +293,16 @@ impl Device {
         id: VolumeId,
         new: impl FnOnce() -> Volume,
     ) -> &mut Volume {
-        let at = match self.volumes.binary_search_by_key(&id, |volume| volume.id) {
-            Ok(at) => at,
-            Err(at) => {
-                self.volumes.insert(at, new());
-                at
+        let index = match self.volumes.binary_search_by_key(&id, |volume| volume.id) {
+            Ok(index) => index,
+            Err(index) => {
+                self.volumes.insert(index, new());
+                index
             }
         };
+
         #[allow(clippy::indexing_slicing, reason = "the index was found or inserted just above")]
-        &mut self.volumes[at]
+        &mut self.volumes[index]
     }
 
     /// Returns the key ids in the last report of each volume, including the gone ones.
@@ -311,23 +313,23 @@ impl Device {
 
     /// Returns the key ids in the last report of one volume.
     pub(super) fn listed_key_ids_of(&self, id: VolumeId) -> impl Iterator<Item = ProtectorId> {
-        let last = self.volume(id).and_then(|volume| volume.compliance.as_ref());
-        last.into_iter().flat_map(|(report, _)| &report.recovery_keys).copied()
+        let last_report = self.volume(id).and_then(|volume| volume.compliance.as_ref());
+        last_report.into_iter().flat_map(|(report, _)| &report.recovery_keys).copied()
     }
 
     /// Returns true if the device has reported a volume, but could not list all its keys.
     pub(super) fn may_have_unlisted_keys(&self, id: VolumeId) -> bool {
-        let last = self.volume(id).and_then(|volume| volume.compliance.as_ref());
-        last.is_some_and(|(report, _)| !report.recovery_keys_complete)
+        let last_report = self.volume(id).and_then(|volume| volume.compliance.as_ref());
+        last_report.is_some_and(|(report, _)| !report.recovery_keys_complete)
     }
 
     /// Returns the volume whose last report lists this recovery password.
     pub fn volume_with(&self, protector: ProtectorId) -> Option<VolumeId> {
-        let has = |volume: &&Volume| {
+        let lists_protector = |volume: &&Volume| {
             let report = volume.compliance.as_ref().map(|(report, _)| report);
             report.is_some_and(|report| report.recovery_keys.contains(&protector))
         };
-        self.volumes.iter().find(has).map(|volume| volume.id)
+        self.volumes.iter().find(lists_protector).map(|volume| volume.id)
     }
 
     /// Returns the volumes whose newest key must be rotated.
@@ -373,10 +375,12 @@ impl Volume {
     /// changed the record.
     pub(super) const fn set_rotation_due(&mut self, is_due: bool) -> bool {
         let changed = self.rotation_due != is_due || self.rotation_deferrable;
+
         self.rotation_due = is_due;
         self.rotation_deferrable = false;
         self.deferral_needs_rule = false;
         self.rotation_deferred_at = Timestamp::from_millis(0);
+
         changed
     }
 
@@ -399,7 +403,8 @@ impl Volume {
         (since > 0 && hours > 0).then_some(Timestamp::from_millis(until))
     }
 
-    /// Returns the reported digest of the stale TPM enrolments; `None` if the agent can replace none.
+    /// Returns the reported digest of the stale TPM enrolments; `None` if the agent can replace
+    /// none.
     pub(super) fn stale_tpm_digest(&self) -> Option<u64> {
         let (report, _) = self.compliance.as_ref()?;
         Some(report.stale_tpm_digest).filter(|digest| *digest != 0)
@@ -523,6 +528,7 @@ impl KeyRecord {
         if was_reported && has_room && self.volume != volume {
             self.former_volumes.insert(self.volume);
         }
+
         self.volume = volume;
     }
 
@@ -598,6 +604,7 @@ impl RequestRecord {
         if let RememberedResponse::Held(held) = &self.answer {
             return Accepted::Held(held.clone());
         }
+
         Accepted::Done { changed: matches!(self.answer, RememberedResponse::GrantedChanged(true)) }
     }
 }

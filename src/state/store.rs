@@ -174,7 +174,8 @@ pub enum StoreError {
     },
     /// The state has a version that this program does not support.
     #[error(
-        "the cluster's state has version {needs}, and this program knows versions up to {knows}: install a newer one on this server"
+        "the cluster's state has version {needs}, and this program knows versions up to {knows}: \
+         install a newer one on this server"
     )]
     NewerState {
         /// The version of the cluster's state, which this program does not support.
@@ -184,8 +185,10 @@ pub enum StoreError {
     },
     /// The log needs rules that this program no longer has.
     #[error(
-        "the log needs the rules of state version {found}, and this program has those from version {} on: start the program that wrote it, \
-         and upgrade one release at a time, each with `holdfast cluster finish-upgrade` (see \"If a server's program is too new\" in the manual)",
+        "the log needs the rules of state version {found}, and this program has those from version \
+         {} on: start the program that wrote it, and upgrade one release at a time, each with \
+         `holdfast cluster finish-upgrade` (see \"If a server's program is too new\" in the \
+         manual)",
         StateVersion::OLDEST
     )]
     OlderState {
@@ -194,7 +197,8 @@ pub enum StoreError {
     },
     /// A committed log entry is invalid for this program, or above the active state version.
     #[error(
-        "this program can't apply log entry {index} ({why}). The data is intact: install the program of the server that was the leader, and start this server again"
+        "this program can't apply log entry {index} ({why}). The data is intact: install the \
+         program of the server that was the leader, and start this server again"
     )]
     UnsupportedEntry {
         /// The index of the log entry, which was not applied.
@@ -264,7 +268,7 @@ impl Store for MemoryStore {
         let records = self.0.read();
         let matching = records
             .range((table, start)..)
-            .take_while(|((t, key), _)| *t == table && key.starts_with(prefix));
+            .take_while(|((other, key), _)| *other == table && key.starts_with(prefix));
         Ok(matching.take(limit).map(|((_, key), value)| (key.clone(), value.clone())).collect())
     }
 

@@ -157,8 +157,8 @@ pub fn share_set() -> ShareSet {
 
 /// Returns a bootstrap command with a root key that is split into shares.
 pub fn bootstrap_with_shares() -> CommandBody {
-    let CommandBody::Bootstrap(made) = bootstrap() else { unreachable!() };
-    CommandBody::Bootstrap(Bootstrap { shares: Some(share_set()), ..made })
+    let CommandBody::Bootstrap(base) = bootstrap() else { unreachable!() };
+    CommandBody::Bootstrap(Bootstrap { shares: Some(share_set()), ..base })
 }
 
 /// Returns an escrow of key `p` for volume `v` of device `d`, with contents derived from `fill`.
@@ -310,7 +310,8 @@ pub fn imported(device: DeviceId, p: u8, fill: u8) -> ImportedKey {
 }
 
 pub fn request_device_exemption(d: u8, subject: ExemptionSubject) -> CommandBody {
-    let (device, reason) = (Some(device(d)), name("kiosk"));
+    let device = Some(device(d));
+    let reason = name("kiosk");
     CommandBody::RequestExemption(RequestExemption { subject, device, reason })
 }
 
@@ -318,7 +319,8 @@ pub fn request_device_exemption(d: u8, subject: ExemptionSubject) -> CommandBody
 pub fn decide_device_exemption(d: u8, v: u8, approve: bool) -> CommandBody {
     let subject =
         if v == 0 { ExemptionSubject::Device } else { ExemptionSubject::Volume(volume(v)) };
-    let (device, reason) = (Some(device(d)), name("INC-12"));
+    let device = Some(device(d));
+    let reason = name("INC-12");
     CommandBody::DecideExemption(DecideExemption {
         subject,
         device,

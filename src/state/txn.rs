@@ -44,6 +44,12 @@ impl CachedRecord {
     }
 }
 
+/// A decoded device record, and the value that encodes it.
+struct DecodedDevice {
+    encoded: Bytes,
+    device: Arc<Device>,
+}
+
 /// A transaction on the state store that buffers the changes of one batch of log entries. Its reads
 /// see those changes.
 pub(super) struct Txn<'a> {
@@ -52,7 +58,7 @@ pub(super) struct Txn<'a> {
     cells: BTreeMap<(Table, Bytes), CachedRecord>,
     /// Decoded device records, each with the value that encodes it. An entry is used only while
     /// the record has that value, so writes need not invalidate it.
-    decoded: RefCell<BTreeMap<DeviceId, (Bytes, Arc<Device>)>>,
+    decoded: RefCell<BTreeMap<DeviceId, DecodedDevice>>,
 }
 
 impl<'a> Txn<'a> {
@@ -99,7 +105,8 @@ impl<'a> Txn<'a> {
     /// Writes a device record, which later reads need not decode.
     pub(super) fn put_device(&mut self, device: &Arc<Device>) -> Result<(), StoreError> {
         let value = codec::encode(&**device);
-        self.decoded.get_mut().insert(device.id, (value.clone(), Arc::clone(device)));
+        let decoded = DecodedDevice { encoded: value.clone(), device: Arc::clone(device) };
+        self.decoded.get_mut().insert(device.id, decoded);
         self.put(Table::Devices, &keys::device(device.id), value)
     }
 
@@ -111,11 +118,12 @@ impl<'a> Txn<'a> {
 
     fn decode_device(&self, id: DeviceId, value: Bytes) -> Result<Arc<Device>, StoreError> {
         let mut decoded = self.decoded.borrow_mut();
-        if let Some((_, device)) = decoded.get(&id).filter(|(encoded, _)| *encoded == value) {
-            return Ok(Arc::clone(device));
+        if let Some(cached) = decoded.get(&id).filter(|cached| cached.encoded == value) {
+            return Ok(Arc::clone(&cached.device));
         }
+
         let device = Arc::new(decode_device(id.as_bytes(), &value)?);
-        decoded.insert(id, (value, Arc::clone(&device)));
+        decoded.insert(id, DecodedDevice { encoded: value, device: Arc::clone(&device) });
         Ok(device)
     }
 
@@ -163,19 +171,22 @@ impl<'a> Txn<'a> {
                 Stored::Read(old) => old.as_ref().map(|old| Digest::of_record(table, &key, old)),
                 Stored::Unread(digest) => Some(*digest),
             };
+
             if let Some(old) = old {
                 meta.sum.remove(old);
                 meta.records = meta.records.checked_sub(1).ok_or_else(|| {
-                    let what = "there are more records than it counts".to_owned();
-                    StoreError::Corrupt { table: Table::Meta, what }
+                    let problem = "there are more records than it counts".to_owned();
+                    StoreError::Corrupt { table: Table::Meta, what: problem }
                 })?;
             }
             if let Some(new) = &value {
                 meta.sum.add(Digest::of_record(table, &key, new));
                 meta.records += 1;
             }
+
             changes.push(((table, key), value));
         }
+
         let key = (Table::Meta, Bytes::from_static(keys::STATE_META));
         changes.push((key, Some(meta.encode())));
         self.store.commit(WriteSet(changes.into_iter().collect()))
@@ -206,12 +217,13 @@ impl Source for Txn<'_> {
         let own_changes: Vec<(&Bytes, &Option<Bytes>)> = self
             .cells
             .range((Bound::Included(start), Bound::Unbounded))
-            .take_while(|((of, key), _)| *of == table && key.starts_with(prefix))
+            .take_while(|((other, key), _)| *other == table && key.starts_with(prefix))
             .filter_map(|((_, key), cell)| cell.changed.as_ref().map(|value| (key, value)))
             .collect();
         if own_changes.is_empty() {
             return self.store.scan(table, prefix, from, limit);
         }
+
         // Records that the batch deleted are dropped from the store's result, so request that many
         // more.
         let removed = own_changes.iter().filter(|(_, value)| value.is_none()).count();
@@ -223,6 +235,7 @@ impl Source for Txn<'_> {
                 None => merged.remove(key),
             };
         }
+
         Ok(merged.into_iter().take(limit).collect())
     }
 }
@@ -239,11 +252,13 @@ mod tests {
     fn stored(records: &[(&str, &str)]) -> (MemoryStore, StateMeta) {
         let store = MemoryStore::default();
         let mut meta = StateMeta::default();
+
         let mut txn = Txn::new(&store);
         for (key, value) in records {
             txn.put(Table::Grants, &bytes(key), bytes(value)).unwrap();
         }
         txn.commit(&mut meta).unwrap();
+
         (store, meta)
     }
 
@@ -251,13 +266,15 @@ mod tests {
     fn a_scan_sees_what_the_batch_wrote_and_not_what_it_removed() {
         let (store, _) = stored(&[("a1", "1"), ("a2", "2"), ("a4", "4"), ("b1", "5")]);
         let mut txn = Txn::new(&store);
+
         txn.remove(Table::Grants, &bytes("a1")).unwrap();
         txn.put(Table::Grants, &bytes("a3"), bytes("3")).unwrap();
         txn.put(Table::Grants, &bytes("a2"), bytes("two")).unwrap();
-        let found = txn.range(Table::Grants, b"a", &[], 2).unwrap();
-        assert_eq!(found, [(bytes("a2"), bytes("two")), (bytes("a3"), bytes("3"))]);
-        let found = txn.range(Table::Grants, b"a", b"a3", 9).unwrap();
-        assert_eq!(found, [(bytes("a3"), bytes("3")), (bytes("a4"), bytes("4"))]);
+
+        let records = txn.range(Table::Grants, b"a", &[], 2).unwrap();
+        assert_eq!(records, [(bytes("a2"), bytes("two")), (bytes("a3"), bytes("3"))]);
+        let records = txn.range(Table::Grants, b"a", b"a3", 9).unwrap();
+        assert_eq!(records, [(bytes("a3"), bytes("3")), (bytes("a4"), bytes("4"))]);
         assert_eq!(txn.value(Table::Grants, b"a1").unwrap(), None);
     }
 
@@ -265,6 +282,7 @@ mod tests {
     fn the_sum_follows_changes_removals_and_writes_that_change_nothing() {
         let (store, mut meta) = stored(&[("a", "1"), ("b", "2"), ("c", "3")]);
         let mut txn = Txn::new(&store);
+
         txn.put(Table::Grants, &bytes("a"), bytes("x")).unwrap();
         txn.put(Table::Grants, &bytes("a"), bytes("10")).unwrap();
         txn.put(Table::Grants, &bytes("b"), bytes("2")).unwrap();
@@ -272,6 +290,7 @@ mod tests {
         txn.put(Table::Grants, &bytes("d"), bytes("4")).unwrap();
         txn.remove(Table::Grants, &bytes("d")).unwrap();
         txn.commit(&mut meta).unwrap();
+
         assert_eq!(Digest::recount(store.records()), (meta.sum, meta.records));
         assert_eq!(meta.records, 2);
         assert_eq!(StateMeta::load(&store).unwrap(), meta);

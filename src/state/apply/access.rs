@@ -42,9 +42,11 @@ impl Batch<'_> {
             }
             return Ok(Authorization { grants, scope });
         }
+
         if bug_injection::is(InjectedBug::RolesUnchecked) {
             return Ok(Authorization { grants, scope: DeviceScope::ALL });
         }
+
         let action = context.command.body.audit_action();
         Err(Rejection::NotGranted { actor: actor.clone(), action }.into())
     }
@@ -66,6 +68,7 @@ impl Batch<'_> {
             self.authorize(context, right)?;
             self.check_groups_exist(&context.command.body)?;
         }
+
         Ok(recalled?.map(|request| request.repeated_change_response()))
     }
 
@@ -109,6 +112,7 @@ impl Batch<'_> {
             let action = context.command.body.audit_action();
             return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
         }
+
         self.record_external_action(context)
     }
 
@@ -117,6 +121,7 @@ impl Batch<'_> {
         let outcome = if repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
         let body = &context.command.body;
         self.record(context, body.audit_action(), outcome, body.audit_fields());
+
         if !repeated {
             self.remember(context, RememberedResponse::Body)?;
         }
@@ -137,6 +142,7 @@ impl Batch<'_> {
             }
             self.remember(context, RememberedResponse::Body)?;
         }
+
         Ok(Accepted::Recorded)
     }
 }

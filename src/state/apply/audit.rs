@@ -54,8 +54,10 @@ impl DeviceName {
 
 /// The input of an audit record: the actor, the action and its outcome.
 struct AuditEvent {
-    /// The actor, the kind of caller and the display name.
-    caller: (Actor, CallerKind, Text),
+    actor: Actor,
+    caller_kind: CallerKind,
+    /// The actor's display name.
+    actor_name: Text,
     request_id: RequestId,
     action: AuditAction,
     outcome: AuditOutcome,
@@ -73,8 +75,9 @@ impl Batch<'_> {
         else {
             return Ok(audit_fields);
         };
-        let at = KeyRef { protector, version: audit_fields.version };
-        Ok(match requested_key(&self.txn, at, &DeviceScope::ALL)? {
+
+        let key_ref = KeyRef { protector, version: audit_fields.version };
+        Ok(match requested_key(&self.txn, key_ref, &DeviceScope::ALL)? {
             Some(key) => {
                 AuditFields { device: Some(key.device), volume: Some(key.volume), ..audit_fields }
             }
@@ -98,17 +101,25 @@ impl Batch<'_> {
         {
             audit_fields.details = audit_fields.details.with_flag(Detail::Sensitive, true);
         }
-        let kind = match matches!(context.command.body, CommandBody::DiscloseOwn(_)) {
-            true => CallerKind::SelfService,
-            false => CallerKind::of(&context.command.actor),
+
+        let command = context.command;
+        let caller_kind = if matches!(command.body, CommandBody::DiscloseOwn(_)) {
+            CallerKind::SelfService
+        } else {
+            CallerKind::of(&command.actor)
         };
-        let name = context.command.claims.display_name.clone();
-        let caller = (context.command.actor.clone(), kind, name);
-        let (request_id, address) = (context.command.request_id, context.command.address);
-        self.append(
-            context.position,
-            AuditEvent { caller, request_id, action, outcome, count: 1, audit_fields, address },
-        );
+        let event = AuditEvent {
+            actor: command.actor.clone(),
+            caller_kind,
+            actor_name: command.claims.display_name.clone(),
+            request_id: command.request_id,
+            action,
+            outcome,
+            count: 1,
+            audit_fields,
+            address: command.address,
+        };
+        self.append(context.position, event);
     }
 
     /// Appends the audit record of requests that a node refused itself, without proposing them.
@@ -119,11 +130,9 @@ impl Batch<'_> {
         refusal: &RefusalCount,
     ) {
         let event = AuditEvent {
-            caller: (
-                refusal.actor.clone(),
-                CallerKind::of(&refusal.actor),
-                refusal.actor_name.clone(),
-            ),
+            actor: refusal.actor.clone(),
+            caller_kind: CallerKind::of(&refusal.actor),
+            actor_name: refusal.actor_name.clone(),
             request_id: context.command.request_id,
             action: AuditAction::Refuse,
             outcome: AuditOutcome::Refused(refusal.reason.as_str().to_owned().into()),
@@ -148,7 +157,9 @@ impl Batch<'_> {
         audit_fields: AuditFields,
     ) {
         let event = AuditEvent {
-            caller: (failed.requester.clone(), CallerKind::of(&failed.requester), Text::default()),
+            actor: failed.requester.clone(),
+            caller_kind: CallerKind::of(&failed.requester),
+            actor_name: Text::default(),
             request_id: failed.request,
             action: AuditAction::Disclose,
             outcome: AuditOutcome::Refused(DECRYPTION_FAILED_REASON.into()),
@@ -168,22 +179,26 @@ impl Batch<'_> {
         reached: &Forwarded,
     ) -> RuleResult<Accepted> {
         require_node(context)?;
+
         let known = forwarded_from(&self.txn)?;
-        let (last, of) = (self.meta.audit.sequence, |known: u64, reached: u64| known.max(reached));
+        let last = self.meta.audit.sequence;
+
         // A former leader's note may arrive late. Mail is finished if either note reports that.
         let is_pending = |note: &Forwarded, sequence: &u64| {
             *sequence > note.mail || note.mail_pending.contains(sequence)
         };
         let mail_pending = known.mail_pending.union(&reached.mail_pending).copied();
-        let mail_pending = mail_pending
-            .filter(|one| *one <= last && is_pending(&known, one) && is_pending(reached, one));
+        let mail_pending = mail_pending.filter(|sequence| {
+            *sequence <= last && is_pending(&known, sequence) && is_pending(reached, sequence)
+        });
         let forwarded = Forwarded {
             mail_pending: mail_pending.collect(),
-            file: of(known.file, reached.file).min(last),
-            syslog: of(known.syslog, reached.syslog).min(last),
-            webhook: of(known.webhook, reached.webhook).min(last),
-            mail: of(known.mail, reached.mail).min(last),
+            file: known.file.max(reached.file).min(last),
+            syslog: known.syslog.max(reached.syslog).min(last),
+            webhook: known.webhook.max(reached.webhook).min(last),
+            mail: known.mail.max(reached.mail).min(last),
         };
+
         let changed = forwarded != known;
         if changed {
             self.txn.put(Table::Controls, &keys::FORWARDED.into(), codec::encode(&forwarded))?;
@@ -196,6 +211,7 @@ impl Batch<'_> {
         if let Some(host_name) = &fields.host_name {
             return Ok(host_name.clone());
         }
+
         let Some(id) = fields.device else { return Ok(Text::default()) };
         let taken = || self.auditing.taken.iter().rfind(|name| name.device == id).cloned();
         let cached = self.devices.get(&id).map(|cached| DeviceName::of(&cached.device));
@@ -208,17 +224,27 @@ impl Batch<'_> {
     }
 
     fn append(&mut self, position: Position, event: AuditEvent) {
-        let AuditEvent { caller, request_id, action, outcome, count, audit_fields, address } =
-            event;
+        let AuditEvent {
+            actor,
+            caller_kind,
+            actor_name,
+            request_id,
+            action,
+            outcome,
+            count,
+            audit_fields,
+            address,
+        } = event;
         let host_name = self.host_name_for(&audit_fields).unwrap_or_else(|fault| {
             self.auditing.fault = Some(fault);
             Text::default()
         });
-        let (actor, caller_kind, actor_name) = caller;
+
         let sequence = self.meta.audit.sequence + 1;
         let [caller, subject] = PersonalPart::ALL
             .map(|part| Commitment::Salted(self.auditing.salt.derive(sequence, part)));
         let (time, details) = self.date_record(audit_fields.details);
+
         let record = AuditRecord {
             sequence,
             time,
@@ -246,6 +272,7 @@ impl Batch<'_> {
             erased: audit_fields.erased,
             previous_hash: self.meta.audit.hash,
         };
+
         let value = codec::encode(&record);
         self.txn.insert(Table::Audit, keys::sequence(record.sequence), value);
         self.meta.audit = record.head();

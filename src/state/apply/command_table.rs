@@ -81,7 +81,7 @@ table! {
 
     FindKeys(query) => Alone, Action::Find, of::query(query);
     Disclose(disclose) => Alone, Action::Disclose, of::disclosure(disclose);
-    DiscloseOwn(own) => Alone, Action::Disclose, of::self_service(own);
+        DiscloseOwn(request) => Alone, Action::Disclose, of::self_service(request);
     DisclosureFailed(failed) => Alone, Action::Disclose, of::failure(failed);
     NetworkUnlock(step) => Alone, step.audit_action(), step.audit_fields();
     RequestApproval(request) => Alone, Action::ApprovalRequest, of::approval_request(request);

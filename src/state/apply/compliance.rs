@@ -30,10 +30,12 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCompliance)? {
             return Ok(accepted);
         }
+
         let last = self.meta.compliance_policy;
         if set.replaces != last {
             return Err(Rejection::PolicyChanged(last).into());
         }
+
         let changed =
             policy_version_from(&self.txn, last)?.is_none_or(|last| last.text != set.text);
         if changed {
@@ -47,12 +49,14 @@ impl Batch<'_> {
             let key = keys::sequence(version);
             self.txn.put(Table::Policies, &key, codec::encode(&record))?;
             self.meta.compliance_policy = version;
+
             if let Some(old) =
                 version.checked_sub(limits::MAX_POLICY_VERSIONS).filter(|old| *old > 0)
             {
                 self.txn.remove(Table::Policies, &keys::sequence(old))?;
             }
         }
+
         let version = changed.then_some(self.meta.compliance_policy);
         let details =
             super::audit::fields::compliance_policy(set).with_all(Detail::PolicyVersion, version);
@@ -70,7 +74,9 @@ impl Batch<'_> {
         let Some(user) = request.subject.user() else {
             return self.request_device_exemption(context, request);
         };
-        let (actor, now) = (&context.command.actor, self.meta.time);
+
+        let actor = &context.command.actor;
+        let now = self.meta.time;
         let scope = if let (Actor::Agent(_), Some(id)) = (actor, request.device) {
             require_own_device(context, id)?;
             if let Some(request) = self.earlier_request(context)? {
@@ -96,6 +102,7 @@ impl Batch<'_> {
         if let Some(device) = scope {
             self.check_device_user(device, user)?;
         }
+
         let general = exemption_from(&self.txn, None, user)?;
         match general.filter(|known| known.until > now) {
             Some(known) if known.state == ExemptionState::Refused => {
@@ -104,6 +111,7 @@ impl Batch<'_> {
             Some(_) => return self.finish_change(context, false),
             None => {}
         }
+
         let known = exemption_from(&self.txn, scope, user)?;
         let changed = known
             .is_none_or(|known| known.until <= now || (is_device(&known.by) && !is_device(actor)));
@@ -124,6 +132,7 @@ impl Batch<'_> {
                 sequence: self.meta.audit.sequence + 1,
             })?;
         }
+
         self.finish_change(context, changed)
     }
 
@@ -132,45 +141,55 @@ impl Batch<'_> {
     /// could fill the exemptions table. Also rejects the request while an earlier one of the device
     /// has expired undecided: the device could otherwise stay exempt for ever, a week at a time.
     fn check_device_requests(&self, device: DeviceId) -> RuleResult<()> {
-        let own = exemptions_from(&self.txn, &keys::exemptions_of_device(device))?;
-        if let Some(one) = own.iter().find(|one| is_device(&one.by) && one.until <= self.meta.time)
+        let of_device = exemptions_from(&self.txn, &keys::exemptions_of_device(device))?;
+        if let Some(exemption) = of_device
+            .iter()
+            .find(|exemption| is_device(&exemption.by) && exemption.until <= self.meta.time)
         {
-            return Err(Rejection::ExemptionLapsed(one.until).into());
+            return Err(Rejection::ExemptionLapsed(exemption.until).into());
         }
+
         let check = |prefix: &[u8], limit: usize| -> RuleResult<()> {
             if self.meta.exemptions < limit as u64 {
                 return Ok(());
             }
+
             let mut open = exemptions_from(&self.txn, prefix)?;
-            open.retain(|one| is_device(&one.by) && one.until > self.meta.time);
+            open.retain(|exemption| is_device(&exemption.by) && exemption.until > self.meta.time);
             if open.len() >= limit {
                 return Err(Rejection::TooManyExemptionRequests(limit).into());
             }
             Ok(())
         };
+
         check(&keys::exemptions_of_device(device), limits::MAX_DEVICE_USERS)?;
         check(keys::DEVICE_EXEMPTION_PREFIX, limits::MAX_DEVICE_EXEMPTION_REQUESTS)
     }
 
     /// Returns all exemptions of a person: those for all devices, and those for a single device.
     fn exemptions_of_person(&self, user: &User) -> Result<Vec<ExemptionRecord>, StoreError> {
-        let mut all = exemptions_from(&self.txn, &keys::exemptions_of_name(None, user))?;
-        all.extend(exemptions_from(&self.txn, keys::DEVICE_EXEMPTION_PREFIX)?);
+        let mut exemptions = exemptions_from(&self.txn, &keys::exemptions_of_name(None, user))?;
+        exemptions.extend(exemptions_from(&self.txn, keys::DEVICE_EXEMPTION_PREFIX)?);
+
         let domains = user_domains_from(&self.txn)?;
-        let is_it = |own: &User| own.is_same(user) || domains.is_same_person(user, own);
-        all.retain(|one| one.subject.user().is_some_and(is_it));
-        Ok(all)
+        let is_same_person =
+            |other: &User| other.is_same(user) || domains.is_same_person(user, other);
+        exemptions.retain(|exemption| exemption.subject.user().is_some_and(is_same_person));
+        Ok(exemptions)
     }
 
     fn check_device_user(&mut self, device: DeviceId, user: &User) -> RuleResult<()> {
         let domains = user_domains_from(&self.txn)?;
-        let is_it = |known: &User| known.is_same(user) || domains.is_same_person(user, known);
+        let is_same_person =
+            |known: &User| known.is_same(user) || domains.is_same_person(user, known);
+
         let device = self.device(device)?;
         if device.is_some_and(|device| {
-            device.users.iter().any(is_it) || self.meta.unconfirmed_restore().is_some()
+            device.users.iter().any(is_same_person) || self.meta.unconfirmed_restore().is_some()
         }) {
             return Ok(());
         }
+
         Err(Rejection::UnknownUser.into())
     }
 
@@ -184,26 +203,37 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCompliance)? {
             return Ok(accepted);
         }
+
         let replaced = match decide.subject.user() {
             Some(user) => self.exemptions_of_person(user)?,
             None => Vec::from_iter(self.find_device_exemption(decide.device, &decide.subject)?),
         };
+
         // A newer request is no conflict, because a device could otherwise prevent its denial.
-        let mut decided = replaced
-            .iter()
-            .filter(|one| one.state != ExemptionState::Requested && one.until > self.meta.time);
-        if decide.seen.is_some_and(|seen| decided.any(|one| one.sequence > seen)) {
+        let mut decided = replaced.iter().filter(|exemption| {
+            exemption.state != ExemptionState::Requested && exemption.until > self.meta.time
+        });
+        if decide.seen.is_some_and(|seen| decided.any(|exemption| exemption.sequence > seen)) {
             return Err(Rejection::ExemptionDecided.into());
         }
+
         let answered = replaced
             .iter()
-            .filter(|one| decide.seen.is_none_or(|seen| one.sequence <= seen))
-            .max_by_key(|one| (one.is_waiting(self.meta.time), !is_device(&one.by), one.sequence));
+            .filter(|exemption| decide.seen.is_none_or(|seen| exemption.sequence <= seen))
+            .max_by_key(|exemption| {
+                (
+                    exemption.is_waiting(self.meta.time),
+                    !is_device(&exemption.by),
+                    exemption.sequence,
+                )
+            });
         let device = decide.device.or_else(|| answered?.device);
-        let (state, days) = match decide.approve {
-            true => (ExemptionState::Approved, decide.days.min(limits::MAX_EXEMPTION_DAYS)),
-            false => (ExemptionState::Refused, limits::DEFAULT_EXEMPTION_DAYS),
+        let (state, days) = if decide.approve {
+            (ExemptionState::Approved, decide.days.min(limits::MAX_EXEMPTION_DAYS))
+        } else {
+            (ExemptionState::Refused, limits::DEFAULT_EXEMPTION_DAYS)
         };
+
         self.put_exemption(&ExemptionRecord {
             subject: decide.subject.clone(),
             state,
@@ -216,6 +246,7 @@ impl Batch<'_> {
             request: answered.and_then(ExemptionRecord::requested),
             sequence: self.meta.audit.sequence + 1,
         })?;
+
         self.finish_change(context, true)
     }
 
@@ -228,16 +259,19 @@ impl Batch<'_> {
         total: &DayTotal,
     ) -> RuleResult<Accepted> {
         require_node(context)?;
+
         let key = keys::day(total.day);
         let changed = self.txn.get(Table::Totals, &key)?.is_none();
         if changed {
             self.txn.put(Table::Totals, &key, codec::encode(total))?;
+
             let old = self.txn.range(Table::Totals, &[], &[], 2)?;
             let kept_from = keys::day(total.day.saturating_sub(limits::TOTALS_RETENTION_DAYS));
             for (old, _) in old.into_iter().filter(|(old, _)| *old < kept_from) {
                 self.txn.remove(Table::Totals, &old)?;
             }
         }
+
         Ok(Accepted::Done { changed })
     }
 
@@ -255,10 +289,12 @@ impl Batch<'_> {
             if user.domain().is_empty() && domains.is_bare_name_ambiguous() {
                 return Err(Rejection::AmbiguousUser.into());
             }
+
             for replaced in self.exemptions_of_person(user)? {
                 self.remove_exemption(&replaced)?;
             }
         }
+
         let key = keys::scoped_exemption(exemption.scope(), &exemption.subject);
         if self.txn.get(Table::Exemptions, &key)?.is_none() {
             if self.meta.exemptions >= limits::MAX_EXEMPTIONS {
@@ -269,6 +305,7 @@ impl Batch<'_> {
             }
             self.meta.exemptions += 1;
         }
+
         self.meta.exemption_writes = self.meta.exemption_writes.wrapping_add(1);
         Ok(self.txn.put(Table::Exemptions, &key, codec::encode(exemption))?)
     }

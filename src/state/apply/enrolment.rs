@@ -42,6 +42,7 @@ impl Batch<'_> {
             }
             return Err(Rejection::RequestIdReused.into());
         }
+
         self.authorize(context, Right::ChangeEnrolment)?;
         if self.meta.sealed {
             return Err(Rejection::Sealed.into());
@@ -50,17 +51,20 @@ impl Batch<'_> {
         if self.root_check()? != Some(new.root_check) {
             return Err(Rejection::KeyringChanged.into());
         }
+
         let next = count.saturating_add(1);
         if ca.number != next || next > limits::MAX_AGENT_CA_NUMBER {
             return Err(Rejection::AgentCaNumber(next).into());
         }
-        let mut good = 0;
+
+        let mut in_use = 0;
         for number in 1..=count {
-            good += u32::from(!agent_ca_withdrawn(&self.txn, number)?);
+            in_use += u32::from(!agent_ca_withdrawn(&self.txn, number)?);
         }
-        if good >= limits::MAX_AGENT_CAS {
-            return Err(Rejection::TooManyAgentCas(good).into());
+        if in_use >= limits::MAX_AGENT_CAS {
+            return Err(Rejection::TooManyAgentCas(in_use).into());
         }
+
         let value = codec::encode(ca);
         self.txn.put(Table::Keyring, &keys::agent_ca(ca.number), value)?;
         self.finish_change(context, true)
@@ -74,6 +78,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeEnrolment)? {
             return Ok(accepted);
         }
+
         if token_from(&self.txn, issue.id)?.is_some() {
             return Err(Rejection::TokenExists.into());
         }
@@ -83,6 +88,7 @@ impl Batch<'_> {
         if self.meta.tokens >= limits::MAX_TOKENS {
             return Err(Rejection::TooManyTokens(self.meta.tokens).into());
         }
+
         let ttl = issue.ttl_ms.min(*limits::TOKEN_TTL_MS.end());
         let expires_at = self.meta.time.as_millis().saturating_add(ttl);
         let token = Token {
@@ -91,13 +97,14 @@ impl Batch<'_> {
             binding: issue.binding.clone(),
             used: 0,
             issued_by: context.command.actor.clone(),
-            certificate: context.command.certificate.map(|shown| shown.fingerprint),
+            certificate: context.command.certificate.map(|presented| presented.fingerprint),
             issued_at: self.meta.time,
             expires_at: Timestamp::from_millis(expires_at),
             revoked: false,
         };
         self.put_token(&token)?;
         self.meta.tokens += 1;
+
         self.finish_change(context, true)
     }
 
@@ -110,27 +117,32 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeEnrolment)? {
             return Ok(accepted);
         }
+
         let token = token_from(&self.txn, token)?.ok_or(Rejection::UnknownToken)?;
         let changed = !token.revoked;
         if changed {
             self.put_token(&Token { revoked: true, ..token })?;
         }
+
         self.finish_change(context, changed)
     }
 
-    /// Revokes all enrolment tokens after a restore. Each may have been revoked or used up since the
-    /// backup.
+    /// Revokes all enrolment tokens after a restore. Each may have been revoked or used up since
+    /// the backup.
     pub(super) fn revoke_all_tokens(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
-        let (mut after, mut count) = (None, 0_u64);
+        let mut after = None;
+        let mut count = 0_u64;
         loop {
             let tokens = tokens_from(&self.txn, after, SCAN_RECORDS)?;
             let Some(last) = tokens.last() else { break };
             after = Some(last.id);
+
             for token in tokens.into_iter().filter(|token| !token.revoked) {
                 self.put_token(&Token { revoked: true, ..token })?;
                 count += 1;
             }
         }
+
         if count > 0 {
             let fields = cause(AuditCode::Restore).with(Detail::Tokens, count).into();
             self.record(context, AuditAction::TokenRevoke, AuditOutcome::Ok, fields);
@@ -146,13 +158,16 @@ impl Batch<'_> {
             let action = AuditAction::Enrol;
             return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
         }
+
         let token = token_from(&self.txn, enrol.token)?;
         let token = token.filter(|token| token.digest == enrol.token_digest);
         let token = token.ok_or(Rejection::UnknownToken)?;
+
         let device = Actor::Agent(enrol.device);
         if self.is_denied(&device)? {
             return Err(Rejection::CertificateDenied(device).into());
         }
+
         let known = enrolment_from(&self.txn, enrol.device)?;
         if let Some(known) = &known
             && known.was_enrolled_with(enrol.token, &enrol.certificate)
@@ -163,12 +178,14 @@ impl Batch<'_> {
             }
             return Ok(self.repeat_enrolment(context, AuditAction::Enrol, known));
         }
+
         let now = self.meta.time;
         token.admits(now)?;
         if known.is_some() || self.device(enrol.device)?.is_some() {
             return Err(Rejection::DeviceIdTaken.into());
         }
         self.check_agent_ca(&enrol.certificate)?;
+
         let enrolment = Enrolment {
             device: enrol.device,
             certificate: enrol.certificate.clone(),
@@ -178,11 +195,13 @@ impl Batch<'_> {
             request_id: context.command.request_id,
             earlier: Vec::new(),
         };
+
         let details = issued(&enrol.certificate)
             .with(Detail::Token, enrol.token)
             .with(Detail::Group, &token.binding.group)
             .with_all(Detail::FirmwareUuid, enrol.firmware_uuid);
         self.record(context, AuditAction::Enrol, AuditOutcome::Ok, (enrol.device, details).into());
+
         let mut record = Device { last_contact: now, ..Device::new(enrol.device, now) };
         self.claim_firmware(context, &mut record, enrol.firmware_uuid)?;
         self.put_device(record);
@@ -190,6 +209,7 @@ impl Batch<'_> {
         self.put_token(&Token { used: token.used.saturating_add(1), ..token })?;
         self.put_enrolment(&enrolment)?;
         self.meta.enrolled += 1;
+
         Ok(Accepted::Enrolled(enrolment_response(&enrolment, false)))
     }
 
@@ -198,21 +218,24 @@ impl Batch<'_> {
     /// may also be a stolen copy.
     pub(super) fn renew(&mut self, context: &Context<'_>, renew: &Renew) -> RuleResult<Accepted> {
         require_own_device(context, renew.device)?;
+
         let known = enrolment_from(&self.txn, renew.device)?;
         if let Some(known) = &known
             && known.was_issued_for(context.command.request_id, &renew.certificate)
         {
             return Ok(self.repeat_enrolment(context, AuditAction::Renew, known));
         }
+
         if !may_renew(context, known.as_ref()) && !self.is_adopted(context, renew.device)? {
             return Err(Rejection::UnknownCertificate.into());
         }
-        let from = renew.old_not_before.two_thirds_to(renew.old_not_after);
-        if self.meta.time < from
+        let renewable_from = renew.old_not_before.two_thirds_to(renew.old_not_after);
+        if self.meta.time < renewable_from
             && !needs_ca_migration_from(&self.txn, context.command.certificate)?
         {
-            return Err(Rejection::RenewalTooEarly(from).into());
+            return Err(Rejection::RenewalTooEarly(renewable_from).into());
         }
+
         self.store_renewal(context, renew, known)
     }
 
@@ -224,10 +247,12 @@ impl Batch<'_> {
         known: Option<Enrolment>,
     ) -> RuleResult<Accepted> {
         self.check_agent_ca(&renew.certificate)?;
+
         let newest = known.as_ref().map(|known| Fingerprint::of(&known.certificate.der));
         if known.is_none() {
             self.meta.enrolled += 1;
         }
+
         let presented = context.command.certificate.map(|presented| presented.fingerprint);
         let mut earlier = known.as_ref().map(earlier_certificates).unwrap_or_default();
         if let Some(presented) = presented
@@ -236,6 +261,7 @@ impl Batch<'_> {
             earlier.insert(0, presented);
             earlier.truncate(limits::MAX_EARLIER_CERTIFICATES);
         }
+
         let enrolment = Enrolment {
             device: renew.device,
             certificate: renew.certificate.clone(),
@@ -245,6 +271,7 @@ impl Batch<'_> {
             request_id: context.command.request_id,
             earlier,
         };
+
         let details = if self.is_adopted(context, renew.device)? {
             self.end_adoption(renew.device)?;
             issued(&renew.certificate)
@@ -254,6 +281,7 @@ impl Batch<'_> {
             renewal_details(&renew.certificate, newest, presented)
         };
         self.put_enrolment(&enrolment)?;
+
         let action = context.command.body.audit_action();
         self.record(context, action, AuditOutcome::Ok, (renew.device, details).into());
         Ok(Accepted::Enrolled(enrolment_response(&enrolment, false)))
@@ -272,11 +300,13 @@ impl Batch<'_> {
         if self.device(id)?.is_some_and(|device| device.is_shared) {
             return Err(Rejection::DeviceIdShared.into());
         }
+
         let is_configured =
-            context.command.certificate.is_some_and(|shown| shown.agent_ca == Some(0));
+            context.command.certificate.is_some_and(|presented| presented.agent_ca == Some(0));
         if is_configured && (id.is_assigned() || self.has_enrolled(id)?) {
             return Err(Rejection::DeviceIdTaken.into());
         }
+
         Ok(())
     }
 
@@ -320,6 +350,7 @@ impl Batch<'_> {
             let tokens = tokens_from(&self.txn, after, SCAN_RECORDS)?;
             let Some(last) = tokens.last() else { return Ok(()) };
             after = Some(last.id);
+
             for token in &tokens {
                 if token.revoked || self.meta.time > token.expires_at {
                     self.txn.remove(Table::Tokens, &keys::token(token.id))?;
@@ -370,6 +401,7 @@ fn renewal_details(
     let Some(presented) = presented.filter(|presented| newest != Some(*presented)) else {
         return issued(certificate);
     };
+
     let cause = if newest.is_some() { AuditCode::OlderCertificate } else { AuditCode::OtherCa };
     issued(certificate).with(Detail::PresentedCertificate, presented).with(Detail::Cause, cause)
 }

@@ -35,10 +35,11 @@ impl Batch<'_> {
         let imported_by = self.authorize_escrow(context, escrow.device)?;
         let digest = sealed_digest(&escrow.key, escrow.package.as_ref());
         if imported_by.is_none()
-            && let Some(version) = escrow.expected_version.next().filter(|it| it.is_foreign())
+            && let Some(version) = escrow.expected_version.next().filter(|next| next.is_foreign())
         {
             return self.escrow_foreign(context, escrow, version, digest);
         }
+
         let newest_of_id = owning_key(&self.txn, escrow.protector)?;
         if let Some(newest) = &newest_of_id
             && let Some(key) = self.find_identical_escrow(escrow, &digest, newest)?
@@ -48,16 +49,19 @@ impl Batch<'_> {
             }
             return Ok(Accepted::Escrowed(key.receipt()));
         }
+
         if self.earlier_request(context)?.is_some() {
             // An accepted request with this body would have been found as identical, unless its key
             // was deleted since.
             if let Some(deleted) = deleted_key_from(&self.txn, escrow.protector)? {
                 return Err(Rejection::KeyDeleted(deleted.audit_sequence).into());
             }
+
             let table = Table::Keys;
             let what = format!("key {} of a request is missing", escrow.protector.prefix());
             return Err(RuleError::Fault(StoreError::Corrupt { table, what }));
         }
+
         for sealed in [Some(&escrow.key), escrow.package.as_ref()].into_iter().flatten() {
             self.check_epoch(sealed)?;
         }
@@ -66,6 +70,7 @@ impl Batch<'_> {
             return Err(Rejection::ForeignVolume.into());
         }
         check_users(&escrow.users)?;
+
         let device = match self.device(escrow.device)? {
             Some(device) => device,
             None => Arc::new(Device::new(escrow.device, self.meta.time)),
@@ -75,8 +80,10 @@ impl Batch<'_> {
         if !is_own && volume.as_deref().is_some_and(Volume::has_own_key) {
             return Err(Rejection::EscrowedByDevice.into());
         }
+
         let may_skip = is_own && self.meta.restored.is_some();
         let at = next_key(&device, volume.as_deref(), escrow, may_skip)?;
+
         self.mark_if_unknown(context, escrow.device)?;
         if !is_own {
             self.retain_key(context, escrow.device, AuditCode::KeyImported)?;
@@ -99,6 +106,7 @@ impl Batch<'_> {
         if let Some(key) = copies.iter().find(|key| key.device == escrow.device) {
             return Ok(Accepted::Escrowed(key.receipt()));
         }
+
         // The agent's next attempt has another version.
         if copies.iter().any(|key| key.at == at) {
             return Err(Rejection::ForeignVolume.into());
@@ -107,12 +115,16 @@ impl Batch<'_> {
         if self.earlier_request(context)?.is_some() {
             return Err(Rejection::UnknownKey.into());
         }
+
         for sealed in [Some(&escrow.key), escrow.package.as_ref()].into_iter().flatten() {
             self.check_epoch(sealed)?;
         }
         check_users(&escrow.users)?;
-        let device = self.device(escrow.device)?.filter(|it| it.volume(escrow.volume).is_some());
+
+        let device =
+            self.device(escrow.device)?.filter(|known| known.volume(escrow.volume).is_some());
         let device = device.ok_or(Rejection::UnknownVolume)?;
+
         self.mark_if_unknown(context, escrow.device)?;
         let device = self.end_retirement(context, device);
         self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by: None })
@@ -128,6 +140,7 @@ impl Batch<'_> {
         let Some(importer) = Grantee::of(&context.command.actor) else {
             return require_own_device(context, device).map(|()| None);
         };
+
         let permitted = self.authorize(context, Right::ImportKeys)?;
         self.check_device_scope(&permitted, device)?;
         Ok(Some(importer))
@@ -143,6 +156,7 @@ impl Batch<'_> {
         let Some(version) = escrow.expected_version.next() else {
             return Ok(None);
         };
+
         let key = if newest.at.version == version {
             Some(newest.clone())
         } else if newest.at.version > version {
@@ -163,8 +177,10 @@ impl Batch<'_> {
         KeyToStore { at, digest, imported_by }: KeyToStore,
     ) -> RuleResult<Accepted> {
         // The record precedes the device's update, because the key stores the record's position.
-        let (own, known) = (imported_by.is_none(), device.last_contact != Timestamp::default());
-        let describes = (own || !known) && !self.may_be_other_machine(context, &device)?;
+        let is_own = imported_by.is_none();
+        let has_checked_in = device.last_contact != Timestamp::default();
+        let describes =
+            (is_own || !has_checked_in) && !self.may_be_other_machine(context, &device)?;
         let renames = !escrow.host_name.is_empty() && describes;
         let audit_fields = AuditFields {
             device: Some(escrow.device),
@@ -176,23 +192,28 @@ impl Batch<'_> {
             details: imported_by.as_ref().map(|_| kinds(escrow)).unwrap_or_default(),
             ..AuditFields::default()
         };
+
         // First, because the receipt refers to the last audit record, which must be the escrow's.
-        self.claim_volume(context, &device, (escrow.volume, escrow.volume_kind))?;
+        self.claim_volume(context, &device, escrow.volume, escrow.volume_kind)?;
         self.record(context, AuditAction::Escrow, AuditOutcome::Ok, audit_fields);
-        if own && describes {
+
+        if is_own && describes {
             self.count_check_in_after_restore(&device);
         }
-        if own && !at.version.is_foreign() {
+        if is_own && !at.version.is_foreign() {
             self.count_new_key_after_restore(&device)?;
         }
+
         let mut device = self.take_device(device);
-        let is_due = own && self.may_precede_order(&device, escrow)?;
+        let is_due = is_own && self.may_precede_order(&device, escrow)?;
         // An import does not update the description of a device that has checked in itself.
         if describes {
-            update_device_description(&mut device, escrow, own, self.meta.time);
-            self.update_users_before_first_report(&mut device, escrow, own)?;
+            update_device_description(&mut device, escrow, is_own, self.meta.time);
+            self.update_users_before_first_report(&mut device, escrow, is_own)?;
         }
-        let (host_name, users) = (device.host_name.clone(), device.users.clone());
+
+        let host_name = device.host_name.clone();
+        let users = device.users.clone();
         self.restore_volume(&mut device, escrow.volume)?;
         let key = KeyRecord {
             at,
@@ -209,7 +230,7 @@ impl Batch<'_> {
             request_id: context.command.request_id,
             first_disclosed_at: None,
             disclosed_at: None,
-            previous: link_key(&mut device, escrow, at, own, is_due),
+            previous: link_key(&mut device, escrow, at, is_own, is_due),
             imported_by,
             sealed_for: None,
             corrected_to: None,
@@ -220,17 +241,23 @@ impl Batch<'_> {
             is_replaced: false,
             is_undated: false,
             source_volume: None,
-            certificate: context.command.certificate.filter(|_| own).map(|shown| shown.fingerprint),
+            certificate: context
+                .command
+                .certificate
+                .filter(|_| is_own)
+                .map(|presented| presented.fingerprint),
             host_name,
             users,
         };
         self.put_device(device);
-        // The version is later than the volume's, and the id belongs only to this volume, so the record
-        // cannot exist yet.
+
+        // The version is later than the volume's, and the id belongs only to this volume, so the
+        // record cannot exist yet.
         self.txn.insert(Table::Keys, keys::key(at), codec::encode(&key));
         if let Some(package) = &escrow.package {
             self.txn.insert(Table::Packages, keys::key(at), codec::encode(package));
         }
+
         self.remember(context, RememberedResponse::Key(at))?;
         Ok(Accepted::Escrowed(key.receipt()))
     }
@@ -249,31 +276,35 @@ fn link_key(
     device: &mut Device,
     escrow: &Escrow,
     at: KeyRef,
-    own: bool,
+    is_own: bool,
     is_due: bool,
 ) -> Option<KeyRef> {
     if at.version.is_foreign() {
         return device.foreign_key.replace(at);
     }
+
     let new_volume = || Volume::new(escrow.volume, escrow.volume_kind);
     let volume = device.volume_or_insert(escrow.volume, new_volume);
     // The signed evidence states what the device has reported, which an importer must not change.
-    if own || volume.compliance.is_none() {
-        (volume.kind, volume.gone) = (escrow.volume_kind, false);
+    if is_own || volume.compliance.is_none() {
+        volume.kind = escrow.volume_kind;
+        volume.gone = false;
     }
+
     volume.set_rotation_due(is_due);
-    (volume.key_imported, volume.key_missing) = (!own, false);
+    volume.key_imported = !is_own;
+    volume.key_missing = false;
     volume.key.replace(at)
 }
 
 /// Updates the device's host name from an escrow. An escrow is mainly about a key, so
 /// fields that it omits keep their values. An import only fills empty fields and does not count as
 /// contact with the device.
-fn update_device_description(device: &mut Device, escrow: &Escrow, own: bool, now: Timestamp) {
-    if !escrow.host_name.is_empty() && (own || device.host_name.is_empty()) {
+fn update_device_description(device: &mut Device, escrow: &Escrow, is_own: bool, now: Timestamp) {
+    if !escrow.host_name.is_empty() && (is_own || device.host_name.is_empty()) {
         device.rename(&escrow.host_name);
     }
-    if own {
+    if is_own {
         device.last_contact = now;
     }
 }
@@ -302,9 +333,11 @@ fn next_key(
     let next = expected.next().filter(|_| skipped.is_some_and(|count| count <= max_skipped));
     let next = next.filter(|next| next.get() < KeyVersion::FOREIGN.start);
     let version = next.ok_or(Rejection::StaleVersion { expected, current })?;
-    let counts = |one: &&Volume| one.key.is_some() && !one.gone && one.id != escrow.volume;
+
+    let counts = |other: &&Volume| other.key.is_some() && !other.gone && other.id != escrow.volume;
     if device.volumes.iter().filter(counts).count() >= limits::MAX_DEVICE_VOLUMES {
         return Err(Rejection::TooManyVolumes(limits::MAX_DEVICE_VOLUMES + 1).into());
     }
+
     Ok(KeyRef { protector: escrow.protector, version })
 }

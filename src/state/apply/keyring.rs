@@ -27,6 +27,7 @@ impl Batch<'_> {
             let action = AuditAction::Bootstrap;
             return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
         }
+
         if self.meta.cluster.is_some() {
             return match self.earlier_request(context) {
                 Ok(Some(_)) => Ok(Accepted::Bootstrapped),
@@ -38,8 +39,10 @@ impl Batch<'_> {
                 Err(RuleError::Fault(error)) => Err(RuleError::Fault(error)),
             };
         }
+
         bootstrap.version.check(self.supported_version)?;
         bootstrap.version.check_not_obsolete()?;
+
         self.meta.version = bootstrap.version;
         let root = codec::encode(&(bootstrap.cluster, bootstrap.root_check));
         self.txn.put(Table::Keyring, &keys::ROOT.into(), root)?;
@@ -51,6 +54,7 @@ impl Batch<'_> {
             let shares = codec::encode(shares);
             self.txn.put(Table::Keyring, &keys::SHARES.into(), shares)?;
         }
+
         self.put_policy(&PolicyRecord {
             revision: 0,
             policy: bootstrap.disclosure_policy.clone(),
@@ -59,6 +63,7 @@ impl Batch<'_> {
         })?;
         let administrator = bootstrap.administrator.clone().into();
         self.put_grant(context, &administrator, Role::Administrator, &DeviceScope::ALL, None)?;
+
         self.meta.cluster = Some(bootstrap.cluster);
         let audit_fields = context.command.body.audit_fields();
         self.record(context, AuditAction::Bootstrap, AuditOutcome::Ok, audit_fields);
@@ -88,17 +93,21 @@ impl Batch<'_> {
             // before the restore is confirmed.
             return Err(Rejection::Sealed.into());
         }
+
         let next = rotate.epoch.epoch;
         // An epoch key wrapped with a different root key could never be decrypted.
-        let keyring = keyring_from(&self.txn)?.filter(|ring| ring.root_check == rotate.root_check);
+        let keyring =
+            keyring_from(&self.txn)?.filter(|keyring| keyring.root_check == rotate.root_check);
         let last = keyring.and_then(|mut keyring| keyring.epochs.pop());
         let last = last.filter(|last| last.epoch < next).ok_or(Rejection::KeyringChanged)?;
+
         // The proposer cannot decide this, because a concurrent rotation may have changed the
         // suite.
         let suite = rotate.epoch.public_key.suite();
         if suite.is_downgrade_from(last.public_key.suite()) && !rotate.allow_downgrade {
             return Err(Rejection::SuiteDowngrade.into());
         }
+
         let epoch = codec::encode(&rotate.epoch);
         self.txn.put(Table::Keyring, &keys::epoch(next), epoch)?;
         self.meta.needs_epoch &= !follows_rollback;
@@ -111,19 +120,23 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeKeyring)? {
             return Ok(accepted);
         }
+
         if self.meta.sealed {
             return Err(Rejection::Sealed.into());
         }
+
         let keyring = keyring_from(&self.txn)?.filter(|keyring| {
             keyring.root_check == rekey.replaces
                 && keyring.epochs.len() == rekey.epochs.len()
                 && keyring.agent_cas.len() == rekey.agent_cas.len()
         });
         let keyring = keyring.ok_or(Rejection::KeyringChanged)?;
+
         let root = codec::encode(&(keyring.cluster, rekey.root_check));
         self.txn.put(Table::Keyring, &keys::ROOT.into(), root)?;
         let signer = Signer { private_key: rekey.signer.clone(), ..keyring.signer };
         self.txn.put(Table::Keyring, &keys::SIGNER.into(), codec::encode(&signer))?;
+
         for (epoch, private_key) in keyring.epochs.into_iter().zip(&rekey.epochs) {
             let epoch = EpochRecord { private_key: private_key.clone(), ..epoch };
             let value = codec::encode(&epoch);
@@ -134,6 +147,7 @@ impl Batch<'_> {
             let value = codec::encode(&ca);
             self.txn.put(Table::Keyring, &keys::agent_ca(ca.number), value)?;
         }
+
         match &rekey.shares {
             Some(shares) => {
                 let shares = codec::encode(shares);
@@ -141,6 +155,7 @@ impl Batch<'_> {
             }
             None => self.txn.remove(Table::Keyring, &keys::SHARES.into())?,
         }
+
         self.finish_change(context, true)
     }
 
@@ -155,15 +170,18 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeKeyring)? {
             return Ok(accepted);
         }
+
         let signer = self.signer()?.ok_or(Rejection::KeyringChanged)?;
         if signer.chain == renew.chain {
             return self.finish_change(context, false);
         }
+
         // If the current certificate is not the expected one, its key may not match the new
         // certificate.
         if signer.chain.first().map(|der| Fingerprint::of(der)) != Some(renew.replaces) {
             return Err(Rejection::KeyringChanged.into());
         }
+
         let signer = Signer { chain: renew.chain.clone(), ..signer };
         self.txn.put(Table::Keyring, &keys::SIGNER.into(), codec::encode(&signer))?;
         self.finish_change(context, true)

@@ -61,7 +61,7 @@ impl Batch<'_> {
         match step {
             NetworkUnlock::Create { device, key } => self.create_binding(context, *device, *key),
             NetworkUnlock::Report { device, binding, status, cause } => {
-                self.report_binding(context, (*device, *binding), *status, cause)
+                self.report_binding(context, *device, *binding, *status, cause)
             }
             NetworkUnlock::Revoke { device, binding } => {
                 self.revoke_on_request(context, *device, *binding)
@@ -85,11 +85,16 @@ impl Batch<'_> {
         if let Some(request) = self.earlier_request(context)? {
             return Ok(request.repeated_change_response());
         }
-        device_unlock_refusal(&self.txn, &unlock_scope_from(&self.txn)?, id)?
-            .map_or(Ok(()), Err)?;
+
+        if let Some(rejection) =
+            device_unlock_refusal(&self.txn, &unlock_scope_from(&self.txn)?, id)?
+        {
+            return Err(rejection.into());
+        }
         if self.meta.sealed {
             return Err(Rejection::Sealed.into());
         }
+
         let device = self.sole_machine(context, id)?;
         // A removable volume can have restrictions that its device lacks.
         let is_bindable = device.volume(key.volume).is_some_and(|volume| {
@@ -98,26 +103,30 @@ impl Batch<'_> {
                 && !volume.gone
                 && volume.kind != VolumeKind::RemovableData
         });
-        // With too many links, the loss of any device in the cluster would stop this machine's boot.
+        // With too many links, the loss of any device in the cluster would stop this machine's
+        // boot.
         if !is_bindable || device_restrictions(&self.txn, id)?.truncated {
             return Err(Rejection::NotBindable.into());
         }
-        let mut all = bindings_from(&self.txn, id)?;
-        let revoked = all.bindings.iter().filter(|one| one.revoked_at.is_some()).count();
-        if all.bindings.len() - revoked >= limits::MAX_DEVICE_BINDINGS {
-            return Err(Rejection::TooManyBindings(all.bindings.len() - revoked).into());
+
+        let mut stored = bindings_from(&self.txn, id)?;
+        let revoked = stored.bindings.iter().filter(|binding| binding.revoked_at.is_some()).count();
+        if stored.bindings.len() - revoked >= limits::MAX_DEVICE_BINDINGS {
+            return Err(Rejection::TooManyBindings(stored.bindings.len() - revoked).into());
         }
+
         // A device must not be able to remove its last answer from its evidence.
-        let answer = |one: &NetworkBinding| one.last_answer().map(|answer| answer.audit_sequence);
-        let last = all.bindings.iter().filter_map(answer).max().unwrap_or_default();
-        let oldest = all
-            .bindings
-            .extract_if(.., |one| one.revoked_at.is_some() && answer(one) != Some(last));
+        let answer =
+            |binding: &NetworkBinding| binding.last_answer().map(|answer| answer.audit_sequence);
+        let last = stored.bindings.iter().filter_map(answer).max().unwrap_or_default();
+        let oldest = stored.bindings.extract_if(.., |binding| {
+            binding.revoked_at.is_some() && answer(binding) != Some(last)
+        });
         oldest.take(revoked.saturating_sub(MAX_REVOKED_BINDINGS)).for_each(drop);
 
         let mut servers = unlock_addresses_from(&self.txn, &self.meta)?;
         servers.truncate(limits::MAX_BINDING_SERVERS);
-        all.bindings.push(NetworkBinding {
+        stored.bindings.push(NetworkBinding {
             key,
             created_at: self.meta.time,
             certificate: context.command.certificate,
@@ -128,7 +137,8 @@ impl Batch<'_> {
             requests: Vec::new(),
             servers,
         });
-        self.put_bindings(id, &all)?;
+
+        self.put_bindings(id, &stored)?;
         self.finish_change(context, true)
     }
 
@@ -137,16 +147,19 @@ impl Batch<'_> {
     fn report_binding(
         &mut self,
         context: &Context<'_>,
-        (device, id): (DeviceId, BindingId),
+        device: DeviceId,
+        id: BindingId,
         status: BindingStatus,
         cause: &Text,
     ) -> RuleResult<Accepted> {
         require_own_device(context, device)?;
         self.sole_machine(context, device)?;
-        let mut all = bindings_from(&self.txn, device)?;
-        let ids = all.bindings.iter().map(|one| one.key.id);
-        let older: Vec<_> = ids.take_while(|one| *one != id).collect();
-        let binding = all.get_mut(id).ok_or(Rejection::UnknownBinding)?;
+
+        let mut stored = bindings_from(&self.txn, device)?;
+        let ids = stored.bindings.iter().map(|binding| binding.key.id);
+        let older: Vec<_> = ids.take_while(|other| *other != id).collect();
+        let binding = stored.get_mut(id).ok_or(Rejection::UnknownBinding)?;
+
         // The agent removes the previous key slot once a passed test is accepted.
         if binding.revoked_at.is_some() && status != BindingStatus::Removed {
             return Err(Rejection::BindingRevoked.into());
@@ -154,20 +167,26 @@ impl Batch<'_> {
         if binding.status == status && binding.cause == *cause {
             return Ok(Accepted::Done { changed: false });
         }
-        (binding.status, binding.cause) = (status, cause.clone());
+
+        binding.status = status;
+        binding.cause = cause.clone();
         let key = binding.key;
-        self.put_bindings(device, &all)?;
+        self.put_bindings(device, &stored)?;
+
         if status == BindingStatus::Removed {
-            self.revoke_bindings(context, device, Some(AuditCode::BindingRemoved), |one| {
-                one.id == id
+            self.revoke_bindings(context, device, Some(AuditCode::BindingRemoved), |candidate| {
+                candidate.id == id
             })?;
         } else {
             let fields = binding_fields(device, &key, AuditDetails::of(Detail::TestResult, status));
             self.record(context, AuditAction::BindingTest, AuditOutcome::Ok, fields);
-            self.revoke_bindings(context, device, Some(AuditCode::BindingReplaced), |one| {
-                status.is_tested() && one.volume == key.volume && older.contains(&one.id)
+            self.revoke_bindings(context, device, Some(AuditCode::BindingReplaced), |candidate| {
+                status.is_tested()
+                    && candidate.volume == key.volume
+                    && older.contains(&candidate.id)
             })?;
         }
+
         Ok(Accepted::Done { changed: true })
     }
 
@@ -180,11 +199,13 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
+
         self.device(device)?.ok_or(Rejection::UnknownDevice)?;
         if let Some(id) = binding {
             bindings_from(&self.txn, device)?.get(id).ok_or(Rejection::UnknownBinding)?;
         }
-        let is_named = |one: &BindingKey| binding.is_none_or(|id| id == one.id);
+
+        let is_named = |key: &BindingKey| binding.is_none_or(|id| id == key.id);
         let changed = self.revoke_bindings(context, device, None, is_named)?;
         self.remember(context, RememberedResponse::GrantedChanged(changed))?;
         Ok(Accepted::Done { changed })
@@ -199,16 +220,19 @@ impl Batch<'_> {
         id: BindingId,
     ) -> RuleResult<Accepted> {
         let node = require_node(context)?;
-        let (mut all, address) = (bindings_from(&self.txn, device)?, context.command.address);
-        let Some(binding) = all.get(id) else { return Ok(Accepted::Nothing) };
-        let decision = decide_unlock(&self.txn, &self.meta, device, &all, binding, address)?;
+
+        let mut stored = bindings_from(&self.txn, device)?;
+        let address = context.command.address;
+        let Some(binding) = stored.get(id) else { return Ok(Accepted::Nothing) };
+        let decision = decide_unlock(&self.txn, &self.meta, device, &stored, binding, address)?;
         if decision.is_audited {
             return Ok(Accepted::Nothing);
         }
+
         let fields = binding_fields(device, &binding.key, AuditDetails::default());
         self.record(context, AuditAction::NetworkUnlock, decision.outcome(), fields);
 
-        let binding = all.get_mut(id).ok_or(Rejection::UnknownBinding)?;
+        let binding = stored.get_mut(id).ok_or(Rejection::UnknownBinding)?;
         binding.requests.push(AuditedRequest {
             at: self.meta.time,
             verified_ms: self.meta.verified_ms(),
@@ -217,7 +241,9 @@ impl Batch<'_> {
             audit_sequence: self.meta.audit.sequence,
         });
         let last = binding.last_answer().map(|answer| answer.audit_sequence);
-        binding.requests.retain(|it| it.is_recent(&self.meta) || Some(it.audit_sequence) == last);
+        binding.requests.retain(|request| {
+            request.is_recent(&self.meta) || Some(request.audit_sequence) == last
+        });
 
         let servers = unlock_addresses_from(&self.txn, &self.meta)?;
         if decision.result.is_ok()
@@ -225,41 +251,44 @@ impl Batch<'_> {
         {
             binding.record_reached_server(server);
         }
-        self.put_bindings(device, &all)?;
+
+        self.put_bindings(device, &stored)?;
         Ok(Accepted::Recorded)
     }
 
     fn announce_address(&mut self, context: &Context<'_>, address: &Text) -> RuleResult<Accepted> {
-        let own = UnlockAddress { node: require_node(context)?, address: address.clone() };
+        let announced = UnlockAddress { node: require_node(context)?, address: address.clone() };
         let mut servers = unlock_addresses_from(&self.txn, &self.meta)?;
-        if servers.contains(&own) || !self.meta.members.contains(&own.node) {
+        if servers.contains(&announced) || !self.meta.members.contains(&announced.node) {
             return Ok(Accepted::Done { changed: false });
         }
-        servers.retain(|server| server.node != own.node);
-        servers.push(own);
+
+        servers.retain(|server| server.node != announced.node);
+        servers.push(announced);
         servers.sort_by_key(|server| server.node);
         let value = codec::encode(&UnlockAddresses { servers });
         self.txn.put(Table::Controls, &keys::UNLOCK_ADDRESSES.into(), value)?;
+
         let body = &context.command.body;
         self.record(context, body.audit_action(), AuditOutcome::Ok, body.audit_fields());
         Ok(Accepted::Done { changed: true })
     }
 
-    /// Revokes the bindings of a lost machine's merged records, and of a record that has claimed one
-    /// of its disks. A claim restricts only the claimant, so earlier holders are left alone.
+    /// Revokes the bindings of a lost machine's merged records, and of a record that has claimed
+    /// one of its disks. A claim restricts only the claimant, so earlier holders are left alone.
     pub(super) fn revoke_lost_bindings(
         &mut self,
         context: &Context<'_>,
         device: DeviceId,
     ) -> Result<(), StoreError> {
-        let why = Some(AuditCode::DeviceLost);
+        let code = Some(AuditCode::DeviceLost);
         for record in merge_family(&self.txn, device)? {
-            self.revoke_bindings(context, record.id, why, |_| true)?;
+            self.revoke_bindings(context, record.id, code, |_| true)?;
             for volume in &record.volumes {
                 if let Some(other) = volume.moved_to
                     && device_restrictions(&self.txn, other)?.lost.is_some()
                 {
-                    self.revoke_bindings(context, other, why, |one| one.volume == volume.id)?;
+                    self.revoke_bindings(context, other, code, |key| key.volume == volume.id)?;
                 }
             }
         }
@@ -277,19 +306,19 @@ impl Batch<'_> {
         let end = self.meta.accepted_time().as_millis().saturating_add(period_ms);
         let claimant = device.volume(volume).and_then(|volume| volume.moved_to);
         for holder in claimant.into_iter().chain([device.id]) {
-            let mut all = bindings_from(&self.txn, holder)?;
-            for binding in &mut all.bindings {
+            let mut stored = bindings_from(&self.txn, holder)?;
+            for binding in &mut stored.bindings {
                 if binding.key.volume == volume && binding.revoked_at.is_none() {
                     binding.expires_at.get_or_insert(Timestamp::from_millis(end));
                 }
             }
-            self.put_bindings(holder, &all)?;
+            self.put_bindings(holder, &stored)?;
         }
         Ok(())
     }
 
-    /// Rejects a change of bindings while several machines may act as the device, because they would
-    /// revoke each other's bindings. Returns the device's record.
+    /// Rejects a change of bindings while several machines may act as the device, because they
+    /// would revoke each other's bindings. Returns the device's record.
     fn sole_machine(&mut self, context: &Context<'_>, id: DeviceId) -> RuleResult<Arc<Device>> {
         let device = self.device(id)?.ok_or(Rejection::UnknownDevice)?;
         if device.has_clones() || self.may_be_other_machine(context, &device)? {
@@ -303,29 +332,43 @@ impl Batch<'_> {
         &mut self,
         context: &Context<'_>,
         device: DeviceId,
-        why: Option<AuditCode>,
+        code: Option<AuditCode>,
         is_selected: impl Fn(&BindingKey) -> bool,
     ) -> Result<bool, StoreError> {
-        let (mut all, mut changed) = (bindings_from(&self.txn, device)?, false);
-        for binding in &mut all.bindings {
+        let mut stored = bindings_from(&self.txn, device)?;
+        let mut changed = false;
+        for binding in &mut stored.bindings {
             if binding.revoked_at.is_none() && is_selected(&binding.key) {
-                (binding.revoked_at, changed) = (Some(self.meta.time), true);
+                binding.revoked_at = Some(self.meta.time);
+                changed = true;
+
                 let fields =
-                    binding_fields(device, &binding.key, why.map(cause).unwrap_or_default());
+                    binding_fields(device, &binding.key, code.map(cause).unwrap_or_default());
                 self.record(context, AuditAction::BindingRevoke, AuditOutcome::Ok, fields);
             }
         }
-        self.put_bindings(device, &all)?;
+
+        self.put_bindings(device, &stored)?;
         Ok(changed)
     }
 
-    /// Stores a device's bindings, and marks their volumes, because a verdict reads only the device.
-    fn put_bindings(&mut self, device: DeviceId, all: &DeviceBindings) -> Result<(), StoreError> {
-        if all.bindings.is_empty() {
+    /// Stores a device's bindings, and marks their volumes, because a verdict reads only the
+    /// device.
+    fn put_bindings(
+        &mut self,
+        device: DeviceId,
+        stored: &DeviceBindings,
+    ) -> Result<(), StoreError> {
+        if stored.bindings.is_empty() {
             return Ok(());
         }
-        let is_bound =
-            |id| all.bindings.iter().any(|it| it.key.volume == id && it.revoked_at.is_none());
+
+        let is_bound = |id| {
+            stored
+                .bindings
+                .iter()
+                .any(|binding| binding.key.volume == id && binding.revoked_at.is_none())
+        };
         if let Some(known) = self.device(device)?
             && known.volumes.iter().any(|volume| volume.is_bound != is_bound(volume.id))
         {
@@ -334,6 +377,7 @@ impl Batch<'_> {
             self.put_device(changed);
             self.flush_devices()?;
         }
-        self.txn.put(Table::Bindings, &keys::device(device), codec::encode(all))
+
+        self.txn.put(Table::Bindings, &keys::device(device), codec::encode(stored))
     }
 }

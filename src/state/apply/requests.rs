@@ -22,6 +22,7 @@ impl Batch<'_> {
         if bug_injection::is(InjectedBug::RepeatsForgotten) {
             return Ok(None);
         }
+
         let Some(sequence) = self.requests.sequence(&command.actor, command.request_id) else {
             return Ok(None);
         };
@@ -50,6 +51,7 @@ impl Batch<'_> {
         if context.is_released || context.is_dry_run {
             return Ok(());
         }
+
         let command = context.command;
         let request = RequestRecord {
             actor: command.actor.clone(),
@@ -58,12 +60,15 @@ impl Batch<'_> {
             time: self.meta.time,
             answer,
         };
+
         let sequence = self.meta.requests.end;
-        let (key, value) = (keys::sequence(sequence), codec::encode(&request));
+        let key = keys::sequence(sequence);
+        let value = codec::encode(&request);
         let digest = Digest::of_record(Table::Requests, &key, &value);
         self.txn.insert(Table::Requests, key, value);
         self.requests.push(sequence, request, digest);
         self.meta.requests.end = sequence + 1;
+
         while self.meta.requests.end - self.meta.requests.start > self.max_remembered_requests {
             self.evict_request(self.meta.requests.start)?;
             self.meta.requests.start += 1;

@@ -24,6 +24,7 @@ impl Batch<'_> {
         if let Some(restored) = self.meta.unconfirmed_restore() {
             return Err(Rejection::RestoreUnconfirmed(restored.state_time).into());
         }
+
         let changed = match step {
             RetentionStep::CountDay => self.count_waiting_day(),
             RetentionStep::AdvanceDeletion(id) => self.advance_deletion(context, *id)?,
@@ -39,18 +40,21 @@ impl Batch<'_> {
         if archive.last == start {
             return Ok(false);
         }
+
         let now = context.command.time;
         let prefix = droppable_prefix_from(&self.txn, &self.meta, &archive.feeds, now)?;
         let last = prefix.records.iter().find(|record| record.sequence == archive.last.sequence);
         let last = last
             .filter(|last| last.head() == archive.last && archive.first == start.sequence + 1)
             .ok_or(Rejection::ArchiveNotDroppable)?;
+
         for sequence in archive.first..=last.sequence {
             self.txn.remove(Table::Audit, &keys::sequence(sequence))?;
         }
         let key = keys::archive_file(archive.file.name.as_str());
         self.txn.put(Table::Controls, &key, crate::codec::encode(&archive.file))?;
         self.meta.archived = Some(ArchivedAudit { last: archive.last, time: last.time });
+
         let audit_fields = context.command.body.audit_fields();
         self.record(context, AuditAction::AuditArchive, AuditOutcome::Ok, audit_fields);
         Ok(true)

@@ -81,7 +81,7 @@ struct CommandHeader {
 
 /// Returns the time of a log entry without decoding the rest, or `None` if it cannot be decoded.
 pub fn command_time(bytes: &Bytes) -> Option<Timestamp> {
-    from_bytes::<CommandHeader>(bytes).ok().map(|stamp| Timestamp::from_millis(stamp.time_ms))
+    from_bytes::<CommandHeader>(bytes).ok().map(|header| Timestamp::from_millis(header.time_ms))
 }
 
 /// A command, the SHA-256 of its body as encoded in the log entry, and the leader's clocks.
@@ -98,14 +98,18 @@ pub fn check_entry(
     active: StateVersion,
 ) -> Result<Option<StateVersion>, CodecError> {
     let (command, ..) = decode_entry(bytes, active)?;
+
     if let CommandBody::SetCompliancePolicy(set) = &command.body {
         CompliancePolicy::parse(set.text.as_str())?;
     }
-    if matches!(&command.body, CommandBody::Bootstrap(new) if new.version < StateVersion::OLDEST) {
+    if let CommandBody::Bootstrap(bootstrap) = &command.body
+        && bootstrap.version < StateVersion::OLDEST
+    {
         return Err(FieldError::new("version", "is older than this program's rules").into());
     }
-    let CommandBody::RaiseVersion(to) = command.body else { return Ok(None) };
-    Ok((to > active).then_some(to))
+
+    let CommandBody::RaiseVersion(version) = command.body else { return Ok(None) };
+    Ok((version > active).then_some(version))
 }
 
 /// Decodes the command of a log entry for a state of the version `active`.
@@ -131,6 +135,7 @@ fn decode_parts(bytes: &Bytes) -> Result<DecodedEntry, CodecError> {
         salt: Codec::from_stored(command.salt, "salt")?,
         body: Codec::from_stored(from_bytes::<pb::CommandBody>(&command.body)?, "body")?,
     };
+
     // The portal fetches a key package by repeating the disclosure, which must not use a second
     // approval or count against the quota again.
     if let CommandBody::Disclose(disclose) = &command.body
@@ -140,6 +145,7 @@ fn decode_parts(bytes: &Bytes) -> Result<DecodedEntry, CodecError> {
         let digest = sha256(&to_bytes::<pb::CommandBody>(&key_only.to_stored()));
         return Ok((command, digest, reading));
     }
+
     Ok((command, digest, reading))
 }
 
@@ -249,9 +255,11 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
         let fits = keys.len() <= limits::MAX_IMPORTED_KEYS;
         return ensure(fits, "keys", "are more than one entry may hold");
     }
+
     if let CommandBody::LinkCredentials { credentials } = body {
         return Person::check(credentials);
     }
+
     let CommandBody::Grant { grantee, role, reach, .. } = body else { return Ok(()) };
     Grant::check(grantee, *role, reach)
 } }
@@ -297,8 +305,8 @@ message! {
     RequestExemption = RequestExemption { subject, reason; device: device_id };
     StateChange = StateChange { transition, reason; device: device_id };
     DayTotal = DayTotal { day, counts, policy_version, index } check |total| {
-        let fit = total.counts.len() == ComplianceStatus::ALL.len();
-        ensure(fit, "counts", "are not one for each status")
+        let fits = total.counts.len() == ComplianceStatus::ALL.len();
+        ensure(fits, "counts", "are not one for each status")
     };
     Forwarded = Forwarded { file, syslog, webhook, mail, mail_pending };
     KeepSession = KeepSession { number, digest, accounts };
@@ -326,7 +334,9 @@ message! {
     DecideExemption = DecideExemption {
         subject, approve, days, reason; device: device_id, seen: seen_sequence,
     };
-    RefusalCount = RefusalCount { actor, actor_name, action, reason, count, address; device: device_id };
+    RefusalCount = RefusalCount {
+        actor, actor_name, action, reason, count, address; device: device_id,
+    };
 
     Unseal = Unseal { seals; by: (node, shares, given_by) };
     Rotate = Rotate { root_check, epoch, allow_downgrade };
@@ -339,8 +349,8 @@ message! {
     RenewSigner = RenewSigner { replaces, chain }
         check |renew| ensure(!renew.chain.is_empty(), "chain", "is empty");
     Reseal = Reseal { epoch, keys } check |reseal| {
-        let fit = reseal.keys.len() <= limits::MAX_RESEALED_KEYS;
-        ensure(fit, "keys", "are more than one entry may hold")
+        let fits = reseal.keys.len() <= limits::MAX_RESEALED_KEYS;
+        ensure(fits, "keys", "are more than one entry may hold")
     };
     ResealedKey = ResealedKey { replaces, sealed, package; at: key };
 
@@ -380,7 +390,8 @@ by_hand! {
     Vec<ImportedKey> = pb::ImportKeys {
         to |keys| pb::ImportKeys { keys: keys.to_stored() },
         from |import, field| checked(Self::from_stored(import.keys, field)?, |keys| {
-            ensure(keys.len() <= limits::MAX_IMPORTED_KEYS, "keys", "are more than one entry may hold")
+            let fits = keys.len() <= limits::MAX_IMPORTED_KEYS;
+            ensure(fits, "keys", "are more than one entry may hold")
         }),
     }
     Vec<CheckIn> = pb::CheckIns {
@@ -392,7 +403,9 @@ by_hand! {
     }
     // Stored as the fingerprint, which is empty if there was no certificate, and the issuer.
     Option<PresentedCertificate> = (Bytes, Option<u32>) {
-        to |shown| shown.map(|one| (one.fingerprint.to_stored(), one.agent_ca)).unwrap_or_default(),
+        to |certificate| certificate
+            .map(|certificate| (certificate.fingerprint.to_stored(), certificate.agent_ca))
+            .unwrap_or_default(),
         from |(fingerprint, agent_ca), field| {
             let fingerprint: Option<Fingerprint> = Codec::from_stored(fingerprint, field)?;
             Ok(fingerprint.map(|fingerprint| PresentedCertificate { fingerprint, agent_ca }))
@@ -408,7 +421,7 @@ by_hand! {
     }
     // Stored as the node, the key share numbers, and the node that sent the root key.
     UnsealedBy = (u64, Bytes, u64) {
-        to |by| match by {
+        to |unsealed_by| match unsealed_by {
             Self::Order => Default::default(),
             Self::Shares { node, numbers } => (node.get(), numbers.clone().into(), 0),
             Self::Peer { node, giver } => (node.get(), Bytes::new(), giver.get()),
@@ -419,11 +432,12 @@ by_hand! {
                 0 => return Ok(Self::Order),
                 node => NodeId::new(node),
             };
-            let by = match given_by {
+
+            let unsealed_by = match given_by {
                 0 => Self::Shares { node, numbers: shares.into() },
                 giver => Self::Peer { node, giver: NodeId::new(giver) },
             };
-            checked(by, |_| ensure(fits, "shares", "are more than there may be"))
+            checked(unsealed_by, |_| ensure(fits, "shares", "are more than there may be"))
         },
     }
 }
@@ -432,8 +446,8 @@ by_hand! {
     Vec<DeviceId> = pb::SilentDevices {
         to |devices| pb::SilentDevices { device_ids: devices.to_stored() },
         from |stored, _| checked(Self::from_stored(stored.device_ids, "device_ids")?, |devices| {
-            let fit = devices.len() <= limits::MAX_RETIREMENTS_PER_STEP;
-            ensure(fit, "device_ids", "are more than one command may retire")
+            let fits = devices.len() <= limits::MAX_RETIREMENTS_PER_STEP;
+            ensure(fits, "device_ids", "are more than one command may retire")
         }),
     }
 }

@@ -23,6 +23,7 @@ pub(crate) fn check_content(
     let inactive = additions.partition_point(|(version, _)| *version <= active);
     let mut content = Content { additions: additions.split_at(inactive).1, needs: active };
     content.message(&schema::COMMAND, command)?;
+
     if content.needs > active {
         return Err(CodecError::NewerState { needs: content.needs, has: active });
     }
@@ -47,6 +48,7 @@ impl Content<'_> {
                 return Err(CodecError::UnknownField { message: message.name, number });
             };
             self.note(Item::Field(field.name));
+
             let length = match wire_type {
                 WireType::Varint => {
                     self.number(field, varint(&mut bytes)?)?;
@@ -57,6 +59,7 @@ impl Content<'_> {
                 WireType::LengthDelimited => usize::try_from(varint(&mut bytes)?).ok(),
                 WireType::StartGroup | WireType::EndGroup => None,
             };
+
             let parts = length.and_then(|length| bytes.split_at_checked(length));
             let (value, rest) = parts.ok_or_else(|| FieldError::new(field.name, "is malformed"))?;
             self.value(field, value)?;
@@ -70,6 +73,7 @@ impl Content<'_> {
             self.note(Item::Number(field.name, number));
             return Ok(());
         };
+
         let value = i32::try_from(number).unwrap_or(i32::MAX);
         let Some(&(_, name)) = values.iter().find(|(known, _)| *known == value) else {
             return Err(CodecError::UnknownEnum { field: field.name, value });
@@ -98,6 +102,7 @@ impl Content<'_> {
                 let text = std::str::from_utf8(bytes);
                 let text = text.map_err(|_| FieldError::new(field.name, "must be UTF-8"))?;
                 self.note(Item::Text(field.name, text));
+
                 // Only the leader refuses an invalid policy. No rule reads the text, and a server
                 // must not stop because it has another version of the TOML parser.
                 if field.name == "SetCompliancePolicy.text"
@@ -123,7 +128,9 @@ impl Content<'_> {
 
     /// Other kinds of details can have the text of a later code, which an older leader accepts.
     fn detail(&mut self, detail: &pb::AuditDetail) {
-        if Detail::ALL.iter().any(|it| it.kind() == DetailKind::Code && it.name() == detail.name) {
+        let is_code =
+            |known: &Detail| known.kind() == DetailKind::Code && known.name() == detail.name;
+        if Detail::ALL.iter().any(is_code) {
             self.note(Item::Code(&detail.value));
         }
     }

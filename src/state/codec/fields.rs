@@ -47,9 +47,9 @@ pub(super) fn required<T>(part: Option<T>, field: &'static str) -> Result<T, Cod
 pub(super) fn ensure(
     condition: bool,
     field: &'static str,
-    what: &'static str,
+    problem: &'static str,
 ) -> Result<(), FieldError> {
-    if condition { Ok(()) } else { Err(FieldError::new(field, what)) }
+    if condition { Ok(()) } else { Err(FieldError::new(field, problem)) }
 }
 
 /// Returns the value if it passes `check`.
@@ -112,7 +112,9 @@ macro_rules! message {
 /// Like `message!`, for table values that have some fields in the record's key, from which the
 /// given function parses them.
 macro_rules! keyed {
-    ($($type:ident[$($id:ident),+: $read:path] = $message:ident $fields:tt $(check $check:expr)?;)+) => {$(
+    ($(
+        $type:ident[$($id:ident),+: $read:path] = $message:ident $fields:tt $(check $check:expr)?;
+    )+) => {$(
         #[allow(unused_parens, reason = "one field, or several in parentheses")]
         impl TableValue for $type {
             fn encode(&self) -> Bytes {
@@ -280,8 +282,8 @@ macro_rules! empty_is_none {
             }
 
             fn from_stored(stored: $stored, field: &'static str) -> Result<Self, CodecError> {
-                let there = Some(stored).filter(|stored| *stored != <$stored>::default());
-                there.map(|stored| T::from_stored(stored, field)).transpose()
+                let present = Some(stored).filter(|stored| *stored != <$stored>::default());
+                present.map(|stored| T::from_stored(stored, field)).transpose()
             }
         }
     )+};
@@ -293,13 +295,15 @@ empty_is_none!(Bytes, String, u64);
 /// event happens.
 impl<T: Codec<S>, S> Codec<(Option<S>, u64)> for Option<(T, Timestamp)> {
     fn to_stored(&self) -> (Option<S>, u64) {
-        let (what, at) = self.as_ref().map(|(what, at)| (what.to_stored(), at.as_millis())).unzip();
-        (what, at.unwrap_or_default())
+        match self {
+            Some((event, at)) => (Some(event.to_stored()), at.as_millis()),
+            None => (None, 0),
+        }
     }
 
-    fn from_stored((what, at): (Option<S>, u64), field: &'static str) -> Result<Self, CodecError> {
-        let at = Timestamp::from_millis(at);
-        what.map(|what| Ok((T::from_stored(what, field)?, at))).transpose()
+    fn from_stored((event, at): (Option<S>, u64), field: &'static str) -> Result<Self, CodecError> {
+        let Some(event) = event else { return Ok(None) };
+        Ok(Some((T::from_stored(event, field)?, Timestamp::from_millis(at))))
     }
 }
 
@@ -311,7 +315,7 @@ macro_rules! lists {
             }
 
             fn from_stored(stored: Vec<S>, field: &'static str) -> Result<Self, CodecError> {
-                stored.into_iter().map(|one| T::from_stored(one, field)).collect()
+                stored.into_iter().map(|item| T::from_stored(item, field)).collect()
             }
         }
     )+};

@@ -82,7 +82,9 @@ keyed! {
     Grant[grantee, role: parse_grant_key] = Grant {
         granted_by, name; reach: groups, granted_at: granted_at_ms,
     } check |grant| Grant::check(&grant.grantee, grant.role, &grant.reach);
-    Denial[subject: parse_denial_key] = Denial { denied_by, reason, joining_node; denied_at: denied_at_ms };
+    Denial[subject: parse_denial_key] = Denial {
+        denied_by, reason, joining_node; denied_at: denied_at_ms,
+    };
     Token[id: TokenId::from_slice] = Token {
         digest, used, issued_by, certificate, revoked;
         binding: (group, count), issued_at: issued_at_ms, expires_at: expires_at_ms,
@@ -158,8 +160,8 @@ message! {
         groups, restricting, without_imports;
         unconfirmed_merges: unconfirmed_merge_ids,
     } check |groups| {
-        let fit = groups.groups.len() <= limits::MAX_DEVICE_GROUPS;
-        ensure(fit, "groups", "are more than a device may be in")
+        let fits = groups.groups.len() <= limits::MAX_DEVICE_GROUPS;
+        ensure(fits, "groups", "are more than a device may be in")
     };
     DeviceClaims = DeviceClaims {
         host_name, users, last_unlock_change, reported_claim_count;
@@ -224,6 +226,7 @@ fn check_counter_bounds(meta: &StateMeta) -> Result<(), FieldError> {
         ("keys_deleted", meta.keys_deleted),
         ("waiting_days", meta.waiting_days),
     ];
+
     counts.into_iter().try_for_each(|(field, count)| {
         ensure(count <= u64::MAX / 2, field, "is more than any state comes to")
     })
@@ -245,8 +248,8 @@ by_hand! {
         from |stored, _| {
             let spans = stored.into_iter().map(|tally| (tally.span, tally.count)).collect();
             checked(Self(spans), |tally| {
-                let ascend = tally.0.is_sorted_by(|(a, _), (b, _)| a < b);
-                ensure(ascend, "span", "must be greater than the one before")
+                let is_ascending = tally.0.is_sorted_by(|(a, _), (b, _)| a < b);
+                ensure(is_ascending, "span", "must be greater than the one before")
             })
         },
     }
@@ -318,8 +321,8 @@ fn change_id(key: &[u8]) -> Result<u64, CodecError> {
 
 /// Parses the sequence number from a key of a sequential table.
 pub(crate) fn sequence_from(key: &[u8]) -> Result<u64, CodecError> {
-    let eight = key.try_into().map_err(|_| FieldError::new("sequence", "must have 8 bytes"))?;
-    Ok(u64::from_be_bytes(eight))
+    let bytes = key.try_into().map_err(|_| FieldError::new("sequence", "must have 8 bytes"))?;
+    Ok(u64::from_be_bytes(bytes))
 }
 
 /// Returns the record key of a grant: the grantee, a zero byte and the role's number.
@@ -335,6 +338,7 @@ fn parse_grant_key(key: &[u8]) -> Result<(Grantee, Role), CodecError> {
     let Some((role, [grantee @ .., 0])) = key.split_last() else {
         return Err(CodecError::Missing("grantee and role"));
     };
+
     let grantee =
         std::str::from_utf8(grantee).map_err(|_| FieldError::new("grantee", "must be UTF-8"))?;
     Ok((grantee.parse()?, Role::from_stored(i32::from(*role), "role")?))

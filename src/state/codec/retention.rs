@@ -61,7 +61,7 @@ fn current_settings(
 
 by_hand! {
     Destination = String {
-        to |to| to.as_str().to_owned(),
+        to |destination| destination.as_str().to_owned(),
         from |name, field| {
             Ok(Self::parse(&name).ok_or(FieldError::new(field, "is not a destination"))?)
         },

@@ -151,8 +151,8 @@ by_hand! {
         to |text| text.as_str().to_owned(),
         // Details and problems are free text. Every other field has the length limit of a name.
         from |text, field| {
-            let detail = matches!(field, "detail" | "problem");
-            Ok(if detail { Self::free(field, text)? } else { Self::name(field, text)? })
+            let is_free = matches!(field, "detail" | "problem");
+            Ok(if is_free { Self::free(field, text)? } else { Self::name(field, text)? })
         },
     }
     AuditDetails = Vec<pb::AuditDetail> {
@@ -161,7 +161,7 @@ by_hand! {
             value: value.to_owned(),
         }).collect(),
         from |details, _| {
-            Ok(Self::from_pairs(details.into_iter().map(|one| (one.name, one.value)))?)
+            Ok(Self::from_pairs(details.into_iter().map(|pair| (pair.name, pair.value)))?)
         },
     }
     AuditOutcome = String {
@@ -198,10 +198,10 @@ by_hand! {
     IpAddr = Bytes {
         to |address| address_bytes(*address).into(),
         from |bytes, field| {
-            let four = <[u8; 4]>::try_from(bytes.as_ref()).map(Self::from);
-            let sixteen = || <[u8; 16]>::try_from(bytes.as_ref()).map(Self::from);
-            let fault = |_| FieldError::new(field, "must have 4 or 16 bytes");
-            Ok(four.or_else(|_| sixteen()).map_err(fault)?)
+            let v4 = <[u8; 4]>::try_from(bytes.as_ref()).map(Self::from);
+            let v6 = || <[u8; 16]>::try_from(bytes.as_ref()).map(Self::from);
+            let invalid = |_| FieldError::new(field, "must have 4 or 16 bytes");
+            Ok(v4.or_else(|_| v6()).map_err(invalid)?)
         },
     }
     KemPublicKey = (i32, Bytes) {
@@ -296,12 +296,12 @@ by_hand! {
             ciphertext: sealed.ciphertext.clone(),
         },
         from |sealed, field| {
-            let most = match field {
+            let max_bytes = match field {
                 "package" => limits::MAX_SEALED_PACKAGE_BYTES,
                 _ => limits::MAX_SEALED_KEY_BYTES,
             };
             let epoch = Epoch::new(sealed.epoch);
-            Ok(Self::new(field, epoch, sealed.encapsulated_key, sealed.ciphertext, most)?)
+            Ok(Self::new(field, epoch, sealed.encapsulated_key, sealed.ciphertext, max_bytes)?)
         },
     }
     DisclosurePolicy = pb::DisclosurePolicy {
@@ -318,8 +318,8 @@ impl<const N: usize> Codec<Bytes> for [u8; N] {
     }
 
     fn from_stored(bytes: Bytes, field: &'static str) -> Result<Self, CodecError> {
-        let fault = |_| FieldError::new(field, format!("must have {N} bytes"));
-        Ok(bytes.as_ref().try_into().map_err(fault)?)
+        let invalid = |_| FieldError::new(field, format!("must have {N} bytes"));
+        Ok(bytes.as_ref().try_into().map_err(invalid)?)
     }
 }
 
@@ -337,8 +337,9 @@ message! {
     Finding = Finding { id, method, name; is_remembered: remembered };
     VolumeFailure = VolumeFailure { code, text };
     VolumeCompliance = VolumeCompliance {
-        mount_point, boot_order, encryption, protection_on, cipher, strength, unlocks, recovery_keys,
-        verified_key, recovery_keys_complete, stale_tpm_digest, failure, findings, volume_key_hash;
+        mount_point, boot_order, encryption, protection_on, cipher, strength, unlocks,
+        recovery_keys, verified_key, recovery_keys_complete, stale_tpm_digest, failure, findings,
+        volume_key_hash;
         volume: volume_id, kind: volume_kind,
     };
 }

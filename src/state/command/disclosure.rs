@@ -103,9 +103,11 @@ impl Appointment {
         if !self.administrator.is_operator() {
             return Err(FieldError::new("administrator", "must be a certificate or a login"));
         }
+
         if self.link.is_empty() {
             return Ok(());
         }
+
         if !self.link.contains(&self.administrator) {
             return Err(FieldError::new("link", "must include the new administrator"));
         }

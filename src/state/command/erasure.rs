@@ -18,8 +18,10 @@ pub struct EraseUser {
 impl EraseUser {
     /// Checks the kind and the number of the logins, and the size of the request.
     pub fn check(&self) -> Result<(), FieldError> {
-        let (logins, size) = (&self.person.logins, self.to_string().len());
-        let what = if !logins.iter().all(Actor::is_operator) {
+        let logins = &self.person.logins;
+        let size = self.to_string().len();
+
+        let problem = if !logins.iter().all(Actor::is_operator) {
             "must be operator/NAME, oidc/ISSUER#SUBJECT or ad/SID".to_owned()
         } else if logins.len() > limits::MAX_ERASURE_LOGINS {
             format!("are more than {}: request several erasures", limits::MAX_ERASURE_LOGINS)
@@ -32,7 +34,8 @@ impl EraseUser {
         } else {
             return Ok(());
         };
-        Err(FieldError::new("logins", what))
+
+        Err(FieldError::new("logins", problem))
     }
 }
 
@@ -73,9 +76,10 @@ impl DataSubject {
     /// text. A person who only took part in the action, as an approver or a grantee, is not.
     pub(crate) fn is_concerned(&self, record: &AuditRecord, domains: &UserDomains) -> bool {
         let reason = record.reason.as_ref().map_or("", Reason::text);
-        let typed =
-            searched_values(&record.details).filter(|(one, _)| one.kind() == DetailKind::Text);
+        let typed = searched_values(&record.details)
+            .filter(|(detail, _)| detail.kind() == DetailKind::Text);
         let mut texts = typed.map(|(_, text)| text).chain([reason, record.ticket.as_str()]);
+
         record.user.as_ref().is_some_and(|user| self.has_account(user, domains))
             || texts.any(|text| self.is_named_in(text, domains))
     }
@@ -90,6 +94,7 @@ impl DataSubject {
     ) -> bool {
         let is_account =
             |name: &str| name.parse().is_ok_and(|user| self.has_account(&user, domains));
+
         let has_account = |(detail, value): (Detail, &str)| match detail.kind() {
             DetailKind::Operator => is_account(value),
             DetailKind::Login => match value.parse() {
@@ -103,6 +108,7 @@ impl DataSubject {
             DetailKind::Text => self.has_account_in(&value.to_ascii_lowercase(), domains),
             DetailKind::Number | DetailKind::Flag | DetailKind::Code | DetailKind::Name => false,
         };
+
         user.is_some_and(|user| self.has_account(user, domains))
             || self.logins.iter().any(|login| has_login_in_details(details, login))
             || searched_values(details).any(has_account)
@@ -125,6 +131,7 @@ impl DataSubject {
     fn has_account_in(&self, text: &str, domains: &UserDomains) -> bool {
         let is_in_domain = |c: char| is_letter_or_digit(c) || matches!(c, '.' | '-' | '_');
         let name = self.user.name().to_ascii_lowercase();
+
         let is_own = |(before, after): (&str, &str)| {
             let domain = match (before.strip_suffix('\\'), after.strip_prefix('@')) {
                 (Some(before), _) => before.rsplit(|c| !is_in_domain(c)).next(),
@@ -133,9 +140,11 @@ impl DataSubject {
                 (None, None) if before.ends_with("operator/") => return false,
                 (None, None) => None,
             };
+
             let domain = domain.unwrap_or_default().trim_end_matches('.');
             User::new(domain, name.as_str()).is_ok_and(|user| self.has_account(&user, domains))
         };
+
         // A domain may contain characters, such as a space, that otherwise end a word.
         let has_domain = !self.user.domain().is_empty();
         occurrences(text, &name).any(is_own)
@@ -192,8 +201,9 @@ fn has_word(text: &str, word: &str) -> bool {
 
 /// Returns the text before and after each occurrence of `word` that is not part of a longer name.
 fn occurrences<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
-    text.match_indices(word).filter_map(move |(at, _)| {
-        let (before, after) = (text.get(..at)?, text.get(at + word.len()..)?);
+    text.match_indices(word).filter_map(move |(start, _)| {
+        let before = text.get(..start)?;
+        let after = text.get(start + word.len()..)?;
         let is_longer = continues_name(before.chars().rev()) || continues_name(after.chars());
         (!is_longer).then_some((before, after))
     })

@@ -82,8 +82,9 @@ impl ImportedKey {
 
 impl ImportAmendment {
     /// Returns the devices that amendments concern, each once.
-    pub fn devices(all: &[Self]) -> Vec<DeviceId> {
-        let devices: BTreeSet<_> = all.iter().flat_map(|one| [one.holder, one.device]).collect();
+    pub fn devices(amendments: &[Self]) -> Vec<DeviceId> {
+        let devices: BTreeSet<_> =
+            amendments.iter().flat_map(|amendment| [amendment.holder, amendment.device]).collect();
         devices.into_iter().collect()
     }
 }

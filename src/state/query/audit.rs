@@ -21,16 +21,18 @@ pub fn audit_span(
     }
     bounds.retain(|start| *start <= last.max(1));
     bounds.push(last.saturating_add(1));
+
     let mut span = 0..0;
     for (start, end) in bounds.iter().zip(bounds.iter().skip(1)) {
         let first = |time| first_record_since(store, time, *start..*end);
-        let found = first(period.start)?..first(period.end)?;
+        let run_span = first(period.start)?..first(period.end)?;
         if span.is_empty() {
-            span = found;
-        } else if !found.is_empty() {
-            span.end = found.end;
+            span = run_span;
+        } else if !run_span.is_empty() {
+            span.end = run_span.end;
         }
     }
+
     Ok(span)
 }
 
@@ -41,7 +43,8 @@ fn first_record_since(
     time: Timestamp,
     run: Range<u64>,
 ) -> Result<u64, StoreError> {
-    let (mut low, mut high) = (run.start, run.end);
+    let mut low = run.start;
+    let mut high = run.end;
     while low < high {
         let middle = low.midpoint(high);
         match audit_records(store, middle, middle, 1)?.first() {
@@ -49,11 +52,12 @@ fn first_record_since(
             Some(_) => high = middle,
             None if is_archived(store, middle)? => low = middle.saturating_add(1),
             None => {
-                let what = format!("record {middle} is missing");
-                return Err(StoreError::Corrupt { table: Table::Audit, what });
+                let problem = format!("record {middle} is missing");
+                return Err(StoreError::Corrupt { table: Table::Audit, what: problem });
             }
         }
     }
+
     Ok(low)
 }
 
@@ -78,25 +82,29 @@ pub fn audit_records(
     if from > to {
         return Ok(Vec::new());
     }
+
     let range_len =
         usize::try_from(to.saturating_sub(from).saturating_add(1)).unwrap_or(usize::MAX);
     let records = store.scan(Table::Audit, &[], &from.to_be_bytes(), limit.min(range_len))?;
+
     let stored = records.first().map(|(key, _)| codec::sequence_from(key)).transpose();
     let from = match stored.map_err(corruption_error(Table::Audit))? {
         Some(first) if first > from && is_archived(store, first - 1)? => first,
         Some(_) | None => from,
     };
-    let mut found = Vec::with_capacity(records.len());
+
+    let mut decoded = Vec::with_capacity(records.len());
     for (expected, (key, value)) in (from..=to).zip(&records) {
         let record: AuditRecord =
             codec::decode(key, value).map_err(corruption_error(Table::Audit))?;
         if record.sequence != expected {
-            let what = format!("record {expected} is missing");
-            return Err(StoreError::Corrupt { table: Table::Audit, what });
+            let problem = format!("record {expected} is missing");
+            return Err(StoreError::Corrupt { table: Table::Audit, what: problem });
         }
-        found.push(record);
+        decoded.push(record);
     }
-    Ok(found)
+
+    Ok(decoded)
 }
 
 fn is_archived(store: &impl Store, sequence: u64) -> Result<bool, StoreError> {

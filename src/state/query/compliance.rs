@@ -28,12 +28,13 @@ pub fn compliance_policies(
 ) -> Result<Vec<PolicyVersion>, StoreError> {
     let newest = StateMeta::load(store)?.compliance_policy;
     let from = before.map_or(newest, |before| newest.min(before.saturating_sub(1)));
-    let mut found = Vec::new();
+
+    let mut policies = Vec::new();
     for version in (1..=from).rev().take(limit) {
         let Some(policy) = policy_version_from(store, version)? else { break };
-        found.push(policy);
+        policies.push(policy);
     }
-    Ok(found)
+    Ok(policies)
 }
 
 pub(crate) fn policy_version_from(
@@ -81,8 +82,12 @@ pub(crate) fn exemption_from(
     if named.is_empty() {
         return Ok(None);
     }
+
     let domains = super::user_domains_from(source)?;
-    Ok(named.into_iter().filter(|one| one.is_for(user, &domains)).max_by_key(|one| one.at))
+    Ok(named
+        .into_iter()
+        .filter(|exemption| exemption.is_for(user, &domains))
+        .max_by_key(|exemption| exemption.at))
 }
 
 /// Returns at most `limit` exemptions, from the first or after the one with this scope and subject.
@@ -92,8 +97,8 @@ pub fn exemptions(
     after_exemption: Option<&(Option<DeviceId>, ExemptionSubject)>,
     limit: usize,
 ) -> Result<Vec<ExemptionRecord>, StoreError> {
-    let start =
-        after_exemption.map(|(scope, of)| key_successor(&keys::scoped_exemption(*scope, of)));
+    let start = after_exemption
+        .map(|(scope, subject)| key_successor(&keys::scoped_exemption(*scope, subject)));
     let records =
         store.scan(Table::Exemptions, &[], start.as_deref().unwrap_or_default(), limit)?;
     decode_records(Table::Exemptions, &records)
@@ -104,13 +109,14 @@ pub(crate) fn exemptions_from(
     source: &impl Source,
     prefix: &[u8],
 ) -> Result<Vec<ExemptionRecord>, StoreError> {
-    let (mut all, mut from) = (Vec::new(), Vec::new());
+    let mut exemptions = Vec::new();
+    let mut from = Vec::new();
     loop {
         let records = source.range(Table::Exemptions, prefix, &from, SCAN_RECORDS)?;
-        all.extend(decode_records::<ExemptionRecord>(Table::Exemptions, &records)?);
+        exemptions.extend(decode_records::<ExemptionRecord>(Table::Exemptions, &records)?);
         match records.last() {
             Some((key, _)) if records.len() == SCAN_RECORDS => from = key_successor(key),
-            _ => return Ok(all),
+            _ => return Ok(exemptions),
         }
     }
 }
@@ -122,14 +128,15 @@ pub fn exemption_of(
     (device, users): (DeviceId, &[User]),
     now: Timestamp,
 ) -> Result<Exemption, StoreError> {
-    let mut least = None;
+    let mut weakest = None;
     for user in users {
         let records =
             [exemption_from(store, None, user)?, exemption_from(store, Some(device), user)?];
-        let exemption = records.iter().flatten().map(|found| found.grants(now)).max();
-        least = Some(least.unwrap_or(Exemption::Granted).min(exemption.unwrap_or_default()));
+        let exemption = records.iter().flatten().map(|record| record.grants(now)).max();
+        weakest = Some(weakest.unwrap_or(Exemption::Granted).min(exemption.unwrap_or_default()));
     }
-    Ok(least.unwrap_or_default())
+
+    Ok(weakest.unwrap_or_default())
 }
 
 /// Evaluates a device against the compliance policy for its groups, taking all exemptions into
@@ -141,8 +148,14 @@ pub fn verdict(
     now: Timestamp,
 ) -> Result<DeviceEvaluation, StoreError> {
     let exemption = exemption_of(store, (device.id, device.main_users()), now)?;
-    let own = super::device_exemptions(store, device.id)?;
-    DeviceEvaluation::of(store, device, &policy.for_groups(groups), (exemption, &own), now)
+    let own_exemptions = super::device_exemptions(store, device.id)?;
+    DeviceEvaluation::of(
+        store,
+        device,
+        &policy.for_groups(groups),
+        (exemption, &own_exemptions),
+        now,
+    )
 }
 
 /// The result of evaluating a device against the compliance policy.
@@ -162,12 +175,15 @@ impl DeviceEvaluation {
         store: &impl Store,
         device: &Device,
         policy: &DevicePolicy,
-        (of_users, own): (Exemption, &DeviceExemptions),
+        (user_exemption, own_exemptions): (Exemption, &DeviceExemptions),
         now: Timestamp,
     ) -> Result<Self, StoreError> {
         let ids = || device.reported().map(|volume| volume.id);
         let reported = super::reported_drives(store, device)?;
-        let covered = device.reported().map(|it| own.covered(it.id, &it.present_findings(), now));
+        let covered = device
+            .reported()
+            .map(|volume| own_exemptions.covered(volume.id, &volume.present_findings(), now));
+
         let posture = DevicePosture {
             drives: &reported.drives,
             notes: &reported.notes,
@@ -177,9 +193,10 @@ impl DeviceEvaluation {
             last_report: device.last_report(),
             is_lost: device.lost.is_some(),
             has_id_conflict: device.has_id_conflict(),
-            exemption: of_users.max(own.of(&ExemptionSubject::Device, now)),
-            volume_exemptions: &own.of_volumes(ids(), now),
+            exemption: user_exemption.max(own_exemptions.of(&ExemptionSubject::Device, now)),
+            volume_exemptions: &own_exemptions.of_volumes(ids(), now),
         };
+
         let verdict = posture.evaluate(policy, now);
         let volumes = ids().zip(posture.evaluate_volumes(&policy.rules, now)).collect();
         Ok(Self { verdict, exemption: verdict.exemption(posture.exemption), volumes })
@@ -202,7 +219,9 @@ impl Device {
     /// Returns the volumes in the device's last report, and the missing ones that still have a
     /// finding. The other volumes have been removed or reformatted.
     pub fn reported(&self) -> impl Iterator<Item = &Volume> {
-        self.volumes.iter().filter(|it| (!it.gone || it.is_remembered) && it.compliance.is_some())
+        self.volumes
+            .iter()
+            .filter(|volume| (!volume.gone || volume.is_remembered) && volume.compliance.is_some())
     }
 
     /// Returns the time of the device's last report; zero if that report has no volume.

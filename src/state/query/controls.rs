@@ -67,12 +67,13 @@ pub(crate) fn approvals_from(
 /// Returns all stored approval requests, of which there are at most
 /// [`holdfast_core::domain::limits::MAX_APPROVALS`].
 pub(crate) fn all_approvals(source: &impl Source) -> Result<Vec<Approval>, StoreError> {
-    let (mut all, mut last) = (Vec::new(), None);
+    let mut approvals = Vec::new();
+    let mut last = None;
     loop {
         let page = approvals_from(source, last, SCAN_RECORDS)?;
-        let Some(newest) = page.last() else { return Ok(all) };
+        let Some(newest) = page.last() else { return Ok(approvals) };
         last = Some(newest.id);
-        all.extend(page);
+        approvals.extend(page);
     }
 }
 

@@ -23,16 +23,18 @@ pub(crate) fn agent_cas_from(source: &impl Source) -> Result<Vec<AgentCa>, Store
 /// may renew at any time, so that the older CA can be withdrawn.
 pub fn needs_ca_migration(
     store: &impl Store,
-    shown: Option<PresentedCertificate>,
+    presented: Option<PresentedCertificate>,
 ) -> Result<bool, StoreError> {
-    needs_ca_migration_from(store, shown)
+    needs_ca_migration_from(store, presented)
 }
 
 pub(crate) fn needs_ca_migration_from(
     source: &impl Source,
-    shown: Option<PresentedCertificate>,
+    presented: Option<PresentedCertificate>,
 ) -> Result<bool, StoreError> {
-    let Some(signed_by) = shown.and_then(|shown| shown.agent_ca) else { return Ok(false) };
+    let Some(signed_by) = presented.and_then(|presented| presented.agent_ca) else {
+        return Ok(false);
+    };
     let newest = agent_cas_from(source)?.pop();
     Ok(newest.is_some_and(|newest| signed_by != newest.number))
 }
@@ -63,13 +65,13 @@ pub fn tokens(
 
 /// Returns all enrolment tokens in id order. There are at most `limits::MAX_TOKENS`.
 pub fn all_tokens(store: &impl Store) -> Result<Vec<Token>, StoreError> {
-    let mut all: Vec<Token> = Vec::new();
+    let mut collected: Vec<Token> = Vec::new();
     loop {
-        let page = tokens(store, all.last().map(|token| token.id), SCAN_RECORDS)?;
+        let page = tokens(store, collected.last().map(|token| token.id), SCAN_RECORDS)?;
         if page.is_empty() {
-            return Ok(all);
+            return Ok(collected);
         }
-        all.extend(page);
+        collected.extend(page);
     }
 }
 

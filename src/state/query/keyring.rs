@@ -17,11 +17,13 @@ pub(crate) fn keyring_from(source: &impl Source) -> Result<Option<Keyring>, Stor
     let Some((cluster, root_check)) = read_record(source, Table::Keyring, keys::ROOT)? else {
         return Ok(None);
     };
+
     let missing = || StoreError::Corrupt {
         table: Table::Keyring,
         what: "the signer or the first epoch is missing".to_owned(),
     };
     let signer = read_record(source, Table::Keyring, keys::SIGNER)?.ok_or_else(missing)?;
+
     let mut epochs = Vec::new();
     let mut from = Vec::new();
     loop {
@@ -35,6 +37,7 @@ pub(crate) fn keyring_from(source: &impl Source) -> Result<Option<Keyring>, Stor
     if epochs.is_empty() {
         return Err(missing());
     }
+
     let shares = read_record(source, Table::Keyring, keys::SHARES)?;
     let agent_cas = agent_cas_from(source)?;
     Ok(Some(Keyring { cluster, root_check, signer, epochs, shares, agent_cas }))

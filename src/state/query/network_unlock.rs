@@ -37,29 +37,32 @@ pub fn unlock_decision(
     (device, binding): (DeviceId, BindingId),
     address: IpAddr,
 ) -> Result<Option<UnlockDecision>, StoreError> {
-    let all = bindings_from(store, device)?;
-    let decide = |binding| decide_unlock(store, meta, device, &all, binding, Some(address));
-    all.get(binding).map(decide).transpose()
+    let device_bindings = bindings_from(store, device)?;
+    let decide =
+        |binding| decide_unlock(store, meta, device, &device_bindings, binding, Some(address));
+    device_bindings.get(binding).map(decide).transpose()
 }
 
 pub(crate) fn decide_unlock(
     source: &impl Source,
     meta: &StateMeta,
     device: DeviceId,
-    all: &DeviceBindings,
+    device_bindings: &DeviceBindings,
     binding: &NetworkBinding,
     address: Option<IpAddr>,
 ) -> Result<UnlockDecision, StoreError> {
     let scope = unlock_scope_from(source)?;
     let is_inside = address.is_some_and(|address| scope.admits(address));
+
     // The seal comes last, because the servers hold a request that only the seal prevents. A
     // restore seals the cluster until it is confirmed.
     let refusal = binding_refusal(source, meta.time, &scope, device, binding)?
         .or((!is_inside).then_some(Rejection::OutsideNetworks))
         .or(meta.sealed.then_some(Rejection::Sealed));
+
     let mut decision =
         UnlockDecision { result: refusal.map_or(Ok(binding.key), Err), is_audited: false };
-    decision.is_audited = is_audited(meta, all, binding, address, &decision.outcome());
+    decision.is_audited = is_audited(meta, device_bindings, binding, address, &decision.outcome());
     Ok(decision)
 }
 
@@ -67,20 +70,23 @@ pub(crate) fn decide_unlock(
 /// or any of the device's once those have reached their limit.
 fn is_audited(
     meta: &StateMeta,
-    all: &DeviceBindings,
+    device_bindings: &DeviceBindings,
     binding: &NetworkBinding,
     address: Option<IpAddr>,
     outcome: &AuditOutcome,
 ) -> bool {
-    let of_device = all.bindings.iter().flat_map(|other| &other.requests);
-    let recent = of_device.filter(|request| request.outcome == *outcome && request.is_recent(meta));
-    let mut own = binding.requests.iter().filter(|request| request.outcome == *outcome);
+    let device_requests = device_bindings.bindings.iter().flat_map(|other| &other.requests);
+    let recent =
+        device_requests.filter(|request| request.outcome == *outcome && request.is_recent(meta));
+    let mut binding_requests =
+        binding.requests.iter().filter(|request| request.outcome == *outcome);
 
     if recent.count() < limits::MAX_UNLOCK_RECORDS {
-        own.any(|request| request.address == address && request.is_recent(meta))
+        binding_requests.any(|request| request.address == address && request.is_recent(meta))
     } else {
         // Each binding still gets a record, so that the evidence shows which volumes were unlocked.
-        own.any(|request| request.is_younger_than(limits::UNLOCK_BINDING_WINDOW_MS, meta))
+        binding_requests
+            .any(|request| request.is_younger_than(limits::UNLOCK_BINDING_WINDOW_MS, meta))
     }
 }
 
@@ -124,11 +130,14 @@ fn binding_refusal(
     if binding.expires_at.is_some_and(|end| end <= now) {
         return Ok(Some(Rejection::BindingExpired));
     }
+
     // The newest certificate counts, so that withdrawing a replaced CA stops no boot.
-    let (agent, newest) = (Actor::Agent(device), issued_certificate(source, device)?);
+    let agent = Actor::Agent(device);
+    let newest = issued_certificate(source, device)?;
     if denied_by(source, &agent, newest.or(binding.certificate))?.is_some() {
         return Ok(Some(Rejection::CertificateDenied(agent)));
     }
+
     device_unlock_refusal(source, scope, device)
 }
 
@@ -159,11 +168,13 @@ pub fn device_unlock(
     meta: &StateMeta,
     device: DeviceId,
 ) -> Result<Option<DeviceUnlock>, StoreError> {
-    let (scope, mut bindings) = (unlock_scope_from(store)?, Vec::new());
+    let scope = unlock_scope_from(store)?;
+    let mut bindings = Vec::new();
     for binding in bindings_from(store, device)?.bindings {
         let refusal = binding_refusal(store, meta.time, &scope, device, &binding)?;
         bindings.push((binding, refusal));
     }
+
     let refusal = device_unlock_refusal(store, &scope, device)?;
     let is_off = bindings.is_empty() && refusal == Some(Rejection::NetworkUnlockOff);
     Ok((!is_off).then_some(DeviceUnlock { refusal, bindings }))
@@ -188,11 +199,13 @@ pub fn unlock_orders(
 ) -> Result<UnlockOrders, StoreError> {
     let is_allowed = device_unlock_refusal(store, &unlock_scope_from(store)?, device)?.is_none();
     let servers = if is_allowed { unlock_addresses(store)? } else { Vec::new() };
+
     let mut bindings = Vec::new();
     for binding in bindings_from(store, device)?.bindings {
         if binding.revoked_at.is_some() {
             continue;
         }
+
         let newest = keyring_from(store)?.and_then(|mut keyring| keyring.epochs.pop());
         // The deny-list check knows a certificate of the configured CA only from the binding.
         let is_outdated = binding.expires_at.is_some()
@@ -200,6 +213,7 @@ pub fn unlock_orders(
             || binding.certificate != certificate && enrolment_from(store, device)?.is_none();
         bindings.push((binding, is_outdated));
     }
+
     Ok(UnlockOrders { is_allowed, servers, bindings })
 }
 

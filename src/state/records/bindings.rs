@@ -28,8 +28,8 @@ pub struct NetworkBinding {
     /// The audited requests with which later ones may be coalesced, and the last answered one,
     /// oldest first.
     pub(crate) requests: Vec<AuditedRequest>,
-    /// The servers that the binding is known to reach, oldest first: those whose addresses the agent
-    /// was given for it, and those that have answered it since.
+    /// The servers that the binding is known to reach, oldest first: those whose addresses the
+    /// agent was given for it, and those that have answered it since.
     pub(crate) servers: Vec<UnlockAddress>,
 }
 
@@ -75,6 +75,7 @@ impl NetworkBinding {
     pub(crate) fn record_reached_server(&mut self, server: UnlockAddress) {
         self.servers.retain(|known| known.node != server.node);
         self.servers.push(server);
+
         if self.servers.len() > MAX_REACHED_SERVERS {
             self.servers.remove(0);
         }

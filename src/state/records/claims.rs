@@ -49,6 +49,7 @@ impl DeviceClaims {
         let users = self.users.entries.iter().map(|entry| Claim::user(&entry.user));
         let keys = self.recovery_keys.iter().copied().map(Claim::key);
         let kept = self.kept_claims.iter().copied();
+
         users.chain(keys).chain(Claim::host_name(&self.host_name)).chain(kept).collect()
     }
 
@@ -106,7 +107,8 @@ impl Claim {
         Self::new(b"not ", device.as_bytes())
     }
 
-    /// Returns the index hash of the records that have an imported key which was moved from `device`.
+    /// Returns the index hash of the records that have an imported key which was moved from
+    /// `device`.
     pub(crate) fn import_of_device(device: DeviceId) -> Self {
         Self::new(b"from", device.as_bytes())
     }

@@ -47,13 +47,16 @@ pub(crate) fn record_run_key(
     if let Some(previous) = previous {
         keys.insert(0, previous);
     }
-    keys.retain(|one| {
-        let id = one.key.protector;
+
+    keys.retain(|run_key| {
+        let id = run_key.key.protector;
         let is_verified = report.verified_key.is_some_and(|key| key.protector == id);
         let is_absent = report.recovery_keys_complete && !report.recovery_keys.contains(&id);
-        let age_ms = now.as_millis().saturating_sub(one.reported_at.as_millis());
+        let age_ms = now.as_millis().saturating_sub(run_key.reported_at.as_millis());
         let is_outdated = !has_clones && age_ms >= CONFLICT_DAYS * DAY_MS;
-        !(is_verified || (run == Some(one.run) && is_absent) || is_outdated)
+
+        !(is_verified || (run == Some(run_key.run) && is_absent) || is_outdated)
     });
+
     keys.truncate(MAX_RUN_KEYS);
 }

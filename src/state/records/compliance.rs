@@ -77,8 +77,8 @@ impl ExemptionRecord {
     /// Returns true if this is an exemption of `user`. A name without a domain that is ambiguous in
     /// the company is not ambiguous on a single device.
     pub fn is_for(&self, user: &User, domains: &UserDomains) -> bool {
-        self.subject.user().is_some_and(|own| {
-            domains.is_same_person(own, user) || self.device_only && own.is_same(user)
+        self.subject.user().is_some_and(|exempted| {
+            domains.is_same_person(exempted, user) || self.device_only && exempted.is_same(user)
         })
     }
 }

@@ -161,6 +161,7 @@ impl Tally {
     pub(crate) fn add(&mut self, window: QuotaWindow, now: Timestamp) {
         let span = window.span(now);
         self.0.retain(|(old, _)| old.saturating_add(window.spans) >= span);
+
         match self.0.last_mut() {
             Some((last, count)) if *last >= span => *count = count.saturating_add(1),
             _ => self.0.push((span, 1)),
@@ -182,6 +183,7 @@ impl Tally {
             let sum = moved.entry(span).or_default();
             *sum = sum.saturating_add(*count);
         }
+
         // A clock that is set back repeatedly must not make the record grow.
         let newest = moved.keys().next_back().copied().unwrap_or_default();
         moved.retain(|span, _| span.saturating_add(window.spans) >= newest);
@@ -203,12 +205,14 @@ impl Tally {
         if used < u64::from(limit) {
             return None;
         }
+
         for (old, count) in counted() {
             used = used.saturating_sub(u64::from(*count));
             if used < u64::from(limit) {
                 return Some(window.bucket_expiry(*old));
             }
         }
+
         // This is reached only if the limit is zero.
         Some(window.bucket_expiry(span))
     }
@@ -224,18 +228,24 @@ mod tests {
 
     #[test]
     fn no_one_hour_interval_exceeds_the_limit() {
-        let (limit, step) = (5, 7_919);
+        let limit = 5;
+        let step = 7_919;
         let mut tally = Tally::default();
-        let mut done: Vec<u64> = Vec::new();
+        let mut disclosures: Vec<u64> = Vec::new();
+
         for now in (0..20_000_000).step_by(step) {
             if tally.full_until(QuotaWindow::HOUR, at(now), limit).is_none() {
                 tally.add(QuotaWindow::HOUR, at(now));
-                done.push(now);
+                disclosures.push(now);
             }
         }
-        assert!(done.len() > 20, "{done:?}");
-        for first in &done {
-            let within = done.iter().filter(|t| (*first..first + 3_600_000).contains(t)).count();
+
+        assert!(disclosures.len() > 20, "{disclosures:?}");
+        for first in &disclosures {
+            let within = disclosures
+                .iter()
+                .filter(|time| (*first..first + 3_600_000).contains(time))
+                .count();
             assert!(within <= 5, "{within} in the hour from {first}");
         }
         assert!(tally.0.len() <= 61);
@@ -247,11 +257,13 @@ mod tests {
         for now in [30_000, 30_001, 90_000] {
             tally.add(QuotaWindow::HOUR, at(now));
         }
+
         assert_eq!(tally.full_until(QuotaWindow::HOUR, at(100_000), 4), None);
         let until = tally.full_until(QuotaWindow::HOUR, at(100_000), 3).unwrap();
         assert_eq!(until, at(61 * 60_000));
         assert!(tally.full_until(QuotaWindow::HOUR, at(until.as_millis() - 1), 3).is_some());
         assert_eq!(tally.full_until(QuotaWindow::HOUR, until, 3), None);
+
         // With a lowered limit, the two events of the first minute and the event of the second
         // minute must all leave the window.
         assert_eq!(tally.full_until(QuotaWindow::HOUR, at(100_000), 1), Some(at(62 * 60_000)));

@@ -71,8 +71,8 @@ impl Enrolment {
     }
 
     /// Returns true if the certificate is the newest one or one of the earlier ones.
-    pub fn lists(&self, shown: &Fingerprint) -> bool {
-        Fingerprint::of(&self.certificate.der) == *shown || self.earlier.contains(shown)
+    pub fn lists(&self, presented: &Fingerprint) -> bool {
+        Fingerprint::of(&self.certificate.der) == *presented || self.earlier.contains(presented)
     }
 
     /// Returns true if this request obtained the newest certificate. The public keys are compared

@@ -66,9 +66,10 @@ impl FormerServers {
     /// Nothing is displaced, because the input may come from a former server.
     pub fn add(&mut self, servers: &[FormerServer]) -> bool {
         let mut changed = false;
-        let all = servers.iter().flat_map(|new| new.addresses.iter().map(move |at| (new, at)));
-        for (new, address) in all {
-            let known = self.servers.iter_mut().find(|one| one.is(new.node, new.incarnation));
+        let offered =
+            servers.iter().flat_map(|new| new.addresses.iter().map(move |address| (new, address)));
+        for (new, address) in offered {
+            let known = self.servers.iter_mut().find(|server| server.is(new.node, new.incarnation));
             if let Some(FormerServer { addresses, .. }) = known {
                 if addresses.len() < limits::MAX_FORMER_ADDRESSES && !addresses.contains(address) {
                     addresses.push(address.clone());
@@ -85,6 +86,7 @@ impl FormerServers {
                 changed = true;
             }
         }
+
         changed
     }
 }

@@ -55,13 +55,19 @@ impl Volume {
     /// Returns the findings of the last report, with one for each method that lacks its details.
     fn reported_findings(&self) -> Vec<Finding> {
         let Some((report, _)) = &self.compliance else { return Vec::new() };
-        let mut all = report.findings.clone();
+
+        let mut findings = report.findings.clone();
         for method in FINDING_METHODS.into_iter().filter(|method| report.unlocks.contains(method)) {
-            if all.iter().all(|finding| code_of(finding.method) != code_of(method)) {
-                all.push(Finding { id: 0, method, name: Default::default(), is_remembered: false });
+            if findings.iter().all(|finding| code_of(finding.method) != code_of(method)) {
+                findings.push(Finding {
+                    id: 0,
+                    method,
+                    name: Default::default(),
+                    is_remembered: false,
+                });
             }
         }
-        all
+        findings
     }
 
     /// Returns the records of the findings that have not been repaired, including dismissed ones.
@@ -74,9 +80,10 @@ impl Volume {
     pub(crate) fn set_report(&mut self, report: VolumeCompliance, at: Timestamp, sequence: u64) {
         // A record of 0.1.0 has no history, so its findings precede its exemptions.
         self.track_findings(|_| 0);
+
         // The findings of an agent of 0.1.0 get their ids when that agent is upgraded.
         let earlier = self.present_findings();
-        let without_id = |code| earlier.iter().find(|it| (it.code, it.id) == (code, 0));
+        let without_id = |code| earlier.iter().find(|record| (record.code, record.id) == (code, 0));
         self.compliance = Some((report, at));
         self.track_findings(|code| without_id(code).map_or(sequence, |record| record.since));
     }
@@ -89,7 +96,8 @@ impl Volume {
                 // A dismissal ends when the cause can be seen again.
                 Some(record) => record.is_dismissed &= finding.is_remembered,
                 None => {
-                    let (code, id) = (code_of(finding.method), finding.id);
+                    let code = code_of(finding.method);
+                    let id = finding.id;
                     self.findings.push(FindingRecord {
                         code,
                         id,
@@ -99,6 +107,7 @@ impl Volume {
                 }
             }
         }
+
         if self.findings.len() > MAX_FINDING_RECORDS {
             self.findings.retain(|record| record.is_present(&reported));
         }
@@ -121,14 +130,19 @@ impl Volume {
     /// Neither changes when the volume is closed or detached.
     pub fn has_lasting_finding(&self) -> bool {
         let Some((report, _)) = &self.compliance else { return false };
+
         // An agent that sends no hash also reports the containers that a user has opened.
         let is_keyless = report.volume_key_hash != 0
             && report.recovery_keys_complete
             && report.recovery_keys.is_empty();
-        let opens =
-            |it: &FindingRecord| !it.is_dismissed && it.code != ReasonCodes::METHOD_UNEXAMINED;
+        let opens_volume = |record: &FindingRecord| {
+            !record.is_dismissed && record.code != ReasonCodes::METHOD_UNEXAMINED
+        };
+
         (report.kind, report.encryption) == (VolumeKind::FixedData, EncryptionState::Encrypted)
-            && (is_keyless || self.has_lost_its_key() || self.present_findings().iter().any(opens))
+            && (is_keyless
+                || self.has_lost_its_key()
+                || self.present_findings().iter().any(opens_volume))
     }
 
     /// Dismisses the findings that no report can end.
@@ -138,6 +152,7 @@ impl Volume {
         for record in &mut self.findings {
             record.is_dismissed |= record.is_present(&remembered);
         }
+
         self.is_remembered = false;
     }
 
@@ -147,22 +162,26 @@ impl Volume {
         &self,
         reported: UnlockMethodSet,
     ) -> (UnlockMethodSet, Vec<VolumeNote>) {
-        let (mut methods, mut notes) = (Vec::new(), Vec::new());
+        let mut methods = Vec::new();
+        let mut notes = Vec::new();
         for finding in self.reported_findings() {
             if self.findings.iter().any(|record| record.is_dismissed && record.is_of(&finding)) {
                 // The key is no longer exposed, but still unlocks the volume.
                 methods.push(UnlockMethod::ExternalKey);
                 continue;
             }
+
             notes.extend(finding.is_remembered.then_some(VolumeNote::Remembered));
             match code_of(finding.method) == ReasonCodes::METHOD_UNEXAMINED {
                 true => notes.push(VolumeNote::Acceptable(finding.name, finding.method)),
                 false => methods.push(finding.method),
             }
         }
+
         notes.extend(self.gone.then_some(VolumeNote::Remembered));
         let shared = self.shared_key().filter(|record| !record.is_dismissed);
         notes.extend(shared.map(|_| VolumeNote::SharedVolumeKey));
+
         let examined = reported.iter().filter(|method| !FINDING_METHODS.contains(method));
         (examined.chain(methods).collect(), notes)
     }

@@ -17,11 +17,14 @@ impl Volume {
                 report.verified_key.filter(|verified| verified.protector == key.protector)?;
             Some(verified.at.min(*received_at))
         });
-        let of_clone = self.run_keys.iter().find(|one| one.key.protector == key.protector);
-        if let Some(at) = verified_at.or(of_clone.map(|one| one.key.at)).filter(|_| self.has_clones)
+
+        let clone_key = self.run_keys.iter().find(|run_key| run_key.key.protector == key.protector);
+        if let Some(at) =
+            verified_at.or(clone_key.map(|run_key| run_key.key.at)).filter(|_| self.has_clones)
         {
             return KeyStatus::Verified(at);
         }
+
         match verified_at {
             _ if is_newest && self.key_missing => KeyStatus::NotOnVolume,
             // Another device's claim casts doubt on the key, but cannot prove that it is gone.
@@ -41,7 +44,8 @@ impl Volume {
 
     /// Returns the earlier key that still unlocks the volume while a rotation is incomplete.
     pub fn verified_predecessor(&self) -> Option<KeyRef> {
-        let (newest, verified) = (self.key?, self.compliance.as_ref()?.0.verified_key?);
+        let newest = self.key?;
+        let verified = self.compliance.as_ref()?.0.verified_key?;
         let key = KeyRef { protector: verified.protector, version: verified.version };
         // A later version is no predecessor: it is a key that a restore has lost.
         (key.version < newest.version && self.status_of(key).is_current()).then_some(key)
@@ -56,8 +60,10 @@ impl Volume {
     /// Returns true if, by the last report, the TPM unlocks the volume only with a PIN.
     pub(crate) fn needs_pin(&self) -> bool {
         use UnlockMethod::{Tpm, TpmPin, TpmPinStartupKey, TpmStartupKey};
-        let has =
-            |method| self.compliance.as_ref().is_some_and(|it| it.0.unlocks.contains(&method));
+        let has = |method| {
+            self.compliance.as_ref().is_some_and(|(report, _)| report.unlocks.contains(&method))
+        };
+
         (has(TpmPin) || has(TpmPinStartupKey)) && !has(Tpm) && !has(TpmStartupKey)
     }
 
@@ -86,8 +92,8 @@ impl KeyRecord {
     pub(crate) fn supersedes_import(&self, other: &Self) -> bool {
         // The volumes of cloned machines have the same id.
         self.imported_as() == other.imported_as()
-            && self.source_volume.zip(other.source_volume).is_some_and(|(own, other)| {
-                own.id == other.id && other.created.is_some() && own.created > other.created
+            && self.source_volume.zip(other.source_volume).is_some_and(|(volume, other)| {
+                volume.id == other.id && other.created.is_some() && volume.created > other.created
             })
     }
 
@@ -101,6 +107,7 @@ impl KeyRecord {
         if self.at.version != KeyVersion::IMPORTED {
             return volume.map_or(KeyStatus::Superseded, |volume| volume.status_of(self.at));
         }
+
         let has_escrowed = device.volumes.iter().any(|volume| volume.key.is_some());
         let is_replaced =
             self.is_replaced || self.source_volume.is_some_and(|volume| volume.superseded);
@@ -113,7 +120,8 @@ impl KeyRecord {
     }
 
     /// Returns true if this is a disclosed imported key that may still unlock its volume.
-    /// `is_reported_gone` is true if the volume that had the key has since been reported without it.
+    /// `is_reported_gone` is true if the volume that had the key has since been reported without
+    /// it.
     pub(crate) fn is_replacement_due(
         &self,
         status: KeyStatus,

@@ -48,10 +48,12 @@ pub(crate) fn device(id: DeviceId) -> Bytes {
 pub(crate) fn key(at: KeyRef) -> Bytes {
     let mut key = Vec::with_capacity(20);
     key.extend_from_slice(at.protector.as_bytes());
+
     // An imported key is older than all keys that the device escrows, so it is stored as version 0,
     // which no other key has.
     let version = if at.version == KeyVersion::IMPORTED { KeyVersion::NONE } else { at.version };
     key.extend_from_slice(&(!version.get()).to_be_bytes());
+
     key.into()
 }
 
@@ -304,6 +306,7 @@ pub(crate) fn scoped_exemption(scope: Option<DeviceId>, subject: &ExemptionSubje
         let prefix = scope.map(exemptions_of_device).unwrap_or_default();
         return [&prefix[..], &exemption(user)].concat().into();
     }
+
     let mut key = scope.map(exemptions_of_hardware).unwrap_or_default();
     key.extend(subject.volume().iter().flat_map(|volume| *volume.as_bytes()));
     key.into()

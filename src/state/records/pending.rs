@@ -46,7 +46,8 @@ impl PendingChange {
 
     /// Returns the response to the command that has created or approved the change.
     pub(crate) fn response(&self, replaced: Vec<u64>) -> Held {
-        let (effective_at, needs_approval) = (self.effective_at(), self.needs_approval());
+        let effective_at = self.effective_at();
+        let needs_approval = self.needs_approval();
         Held { id: self.id, effective_at, needs_approval, replaced }
     }
 }

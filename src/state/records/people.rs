@@ -31,12 +31,15 @@ impl Grant {
         if role == Role::DataMigration && !matches!(grantee, Grantee::Operator(_)) {
             return Err(FieldError::new("role", "data-migration requires a certificate"));
         }
-        // The account could not use the role, and would appear to be an administrator or an auditor.
+
+        // The account could not use the role, and would appear to be an administrator or an
+        // auditor.
         if matches!((grantee, role), (Grantee::Service(_), Role::Administrator | Role::Auditor)) {
-            let what =
+            let problem =
                 "must be help-desk, advanced-help-desk or report-reader for a service account";
-            return Err(FieldError::new("role", what));
+            return Err(FieldError::new("role", problem));
         }
+
         scope.check(role)
     }
 }
@@ -63,8 +66,10 @@ impl Person {
         if (1..=max).contains(&credentials.len()) && credentials.iter().all(Actor::is_operator) {
             return Ok(());
         }
-        let what = format!("must be 1 to {max} of operator/NAME, oidc/ISSUER#SUBJECT and ad/SID");
-        Err(FieldError::new("credentials", what))
+
+        let problem =
+            format!("must be 1 to {max} of operator/NAME, oidc/ISSUER#SUBJECT and ad/SID");
+        Err(FieldError::new("credentials", problem))
     }
 }
 
@@ -88,11 +93,13 @@ impl KnownLogin {
     /// its domain, or one of its device accounts. Case is ignored. The person may have chosen the
     /// name, so a match selects nobody.
     pub fn is_named(&self, name: &str) -> bool {
-        let (account, wanted) = (self.account_name.as_str(), name.to_lowercase());
+        let account = self.account_name.as_str();
+        let wanted = name.to_lowercase();
         let shown = self.display_name.as_str().to_lowercase();
         let without_domain = account.split('@').next().unwrap_or_default();
-        let is_account = |user: User| self.accounts.iter().any(|own| own.is_same(&user));
-        [account, without_domain, &shown].iter().any(|own| own.to_lowercase() == wanted)
+        let is_account = |user: User| self.accounts.iter().any(|known| known.is_same(&user));
+
+        [account, without_domain, &shown].iter().any(|candidate| candidate.to_lowercase() == wanted)
             || display_name(name, account).as_str().to_lowercase() == shown
             || name.parse().is_ok_and(is_account)
     }

@@ -37,6 +37,7 @@ impl ActiveDays {
         let ages = ages.filter(|age| u64::from(*age) <= today.saturating_sub(since));
         let free = ages.map(|age| 1_u32 << age).filter(|bit| old & bit == 0);
         let added: u32 = free.take(days as usize).sum();
+
         if added != 0 {
             *self = Self { newest: today, bits: old | added };
         }

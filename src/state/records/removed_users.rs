@@ -22,13 +22,13 @@ impl RemovedUsers {
     /// covered, so that no device can undo a removal by making a name ambiguous.
     pub(crate) fn index_of(&self, user: &User, domains: &UserDomains) -> Option<u64> {
         let covering =
-            self.entries.iter().filter(|one| domains.may_be_same_person(&one.user, user));
-        covering.map(|one| one.index).max()
+            self.entries.iter().filter(|removal| domains.may_be_same_person(&removal.user, user));
+        covering.map(|removal| removal.index).max()
     }
 
     /// Adds a removal. Of two removals with the same spelling, the later one is kept.
     pub(crate) fn add(&mut self, removal: &RemovedUser) {
-        match self.entries.iter_mut().find(|one| one.user.is_same(&removal.user)) {
+        match self.entries.iter_mut().find(|known| known.user.is_same(&removal.user)) {
             Some(known) => known.index = known.index.max(removal.index),
             None => self.entries.push(removal.clone()),
         }

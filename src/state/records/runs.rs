@@ -25,27 +25,33 @@ pub(crate) fn record_run(runs: &mut Vec<AgentRun>, id: u64, now: Timestamp) -> b
     let is_recent = |run: &AgentRun| {
         now.as_millis().saturating_sub(run.reported_at.as_millis()) <= RUN_TIMEOUT_MS
     };
+
     let Some(position) = runs.iter().position(|run| run.id == id) else {
         if runs.len() >= MAX_RUNS {
             runs.retain(is_recent);
         }
+
         // A new run evicts only from the newer half, so that restarts cannot keep it out. The older
-        // half stays, because many clones would otherwise evict each other before they report again.
+        // half stays, because many clones would otherwise evict each other before they report
+        // again.
         if runs.len() >= MAX_RUNS
             && let Some(evicted) =
                 runs.iter().take(MAX_RUNS / 2).rposition(|run| run.alternations == 0)
         {
             runs.remove(evicted);
         }
+
         if runs.len() < MAX_RUNS {
             runs.insert(0, AgentRun { id, reported_at: now, alternations: 0 });
         }
         return false;
     };
+
     let alternations = runs.remove(position).alternations.saturating_add(u32::from(position > 0));
     let is_alternating = |run: &AgentRun| run.alternations >= CONFLICT_ALTERNATIONS;
     let run = AgentRun { id, reported_at: now, alternations };
     let is_conflict = is_alternating(&run) && runs.iter().take(position).any(is_alternating);
+
     if position == 0 {
         runs.retain(is_recent);
     }
@@ -60,7 +66,8 @@ mod tests {
     /// Returns the index of the first report that proves a conflict. Each character is a report of
     /// the run with that name.
     fn first_conflict(reports: &str, interval_ms: u64) -> Option<usize> {
-        let (mut runs, mut now) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut now = 0;
         reports.bytes().position(|id| {
             now += interval_ms;
             let is_conflict = record_run(&mut runs, id.into(), Timestamp::from_millis(now));

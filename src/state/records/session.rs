@@ -77,13 +77,19 @@ impl LoginAttempts {
             true if now < self.unlocked_until => (&mut self.self_service, 1),
             true => (&mut self.self_service, attempt.reserve),
         };
-        let (own, all) = (port.at(now), self.domain.at(now).max(attempt.domain_count));
-        if own >= attempt.limit || all >= attempt.domain_limit.saturating_sub(reserve) {
+
+        let port_count = port.at(now);
+        let domain_count = self.domain.at(now).max(attempt.domain_count);
+        if port_count >= attempt.limit
+            || domain_count >= attempt.domain_limit.saturating_sub(reserve)
+        {
             return None;
         }
+
         let until = Timestamp::from_millis(now.as_millis().saturating_add(attempt.window_ms));
-        *port = AttemptCounter { count: own + 1, until };
-        self.domain = AttemptCounter { count: all + 1, until };
+        *port = AttemptCounter { count: port_count + 1, until };
+        self.domain = AttemptCounter { count: domain_count + 1, until };
+
         Some(self)
     }
 }

@@ -113,12 +113,15 @@ impl DeviceUser {
             let at = login.last_login.min(now);
             self.last_login = self.last_login.filter(|last| *last <= now).max(Some(at));
         }
+
         let claimed = login.active_days.saturating_sub(self.reported_days);
         let counted = self.active_days.add(claimed, since, input.today());
+
         // Two days of the device can be reported on one day of the cluster, so one day that does
         // not fit is kept for the next report. Any others are dropped.
         self.reported_days = login.active_days.saturating_sub(u32::from(counted < claimed));
         self.last_active = if counted > 0 { Some(now) } else { self.last_active.min(Some(now)) };
+
         counted > 0
     }
 }
@@ -186,13 +189,16 @@ impl DeviceUsers {
     pub(crate) fn update(&mut self, input: &ReportInput<'_>) -> UsersUpdate {
         let is_first_report = self.counted_until_day.is_none();
         let entitled = |users: &Self| -> Vec<User> {
-            users.with_self_service(input.who, input.now).map(|one| one.user.clone()).collect()
+            users.with_self_service(input.who, input.now).map(|entry| entry.user.clone()).collect()
         };
-        let before = entitled(self);
+
+        let entitled_before = entitled(self);
         let had_others = self.has_others(input);
+
         let active = self.merge(input);
         let has_others = self.has_others(input);
         self.mark_removed(input.removals, input.domains);
+
         let mut events = Vec::new();
         // An announcement under the shorter rule has notified nobody.
         for entry in self.entries.iter_mut().filter(|_| has_others && !had_others) {
@@ -202,17 +208,19 @@ impl DeviceUsers {
         }
         events.extend(self.advance_primary_user(&active, has_others, input));
         self.evict(input.today());
+
         let has_event = |code: AuditCode| events.iter().any(|(event, _)| *event == code);
         let gets_existing_keys =
             is_first_report || !has_others && has_event(AuditCode::PrimaryUserBegan);
         let mut needs_rotation = has_event(AuditCode::PrimaryUserEnded);
         for user in entitled(self) {
             self.has_had_self_service = true;
-            if !gets_existing_keys && !before.contains(&user) {
+            if !gets_existing_keys && !entitled_before.contains(&user) {
                 self.change(&user, false, |entry| entry.keys_after_index = input.index);
                 needs_rotation = true;
             }
         }
+
         UsersUpdate { events, needs_rotation }
     }
 
@@ -230,13 +238,16 @@ impl DeviceUsers {
     /// Merges the configured users and the logins, and returns the users with a new active day.
     fn merge(&mut self, input: &ReportInput<'_>) -> Vec<User> {
         let ReportInput { configured, logins, .. } = *input;
+
         self.erased_names.retain(|name| configured.iter().any(|user| Claim::user(user) == *name));
         self.entries.iter_mut().for_each(|entry| entry.is_configured = false);
         for user in configured {
             let may_add = !self.erased_names.contains(&Claim::user(user));
             self.change(user, may_add, |entry| entry.is_configured = true);
         }
-        let (since, mut active) = (*self.counted_until_day.get_or_insert(input.today()), vec![]);
+
+        let since = *self.counted_until_day.get_or_insert(input.today());
+        let mut active = vec![];
         for (position, login) in logins.iter().enumerate() {
             // A second login of one account would count as a new login in every report.
             if logins.iter().take(position).all(|newer| !newer.user.is_same(&login.user)) {
@@ -248,6 +259,7 @@ impl DeviceUsers {
                 });
             }
         }
+
         if !active.is_empty() {
             self.counted_until_day = Some(input.today());
         }
@@ -273,10 +285,11 @@ impl DeviceUsers {
     ) -> Vec<PrimaryUserEvent> {
         let successor = self.successor(input.today(), has_others).map(|entry| entry.user.clone());
         let primary = self.primary().map(|entry| entry.user.clone());
+
         let mut events = Vec::new();
         for entry in &mut self.entries {
             let is_successor = successor.as_ref() == Some(&entry.user);
-            let (own, replaced) = match entry.primary_due_ms {
+            let (event, event_of_replaced) = match entry.primary_due_ms {
                 None if is_successor && active.contains(&entry.user) => {
                     let delay_ms = delay_ms(has_others);
                     entry.primary_due_ms = Some(input.verified_ms.saturating_add(delay_ms));
@@ -287,22 +300,27 @@ impl DeviceUsers {
                     (AuditCode::PrimaryUserWithdrawn, None)
                 }
                 Some(due_ms) if due_ms <= input.verified_ms => {
-                    (entry.primary_due_ms, entry.is_primary) = (None, true);
+                    entry.primary_due_ms = None;
+                    entry.is_primary = true;
                     (AuditCode::PrimaryUserBegan, Some(AuditCode::PrimaryUserEnded))
                 }
                 Some(_) | None => continue,
             };
-            events.push((own, entry.user.clone()));
-            events.extend(replaced.zip(primary.clone()));
+
+            events.push((event, entry.user.clone()));
+            events.extend(event_of_replaced.zip(primary.clone()));
         }
+
         let is_announced = events.iter().any(|(code, _)| *code == AuditCode::PrimaryUserAnnounced);
         if let Some(first) = successor.filter(|_| is_announced && primary.is_none()) {
             let others = self.entries.iter().filter(|entry| !entry.is_named(&first, input.domains));
             events.extend(others.map(|entry| (AuditCode::PrimaryUserNotice, entry.user.clone())));
         }
+
         for (_, user) in events.iter().filter(|(code, _)| *code == AuditCode::PrimaryUserEnded) {
             self.change(user, false, |entry| entry.is_primary = false);
         }
+
         events
     }
 
@@ -342,11 +360,13 @@ impl DeviceUsers {
             entry.is_configured || entry.assigned_index.is_some() || !entry.assigned_keys.is_empty()
         };
         self.entries.retain(|entry| is_kept(entry) || entry.last_login.is_some());
+
         let mut others: Vec<_> = self.entries.iter().filter(|entry| !is_kept(entry)).collect();
-        others.sort_by_key(|one| {
-            let is_chosen = one.is_primary || one.primary_due_ms.is_some();
-            Reverse((is_chosen, one.active_days.count(today), one.last_login))
+        others.sort_by_key(|entry| {
+            let is_chosen = entry.is_primary || entry.primary_due_ms.is_some();
+            Reverse((is_chosen, entry.active_days.count(today), entry.last_login))
         });
+
         let evicted = others.iter().skip(limits::MAX_DEVICE_USERS);
         let evicted: Vec<_> = evicted.map(|entry| entry.user.clone()).collect();
         self.entries.retain(|entry| !evicted.contains(&entry.user));
@@ -370,10 +390,12 @@ impl DeviceUsers {
     pub(crate) fn mark_removed(&mut self, removals: &RemovedUsers, domains: &UserDomains) {
         let is_removed = |entry: &DeviceUser| {
             removals.index_of(&entry.user, domains).is_some_and(|index| {
-                let mut later = self.entries.iter().filter(|one| one.assigned_index > Some(index));
+                let mut later =
+                    self.entries.iter().filter(|other| other.assigned_index > Some(index));
                 !later.any(|assigned| entry.is_named(&assigned.user, domains))
             })
         };
+
         let marks: Vec<_> = self.entries.iter().map(is_removed).collect();
         self.entries.iter_mut().zip(marks).for_each(|(entry, mark)| entry.is_removed = mark);
 
@@ -401,12 +423,12 @@ impl DeviceUsers {
     /// Returns the users who may obtain keys of the device through self-service.
     pub(crate) fn with_self_service(
         &self,
-        who: SelfServiceUsers,
+        selection: SelfServiceUsers,
         now: Timestamp,
     ) -> impl Iterator<Item = &DeviceUser> {
         let since = now.as_millis().saturating_sub(u64::from(limits::RECENT_LOGIN_DAYS) * DAY_MS);
         let current = self.entries.iter().filter(|entry| !entry.is_removed);
-        current.filter(move |entry| match who {
+        current.filter(move |entry| match selection {
             SelfServiceUsers::Primary => self.is_main(entry),
             SelfServiceUsers::Recent if self.may_lack_removals => entry.is_assigned(),
             SelfServiceUsers::Recent => {
@@ -424,23 +446,27 @@ impl DeviceUsers {
     pub(crate) fn listed(&self, domains: &UserDomains) -> (Vec<User>, u32) {
         let mut others: Vec<_> = self.entries.iter().filter(|entry| entry.is_current()).collect();
         others.sort_by_key(|entry| Reverse(entry.last_login));
+
         let mut main: Vec<_> = self.main().collect();
         if main.is_empty() && !self.needs_assignment() {
-            let by_activity = |one: &&DeviceUser| Reverse(one.active_days.bits.count_ones());
+            let by_activity = |entry: &&DeviceUser| Reverse(entry.active_days.bits.count_ones());
             main.extend(others.iter().copied().min_by_key(by_activity));
         }
         let main = main.into_iter().filter(|entry| entry.is_current()).map(|entry| (entry, 0));
-        let (mut users, mut occasional) = (Vec::<User>::new(), 0);
+
+        let mut users = Vec::<User>::new();
+        let mut occasional = 0;
         for (entry, count) in main.chain(others.into_iter().map(|entry| (entry, 1))) {
-            let is_listed = |user: &User| {
+            let is_same_person = |user: &User| {
                 entry.is_named(user, domains) && domains.is_same_person(&entry.user, user)
             };
-            let is_listed = users.iter().any(|user| *user == entry.user || is_listed(user));
+            let is_listed = users.iter().any(|user| *user == entry.user || is_same_person(user));
             if !is_listed && users.len() < limits::MAX_DEVICE_USERS {
                 users.push(entry.user.clone());
                 occasional += count;
             }
         }
+
         (users, occasional)
     }
 
@@ -455,8 +481,10 @@ impl DeviceUsers {
         if self.entries.iter().any(|entry| entry.user.is_same(user) && entry.is_assigned()) {
             return false;
         }
+
         self.change(user, true, |entry| {
-            (entry.assigned_index, entry.keys_after_index) = (Some(index), 0);
+            entry.assigned_index = Some(index);
+            entry.keys_after_index = 0;
         });
         self.requires_assignment = true;
         true
@@ -490,12 +518,14 @@ impl DeviceUsers {
         let is_erased = |entry: &DeviceUser| domains.is_same_person(user, &entry.user);
         let is_last = self.main().next().is_some() && self.main().all(is_erased);
         self.requires_assignment |= is_last;
+
         for entry in self.entries.iter().filter(|entry| is_erased(entry)) {
             self.erased_until = self.erased_until.max(Some(now)).max(entry.reported_login);
             if entry.is_configured {
                 self.erased_names.push(Claim::user(&entry.user));
             }
         }
+
         self.entries.retain(|entry| !is_erased(entry));
     }
 }

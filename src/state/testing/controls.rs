@@ -45,7 +45,8 @@ pub fn disclose_by(p: u8, approval: u64) -> CommandBody {
 }
 
 pub fn start_mass_recovery(minutes: u64) -> CommandBody {
-    let (duration_ms, reason) = (minutes * 60_000, name("the update of 19 July"));
+    let duration_ms = minutes * 60_000;
+    let reason = name("the update of 19 July");
     CommandBody::StartMassRecovery(StartMassRecovery { duration_ms, reason })
 }
 
@@ -80,10 +81,12 @@ impl Rig {
         if matches!(&body, CommandBody::SetDisclosurePolicy(set) if set.policy.has_dual_control()) {
             self.enter_two_person_mode();
         }
+
         if let Accepted::Held(held) = self.agree(body) {
             let wait_ms = held.effective_at.as_millis().saturating_sub(self.now);
             self.now += wait_ms;
             self.elapsed_ms = self.elapsed_ms.map(|elapsed_ms| elapsed_ms + wait_ms);
+
             self.accept(node(1), CommandBody::ApplyDueChanges);
             assert_eq!(self.last_audit().action, AuditAction::ChangeDue);
             assert_eq!(self.last_audit().outcome, AuditOutcome::Ok);

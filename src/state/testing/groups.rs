@@ -30,7 +30,8 @@ pub fn grant_for(to: &str, role: Role, groups: &[&str]) -> CommandBody {
 
 /// Returns the registration of device `d`, which puts it into a group before its first key.
 pub fn register(d: u8, group: &str) -> CommandBody {
-    let (device, group) = (device(d), Some(group_name(group)));
+    let device = device(d);
+    let group = Some(group_name(group));
     CommandBody::RegisterDevice(Registration {
         key_ids: Default::default(),
         host_name: Default::default(),

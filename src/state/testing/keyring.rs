@@ -30,8 +30,8 @@ pub fn rotate(epoch: u32) -> CommandBody {
 
 /// Returns a command that adds this epoch, wrapped with root key number `root`.
 pub fn rotate_by(root: u8, epoch: u32) -> CommandBody {
-    let CommandBody::Bootstrap(made) = bootstrap() else { unreachable!() };
-    let epoch = EpochRecord { epoch: Epoch::new(epoch), ..made.epoch };
+    let CommandBody::Bootstrap(base) = bootstrap() else { unreachable!() };
+    let epoch = EpochRecord { epoch: Epoch::new(epoch), ..base.epoch };
     CommandBody::Rotate(Rotate { root_check: [root; 32], epoch, allow_downgrade: false })
 }
 

@@ -24,7 +24,8 @@ pub fn link(credentials: &[Actor]) -> CommandBody {
 
 /// Returns the command that appoints the holder of a certificate as an administrator.
 pub fn appoint(name: &str, link: &[Actor], root_check: [u8; 32]) -> CommandBody {
-    let (administrator, link) = (operator(name), link.iter().cloned().collect());
+    let administrator = operator(name);
+    let link = link.iter().cloned().collect();
     CommandBody::AppointAdministrator(Appointment { administrator, link, root_check })
 }
 

@@ -45,6 +45,7 @@ impl Rig {
         let records = records.map(|(table, (key, value))| ((table, key), Some(value)));
         let store = MemoryStore::default();
         store.commit(WriteSet(records.collect())).unwrap();
+
         Self { machine: Machine::open(Arc::new(store)).unwrap(), ..*self }
     }
 
@@ -64,6 +65,7 @@ impl Rig {
         {
             self.create_groups_of(&command.body);
         }
+
         let position = Position { term: 1, index: self.next_index };
         self.next_index += 1;
         self.machine.apply([(position, entry)]).unwrap().pop().unwrap()
@@ -131,6 +133,7 @@ impl Rig {
             command.claims.login_digest =
                 query::settings(self.store(), &login).unwrap().login_digest();
         }
+
         codec::encode_command(&command)
     }
 
@@ -152,9 +155,11 @@ impl Rig {
         let mut batch = Vec::new();
         for (actor, body) in commands {
             self.create_groups_of(&body);
+
             let position = Position { term: 1, index: self.next_index };
             self.next_index += 1;
             self.next_request += 1;
+
             let request_id = request(self.next_request);
             let command = Command {
                 salt: Default::default(),
@@ -168,6 +173,7 @@ impl Rig {
             };
             batch.push((position, self.command_entry(&command)));
         }
+
         let applied = self.machine.apply(batch).unwrap();
         applied.into_iter().map(|applied| applied.outcome).collect()
     }
@@ -193,14 +199,17 @@ impl Rig {
         self.create_groups_of(&body);
         let before = self.records_without_audit();
         let head = self.machine.meta().audit.sequence;
+
         let applied = self.send(actor.clone(), id, body);
         let rejection = applied.outcome.unwrap_err();
+
         assert_eq!(self.records_without_audit(), before, "{rejection} changed something");
         let last = self.last_audit();
         assert_eq!(last.sequence, head + 1);
         assert_eq!(last.outcome.as_str(), rejection.reason());
         assert_eq!(last.actor, Some(actor));
         assert_eq!(applied.audit, last.head());
+
         rejection
     }
 
@@ -222,10 +231,14 @@ impl Rig {
     /// without a change. Returns the leader's reason.
     pub fn assert_stops_at(&self, entry: Bytes) -> CodecError {
         let error = codec::check_entry(&entry, self.machine.meta().version).unwrap_err();
-        let (mut fork, next) = (self.fork(), Position { term: 1, index: self.next_index });
+
+        let mut fork = self.fork();
+        let next = Position { term: 1, index: self.next_index };
         let stopped = fork.machine.apply([(next, Entry::Command(entry))]);
+
         assert!(matches!(stopped, Err(StoreError::UnsupportedEntry { .. })), "{stopped:?}");
         assert_eq!(fork.store().records(), self.store().records());
+
         error
     }
 
@@ -277,15 +290,17 @@ impl Rig {
         let before = self.store().records();
         act(self);
         let after = self.store().records();
+
         let changed = |table: Table| {
-            let old: Vec<_> = before.iter().filter(|(t, _)| *t == table).collect();
-            let new: Vec<_> = after.iter().filter(|(t, _)| *t == table).collect();
+            let old: Vec<_> = before.iter().filter(|(other, _)| *other == table).collect();
+            let new: Vec<_> = after.iter().filter(|(other, _)| *other == table).collect();
             let removed = old
                 .iter()
                 .filter(|(_, (key, _))| !new.iter().any(|(_, (other, _))| other == key))
                 .count();
             removed + new.iter().filter(|record| !old.contains(record)).count()
         };
+
         let counts = Table::ALL.into_iter().map(|table| (table, changed(table)));
         counts.filter(|(_, count)| *count > 0).collect()
     }

@@ -11,10 +11,13 @@ use crate::*;
 
 /// Changes the state without a command.
 fn edit(rig: &mut Rig, change: impl FnOnce(&mut Txn<'_>, &mut StateMeta)) {
-    let (store, mut meta) = (Arc::clone(rig.machine.store()), rig.machine.meta().clone());
+    let store = Arc::clone(rig.machine.store());
+    let mut meta = rig.machine.meta().clone();
     let mut txn = Txn::new(store.as_ref());
+
     change(&mut txn, &mut meta);
     txn.commit(&mut meta).unwrap();
+
     rig.machine = Machine::open(store).unwrap();
 }
 
@@ -33,6 +36,7 @@ fn the_last_free_slot_of_a_table_is_used_and_no_more() {
         meta.tokens = limits::MAX_TOKENS - 1;
         meta.exemptions = limits::MAX_EXEMPTIONS - 1;
     });
+
     for ([last, more], reason) in [
         (["operator/a", "operator/b"].map(deny), "TOO_MANY_DENIALS"),
         ([1, 2].map(|n| issue_for(n, group("berlin", 1))), "TOO_MANY_TOKENS"),
@@ -49,20 +53,26 @@ fn a_device_has_as_many_open_requests_for_exemptions_as_it_may_have_users() {
     for (n, user) in users(limits::MAX_DEVICE_USERS + 1).into_iter().enumerate() {
         let report = ReportCompliance { users: vec![user.clone()], ..report_of(1, Vec::new()) };
         rig.accept(agent(1), CommandBody::ReportCompliance(report));
+
         let applied = rig.run(agent(1), request_device_exemption(1, ExemptionSubject::User(user)));
-        let full = n == limits::MAX_DEVICE_USERS;
-        assert_eq!(applied.outcome.err(), full.then_some(Rejection::TooManyExemptionRequests(n)));
+        let is_full = n == limits::MAX_DEVICE_USERS;
+        assert_eq!(
+            applied.outcome.err(),
+            is_full.then_some(Rejection::TooManyExemptionRequests(n))
+        );
     }
 }
 
 #[test]
 fn a_refused_exemption_cannot_be_requested_for_a_week() {
-    let (mut rig, request) =
-        (rig_with_key(), || request_device_exemption(1, ExemptionSubject::Device));
+    let mut rig = rig_with_key();
+    let request = || request_device_exemption(1, ExemptionSubject::Device);
     rig.accept(operator(ROOT), decide_device_exemption(1, 0, false));
+
     rig.now += 7 * DAY_MS - 1;
     let until = at(rig.now + 1);
     assert_eq!(rig.refuse(operator(HUGO), request()), Rejection::ExemptionRefused(until));
+
     rig.now += 1;
     rig.accept(operator(HUGO), request());
 }
@@ -70,7 +80,9 @@ fn a_refused_exemption_cannot_be_requested_for_a_week() {
 #[test]
 fn a_retry_of_a_backup_starts_a_new_time_limit_after_two_timeouts() {
     let mut rig = Rig::ready();
-    let (start, later) = (rig.now, 2 * limits::BACKUP_TIMEOUT_MS);
+    let start = rig.now;
+    let later = 2 * limits::BACKUP_TIMEOUT_MS;
+
     for (sent, begun) in [(0, 0), (later - 1, 0), (later, later)] {
         rig.now = start + sent;
         rig.accept(node(1), CommandBody::BeginBackup(0));
@@ -80,7 +92,9 @@ fn a_retry_of_a_backup_starts_a_new_time_limit_after_two_timeouts() {
 
 #[test]
 fn a_daily_total_removes_at_most_two_expired_ones() {
-    let (mut rig, expired) = (Rig::ready(), limits::TOTALS_RETENTION_DAYS + 4);
+    let mut rig = Rig::ready();
+    let expired = limits::TOTALS_RETENTION_DAYS + 4;
+
     for (day, stored) in [(1, 1), (2, 2), (3, 3), (5, 4), (expired, 3), (expired + 1, 3)] {
         let counts = vec![1; ComplianceStatus::ALL.len()];
         let total = DayTotal { day, counts, policy_version: 0, index: 1 };
@@ -98,6 +112,7 @@ fn the_agent_of_a_shared_record_is_refused() {
     edit(&mut rig, |txn, _| {
         txn.put(Table::Devices, &keys::device(shared.id), codec::encode(&shared)).unwrap();
     });
+
     assert_eq!(rig.refuse_escrow(escrow_of(1, 1, 2, 1, 2)), Rejection::DeviceIdShared);
 }
 
@@ -105,13 +120,16 @@ fn the_agent_of_a_shared_record_is_refused() {
 fn a_request_for_approval_is_refused_while_all_stored_ones_are_open() {
     let mut rig = rig_with_key();
     rig.enter_two_person_mode();
+
     for _ in 0..limits::MAX_REQUESTER_APPROVALS {
         rig.accept(operator(HUGO), request_approval(1));
     }
     assert_eq!(rig.refuse(operator(HUGO), request_approval(1)).reason(), "TOO_MANY_APPROVALS");
+
     edit(&mut rig, |_, meta| meta.approvals_kept = limits::MAX_APPROVALS - 1);
     rig.accept(operator(ADA), request_approval(1));
     assert_eq!(rig.refuse(operator(ADA), request_approval(1)).reason(), "TOO_MANY_APPROVALS");
+
     rig.now += limits::APPROVAL_REQUEST_TTL_MS;
     rig.accept(operator(ADA), request_approval(1));
 }

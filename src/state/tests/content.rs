@@ -50,6 +50,7 @@ fn report_with(method: i32) -> Bytes {
 fn assert_needs(item: Item<'static>, with: &[u8], without: &[u8]) {
     let items: &[Item<'static>] = vec![item].leak();
     let additions = [(FIRST.next(), items)];
+
     let early = codec::check_content(with, FIRST, &additions).unwrap_err();
     assert!(matches!(early, CodecError::NewerState { needs, .. } if needs.get() == 2), "{early}");
     codec::check_content(with, FIRST.next(), &additions).unwrap();
@@ -64,6 +65,7 @@ fn command_has_the_version_of_its_newest_item() {
         let change = StateChange { device: device(1), transition, reason: name("why") };
         CommandBody::ChangeDeviceState(change)
     };
+
     for (item, with, without) in [
         (Item::Field("CommandBody.accept_clock"), CommandBody::AcceptClock, users("recent")),
         (Item::Field("User.name"), disclose_of(1, 0, Some("eve")), disclose_of(1, 0, None)),
@@ -87,6 +89,7 @@ fn command_has_the_version_of_its_newest_item() {
     ] {
         assert_needs(item, &encoded(with), &encoded(without));
     }
+
     let network = report_with(pb::UnlockMethod::Network.into());
     assert_needs(Item::Value("UNLOCK_METHOD_NETWORK"), &network, &report_with(2));
 }
@@ -96,6 +99,7 @@ fn text_that_equals_a_later_audit_code_needs_no_later_version() {
     let code = AuditCode::ALL[0].as_str();
     let read = |detail| encoded(CommandBody::AuditRead { details: AuditDetails::of(detail, code) });
     let coded = *Detail::ALL.iter().find(|detail| detail.kind() == DetailKind::Code).unwrap();
+
     assert_needs(Item::Code(code), &read(coded), &read(Detail::FilterAction));
 }
 
@@ -107,6 +111,7 @@ fn content_of_a_newer_program_stops_the_server_and_is_never_dropped() {
     let login = stored(pb::command_body::Body::RecordLogin(pb::Empty {}));
     // The last byte is the length of the empty message.
     let nested = [&login[..login.len() - 1], &[3], UNKNOWN_FIELD].concat();
+
     for entry in [
         with_body(stored(pb::command_body::Body::EditSettings(edit))),
         with_body(UNKNOWN_FIELD.to_vec()),
@@ -143,8 +148,10 @@ fn edit_from_a_program_with_other_groups_of_settings_is_checked_for_conflicts() 
         };
         let mut rig = Rig::ready();
         rig.accept(operator(ROOT), edit("90"));
+
         assert_eq!(rig.refuse(operator(ROOT), edit("91")), Rejection::SettingsChanged);
     }
+
     for (bytes, is_valid) in [(7, false), (64 * 8, true), (65 * 8, false)] {
         assert_eq!("00".repeat(bytes).parse::<SettingsVersion>().is_ok(), is_valid, "{bytes}");
     }

@@ -29,11 +29,13 @@ fn rig_with_controls(change: impl FnOnce(&mut PolicyParts)) -> Rig {
     rig.accept(operator(ROOT), agent_ca(1, 1));
     rig.accept(operator(ROOT), issue_for(1, group("vip", 1)));
     rig.accept(node(1), enrol_of(1, 2, 1, 1));
+
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     let escrow = CommandBody::Escrow(escrow_of(2, 1, 4, 0, 1));
     rig.send_with(agent(2), super::enrolment::issued_certificate(1), 999_999, escrow)
         .outcome
         .unwrap();
+
     rig.enact(set_policy(0, change));
     rig
 }
@@ -43,32 +45,25 @@ fn with_dual_control(parts: &mut PolicyParts) {
     parts.dual_control = ["vip".parse().unwrap()].into();
 }
 
-fn requested(rig: &mut Rig, who: &str, p: u8) -> u64 {
-    match rig.accept(operator(who), request_approval(p)) {
+fn requested(rig: &mut Rig, requester: &str, key_number: u8) -> u64 {
+    match rig.accept(operator(requester), request_approval(key_number)) {
         Accepted::ApprovalRequested { id, .. } => id.get(),
         other => panic!("{other:?}"),
     }
 }
 
 /// Sends a command that must become a pending change, and returns the change's number.
-fn held(rig: &mut Rig, who: &str, body: CommandBody) -> u64 {
-    match rig.accept(operator(who), body.clone()) {
+fn held(rig: &mut Rig, proposer: &str, body: CommandBody) -> u64 {
+    match rig.accept(operator(proposer), body.clone()) {
         Accepted::Held(held) => held.id,
         other => panic!("{body:?} was not held: {other:?}"),
     }
 }
 
-fn by_hugo(p: u8) -> CommandBody {
-    disclose_of(p, 0, Some("eve"))
+fn by_hugo(key_number: u8) -> CommandBody {
+    disclose_of(key_number, 0, Some("eve"))
 }
 
-fn quota_of(rejection: &Rejection) -> (QuotaScope, u32, u64) {
-    match rejection {
-        Rejection::QuotaExceeded { scope, limit, until } => (*scope, *limit, until.as_millis()),
-        other => panic!("{other:?}"),
-    }
-}
-
-fn unusable(why: Unusable) -> Rejection {
-    Rejection::ApprovalUnusable(why)
+fn unusable(reason: Unusable) -> Rejection {
+    Rejection::ApprovalUnusable(reason)
 }

@@ -12,8 +12,10 @@ use crate::*;
 fn blanks_and_memberships_move_the_position_only() {
     let mut rig = Rig::ready();
     let before = rig.machine.meta().clone();
+
     rig.entry(Entry::Blank);
     let applied = rig.entry(membership(b"three voters", &[1, 2, 3]));
+
     assert_eq!(applied.outcome, Ok(Accepted::Nothing));
     let expected = StateMeta {
         position: Some(applied.position),
@@ -30,35 +32,43 @@ fn removed_node_id_stays_removed_permanently() {
     let removed = |rig: &Rig| -> Vec<u64> {
         rig.machine.meta().removed.iter().map(|node| node.get()).collect()
     };
+
     rig.entry(membership(b"a", &[1, 2, 3]));
     assert!(removed(&rig).is_empty());
+
     let before = rig.machine.meta().state_digest();
     rig.entry(membership(b"b", &[1, 3, 4]));
     assert_eq!(removed(&rig), [2]);
     assert_ne!(rig.machine.meta().state_digest(), before, "it is part of the digest");
+
     rig.entry(membership(b"c", &[1, 5]));
     // Even a membership that contains the id again does not make it unused.
     rig.entry(membership(b"d", &[1, 2, 5]));
     assert_eq!(removed(&rig), [2, 3, 4]);
+
     // A reopened state machine, as after a restart or a snapshot, has the same metadata.
-    let again = Machine::open(Arc::clone(rig.machine.store())).unwrap();
-    assert_eq!(again.meta(), rig.machine.meta());
+    let reopened = Machine::open(Arc::clone(rig.machine.store())).unwrap();
+    assert_eq!(reopened.meta(), rig.machine.meta());
 }
 
 #[test]
 fn an_entry_out_of_order_stops_the_machine_and_leaves_nothing_of_its_batch() {
     let mut rig = Rig::ready();
     let store = Arc::clone(rig.machine.store());
-    let (records, last) = (store.records(), rig.machine.meta().position.unwrap());
+    let records = store.records();
+    let last = rig.machine.meta().position.unwrap();
+
     for skip in [0, 2] {
         let mut machine = Machine::open(Arc::clone(&store)).unwrap();
         let next = Position { index: last.index + 1, ..last };
         let bad = Position { index: next.index + skip, ..last };
         let batch = [next, bad].map(|position| (position, Entry::Blank));
+
         assert!(matches!(machine.apply(batch), Err(StoreError::OutOfOrder { .. })));
         assert!(matches!(machine.apply([(next, Entry::Blank)]), Err(StoreError::Failed)));
         assert_eq!(store.records(), records);
     }
+
     rig.entry(Entry::Blank);
 }
 
@@ -72,16 +82,19 @@ fn dangling_record_reference_is_reported_as_corruption() {
         writes.0.insert((table, key), None);
         rig.store().commit(writes).unwrap();
     };
+
     let (older, _) =
         rig.store().scan(Table::Keys, protector(1).as_bytes(), &[], 1).unwrap()[0].clone();
     remove(Table::Keys, older);
-    let walked =
+    let history =
         query::key_history(rig.store(), device(1), Some(volume(1)), None, 9, &DeviceScope::ALL);
-    assert!(matches!(walked, Err(StoreError::Corrupt { table: Table::Keys, .. })));
+    assert!(matches!(history, Err(StoreError::Corrupt { table: Table::Keys, .. })));
+
     let gap = Bytes::copy_from_slice(&3_u64.to_be_bytes());
     remove(Table::Audit, gap.clone());
     let read = query::audit_records(rig.store(), 1, 9, 99);
     assert!(matches!(read, Err(StoreError::Corrupt { table: Table::Audit, .. })));
+
     remove(Table::Requests, gap);
     let opened = Machine::open(Arc::clone(rig.machine.store()));
     assert!(matches!(opened, Err(StoreError::Corrupt { table: Table::Requests, .. })));
@@ -101,11 +114,13 @@ fn an_enum_value_of_a_newer_version_is_an_error_and_no_default() {
         body,
     };
     let bytes = codec::encode_command(&command);
+
     // The role is the last byte before the 19 bytes of the salt's field.
     let mut newer = bytes.to_vec();
     newer[bytes.len() - 20] = 99;
     let error = codec::decode_command(&Bytes::from(newer)).unwrap_err();
     assert!(matches!(error, CodecError::UnknownEnum { field: "role", value: 99 }));
+
     assert_eq!(codec::decode_command(&bytes).unwrap(), command);
 }
 
@@ -113,6 +128,7 @@ fn an_enum_value_of_a_newer_version_is_an_error_and_no_default() {
 fn responses_round_trip_through_the_codec() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
+
     let mut answers = vec![
         rig.run(agent(1), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 1))),
         rig.run(operator(ADA), disclose_of(1, 0, None)),
@@ -124,6 +140,7 @@ fn responses_round_trip_through_the_codec() {
         rig.run(operator(ROOT), CommandBody::AuditRead { details: note("all") }),
         rig.entry(Entry::Blank),
     ];
+
     let Applied { position, audit, .. } = answers[0];
     use QuotaScope::{ClusterHour, RequesterDay, RequesterHour};
     use Unusable::{Decided, Denied, Mismatch, Pending, Used};
@@ -134,6 +151,7 @@ fn responses_round_trip_through_the_codec() {
     });
     let unusable = [Mismatch, Pending, Denied, Used, Decided].map(Rejection::ApprovalUnusable);
     let rejections = Rejection::one_of_each().into_iter().chain(quotas).chain(unusable);
+
     answers.extend(rejections.map(|rejection| Applied {
         position,
         audit,
@@ -146,6 +164,7 @@ fn responses_round_trip_through_the_codec() {
         audit_records: 2,
         outcome: Ok(Accepted::Bootstrapped),
     });
+
     for applied in answers {
         let bytes = codec::encode_applied(&applied);
         assert_eq!(codec::decode_applied(&bytes).unwrap(), applied);
@@ -159,9 +178,11 @@ fn opened_with(rig: &Rig, meta: &StateMeta) -> Result<Machine<MemoryStore>, Stor
     for (table, (key, value)) in rig.store().records() {
         records.0.insert((table, key), Some(value));
     }
+
     let (table, key) = StateMeta::record_key();
     records.0.insert((table, Bytes::from_static(key)), Some(meta.encode()));
     store.commit(records).unwrap();
+
     Machine::open(Arc::new(store))
 }
 
@@ -170,6 +191,7 @@ fn metadata_with_a_counter_near_overflow_is_corrupt() {
     let rig = Rig::ready();
     let meta = rig.machine.meta();
     assert!(opened_with(&rig, meta).is_ok());
+
     let audit = AuditPosition { sequence: u64::MAX, ..meta.audit };
     for (field, damaged) in [
         ("audit.sequence", StateMeta { audit, ..meta.clone() }),
@@ -189,6 +211,7 @@ fn lifting_an_uncounted_denial_is_reported_as_corruption() {
     rig.accept(operator(ROOT), deny("operator/hugo"));
     let uncounted = StateMeta { denials: 0, ..rig.machine.meta().clone() };
     let mut machine = opened_with(&rig, &uncounted).unwrap();
+
     let command = Command {
         salt: Default::default(),
         address: None,
@@ -199,9 +222,11 @@ fn lifting_an_uncounted_denial_is_reported_as_corruption() {
         time: at(rig.now),
         body: allow("operator/hugo"),
     };
+
     let index = uncounted.position.unwrap().index + 1;
     let entry = Entry::Command(codec::encode_command(&command));
     let applied = machine.apply([(Position { term: 1, index }, entry)]);
+
     assert!(matches!(applied, Err(StoreError::Corrupt { table: Table::Meta, .. })), "{applied:?}");
 }
 
@@ -211,6 +236,7 @@ fn search_on_a_follower_is_audited_without_reading_keys() {
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     let (key, _) = rig.store().scan(Table::Keys, b"", b"", 1).unwrap().remove(0);
     rig.store().commit(WriteSet([((Table::Keys, key), Some("damaged".into()))].into())).unwrap();
+
     let command = Command {
         salt: Default::default(),
         address: None,
@@ -224,7 +250,9 @@ fn search_on_a_follower_is_audited_without_reading_keys() {
     let next = rig.machine.meta().position.unwrap().index + 1;
     let entry =
         |index| [(Position { term: 1, index }, Entry::Command(codec::encode_command(&command)))];
+
     rig.machine.apply_without_responses(entry(next)).unwrap();
     assert_eq!(rig.last_audit().action, AuditAction::Find);
+
     assert!(rig.machine.apply(entry(next + 1)).is_err());
 }

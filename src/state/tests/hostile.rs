@@ -25,6 +25,7 @@ fn commands() -> Vec<Command> {
         device: None,
     };
     let report = report_of(1, vec![compliance(1, EncryptionState::Encrypted)]);
+
     let bodies = [
         bootstrap(),
         CommandBody::Escrow(escrow),
@@ -109,27 +110,31 @@ fn commands() -> Vec<Command> {
             feeds: [Destination::Syslog].into(),
         })),
     ];
-    let all = bodies.into_iter().zip([ROOT, HUGO].into_iter().cycle());
-    all.map(|(body, who)| Command {
-        salt: Default::default(),
-        address: None,
-        actor: operator(who),
-        certificate: certificate(7),
-        claims: Default::default(),
-        request_id: request(7),
-        time: at(5),
-        body,
-    })
-    .collect()
+
+    let with_senders = bodies.into_iter().zip([ROOT, HUGO].into_iter().cycle());
+    with_senders
+        .map(|(body, sender)| Command {
+            salt: Default::default(),
+            address: None,
+            actor: operator(sender),
+            certificate: certificate(7),
+            claims: Default::default(),
+            request_id: request(7),
+            time: at(5),
+            body,
+        })
+        .collect()
 }
 
 #[test]
 fn no_bytes_that_a_leader_proposes_stop_the_state_machine() {
     let valid = commands().iter().map(|command| codec::encode_command(command).to_vec()).collect();
     let rig = std::cell::RefCell::new(Rig::ready());
+
     survives(valid, |bytes| {
         let bytes = Bytes::copy_from_slice(bytes);
         let mut rig = rig.borrow_mut();
+
         // A leader raises the version only to one that all members support.
         let is_proposed =
             matches!(codec::check_entry(&bytes, rig.machine.meta().version), Ok(None));
@@ -138,6 +143,7 @@ fn no_bytes_that_a_leader_proposes_stop_the_state_machine() {
         }
         is_proposed
     });
+
     let rig = rig.into_inner();
     let meta = rig.machine.meta();
     assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
@@ -146,8 +152,11 @@ fn no_bytes_that_a_leader_proposes_stop_the_state_machine() {
 #[test]
 fn arbitrary_response_bytes_are_decoded_or_rejected() {
     let mut rig = Rig::ready();
-    let answers: Vec<_> =
-        commands().into_iter().map(|c| rig.run(permitted_actor(&c.body), c.body)).collect();
+    let answers: Vec<_> = commands()
+        .into_iter()
+        .map(|command| rig.run(permitted_actor(&command.body), command.body))
+        .collect();
+
     let valid = answers.iter().map(|applied| codec::encode_applied(applied).to_vec()).collect();
     survives(valid, |bytes| codec::decode_applied(&Bytes::copy_from_slice(bytes)).is_ok());
 }
@@ -256,6 +265,7 @@ pub(crate) fn fuzzing_seeds() -> Vec<Seed> {
     let mut rig = Rig::empty();
     let setting_up = [bootstrap(), grant(HUGO, Role::HelpDesk), grant(ODO, Role::Auditor)];
     let bodies = setting_up.into_iter().chain(commands().into_iter().map(|command| command.body));
+
     for (n, body) in (1..).zip(bodies) {
         let actor = permitted_actor(&body);
         let command = Command {
@@ -268,15 +278,18 @@ pub(crate) fn fuzzing_seeds() -> Vec<Seed> {
             time: at(n),
             body,
         };
+
         let bytes = codec::encode_command(&command);
         log.push(bytes.to_vec());
         rig.entry(Entry::Command(bytes));
     }
+
     let records = rig.store().records();
     let records = records.into_iter().flat_map(|(table, (key, value))| {
         [[&[table.tag()], key.as_ref()].concat(), value.to_vec()]
     });
     let mut records: Vec<Vec<u8>> = records.collect();
+
     for body in [disclose_of(1, 0, Some("eve")), allow("node/9"), revoke(HUGO, Role::HelpDesk)] {
         let command = Command {
             salt: Default::default(),
@@ -290,6 +303,7 @@ pub(crate) fn fuzzing_seeds() -> Vec<Seed> {
         };
         records.extend([vec![COMMAND], codec::encode_command(&command).to_vec()]);
     }
+
     vec![
         ("log_entries", "bootstrap".to_owned(), join(&log[..3])),
         ("log_entries", "everything".to_owned(), join(&log)),

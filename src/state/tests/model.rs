@@ -138,25 +138,32 @@ impl Model {
 
     /// Returns the volume's current key version.
     pub(super) fn current(&self, device: DeviceId, volume: VolumeId) -> u32 {
-        let of_volume =
-            self.keys.iter().filter(|k| k.escrow.device == device && k.escrow.volume == volume);
-        of_volume.map(|k| k.version).max().unwrap_or(0)
+        let volume_keys = self
+            .keys
+            .iter()
+            .filter(|key| key.escrow.device == device && key.escrow.volume == volume);
+        volume_keys.map(|key| key.version).max().unwrap_or(0)
     }
 
     #[expect(clippy::too_many_lines, reason = "an exhaustive match with one arm for each command")]
     pub(super) fn apply(&mut self, position: Position, command: &Command) -> Outcome {
         self.time = self.time.max(command.time.as_millis());
         let outcome = self.decide(position, command);
-        if let Err(why) = &outcome {
+
+        if let Err(rejection) = &outcome {
             let (action, key, user) = match &command.body {
                 CommandBody::Bootstrap(_) => ("bootstrap", None, None),
-                CommandBody::Escrow(e) => ("escrow", Some((e.protector, 0)), None),
+                CommandBody::Escrow(escrow) => ("escrow", Some((escrow.protector, 0)), None),
                 CommandBody::ReportCompliance(_) => ("report", None, None),
-                CommandBody::FindKeys(FindQuery::Protector(p)) => ("find", Some((*p, 0)), None),
-                CommandBody::FindKeys(_) => ("find", None, None),
-                CommandBody::Disclose(d) => {
-                    ("disclose", Some((d.protector, d.version.get())), d.user.clone())
+                CommandBody::FindKeys(FindQuery::Protector(protector)) => {
+                    ("find", Some((*protector, 0)), None)
                 }
+                CommandBody::FindKeys(_) => ("find", None, None),
+                CommandBody::Disclose(disclose) => (
+                    "disclose",
+                    Some((disclose.protector, disclose.version.get())),
+                    disclose.user.clone(),
+                ),
                 CommandBody::DisclosureFailed(_) => unreachable!("see tests/recovery/disclosure"),
                 CommandBody::Grant { .. } => ("grant", None, None),
                 CommandBody::Revoke { .. } => ("revoke", None, None),
@@ -265,8 +272,10 @@ impl Model {
                 | CommandBody::ApplyDueChanges
                 | CommandBody::EndMassRecovery(_) => unreachable!("see tests/controls"),
             };
-            self.log(position, command, action, why.reason(), key, user);
+
+            self.log(position, command, action, rejection.reason(), key, user);
         }
+
         outcome
     }
 
@@ -292,10 +301,11 @@ impl Model {
     }
 
     fn seen(&self, command: &Command) -> RequestMatch {
-        let same = |r: &Request| r.actor == command.actor && r.id == command.request_id;
-        match self.requests.iter().position(same) {
+        let is_same =
+            |request: &Request| request.actor == command.actor && request.id == command.request_id;
+        match self.requests.iter().position(is_same) {
             None => RequestMatch::New,
-            Some(n) if self.requests[n].body == command.body => RequestMatch::Same(n),
+            Some(index) if self.requests[index].body == command.body => RequestMatch::Same(index),
             Some(_) => RequestMatch::Other,
         }
     }
@@ -314,6 +324,7 @@ impl Model {
             keys: keys.into_iter().collect(),
             changed,
         });
+
         if self.requests.len() > self.memory {
             self.requests.pop_front();
         }
@@ -325,7 +336,7 @@ impl Model {
         let grantees = match &command.actor {
             Actor::Operator(name) => vec![name.to_string()],
             Actor::Oidc(_) => {
-                command.claims.groups.iter().map(|one| format!("group/{one}")).collect()
+                command.claims.groups.iter().map(|group| format!("group/{group}")).collect()
             }
             Actor::Agent(_) | Actor::Node(_) | Actor::Service(_) => Vec::new(),
         };
@@ -365,11 +376,14 @@ impl Model {
     fn decide(&mut self, position: Position, command: &Command) -> Outcome {
         self.refuse_denied(command)?;
         match &command.body {
-            CommandBody::Bootstrap(b) => return self.bootstrap(position, command, b),
+            CommandBody::Bootstrap(bootstrap) => {
+                return self.bootstrap(position, command, bootstrap);
+            }
             CommandBody::Refusals(counts) => return self.refusals(position, command, counts),
             _ if !self.bootstrapped => return Err(Rejection::NotBootstrapped),
             _ => {}
         }
+
         let desk = [Role::HelpDesk, Role::AdvancedHelpDesk];
         match &command.body {
             CommandBody::Escrow(escrow) => self.escrow(position, command, escrow),
@@ -412,45 +426,60 @@ impl Model {
             CommandBody::Enrol(enrol) => self.enrol(position, command, enrol),
             CommandBody::Renew(renew) => self.renew(position, command, renew),
             CommandBody::AddToGroup { device, group, .. } => {
-                self.regroup(position, command, (*device, group), true)
+                self.regroup(position, command, *device, group, true)
             }
             CommandBody::RemoveFromGroup { device, group } => {
-                self.regroup(position, command, (*device, group), false)
+                self.regroup(position, command, *device, group, false)
             }
             _ => unreachable!("each of these has tests of its own"),
         }
     }
 
-    fn bootstrap(&mut self, position: Position, command: &Command, b: &Bootstrap) -> Outcome {
+    fn bootstrap(
+        &mut self,
+        position: Position,
+        command: &Command,
+        bootstrap: &Bootstrap,
+    ) -> Outcome {
         if !matches!(command.actor, Actor::Operator(_) | Actor::Oidc(_)) {
             let actor = command.actor.clone();
             return Err(Rejection::NotGranted { actor, action: AuditAction::Bootstrap });
         }
+
         if self.bootstrapped {
             return match self.seen(command) {
                 RequestMatch::Same(_) => Ok(Accepted::Bootstrapped),
                 _ => Err(Rejection::AlreadyBootstrapped),
             };
         }
+
         self.bootstrapped = true;
-        self.signer.clone_from(&b.signer.chain);
-        let first = (b.administrator.as_str().to_owned(), Role::Administrator);
+        self.signer.clone_from(&bootstrap.signer.chain);
+        let first = (bootstrap.administrator.as_str().to_owned(), Role::Administrator);
         self.grants.insert(first, DeviceScope::ALL);
+
         self.log(position, command, "bootstrap", "ok", None, None);
         self.remember(command, None, false);
         Ok(Accepted::Bootstrapped)
     }
 
-    fn refusals(&mut self, position: Position, c: &Command, counts: &[RefusalCount]) -> Outcome {
-        if !matches!(c.actor, Actor::Node(_)) {
-            let actor = c.actor.clone();
+    fn refusals(
+        &mut self,
+        position: Position,
+        command: &Command,
+        counts: &[RefusalCount],
+    ) -> Outcome {
+        if !matches!(command.actor, Actor::Node(_)) {
+            let actor = command.actor.clone();
             return Err(Rejection::NotGranted { actor, action: AuditAction::Refuse });
         }
-        match self.seen(c) {
+
+        match self.seen(command) {
             RequestMatch::Same(_) => return Ok(Accepted::Recorded),
             RequestMatch::Other => return Err(Rejection::RequestIdReused),
             RequestMatch::New => {}
         }
+
         for count in counts {
             self.audit.push(ModelRecord {
                 time: self.time,
@@ -463,7 +492,8 @@ impl Model {
                 user: None,
             });
         }
-        self.remember(c, None, false);
+
+        self.remember(command, None, false);
         Ok(Accepted::Recorded)
     }
 
@@ -475,6 +505,7 @@ impl Model {
         action: AuditAction,
     ) -> Outcome {
         self.require_role(command, &[role], action)?;
+
         let action = action.as_str();
         match self.seen(command) {
             RequestMatch::Other => return Err(Rejection::RequestIdReused),
@@ -484,6 +515,7 @@ impl Model {
                 self.remember(command, None, false);
             }
         }
+
         Ok(Accepted::Recorded)
     }
 
@@ -496,11 +528,12 @@ impl Model {
     ) -> Outcome {
         match self.seen(command) {
             RequestMatch::Other => return Err(Rejection::RequestIdReused),
-            RequestMatch::Same(n) => {
-                return Ok(Accepted::Done { changed: self.requests[n].changed });
+            RequestMatch::Same(index) => {
+                return Ok(Accepted::Done { changed: self.requests[index].changed });
             }
             RequestMatch::New => {}
         }
+
         let is_own = command.actor.to_string() == format!("operator/{}", grant.0);
         let mut after = self.grants.clone();
         let before = match reach {
@@ -508,16 +541,19 @@ impl Model {
             None => after.remove(&grant),
         };
         let changed = before.as_ref() != reach;
+
         if !self.has_administrator(&after, None) {
             return Err(Rejection::LastAdministrator);
         }
         if changed && reach.is_none() && is_own && grant.1 == Role::Administrator {
             return Err(Rejection::SecondPersonRequired);
         }
+
         self.grants = after;
-        let what = if reach.is_some() { "grant" } else { "revoke" };
-        self.log(position, command, what, "ok", None, None);
+        let action = if reach.is_some() { "grant" } else { "revoke" };
+        self.log(position, command, action, "ok", None, None);
         self.remember(command, None, changed);
+
         Ok(Accepted::Done { changed })
     }
 }

@@ -8,8 +8,8 @@ use crate::*;
 
 const INSIDE: &str = "192.0.2.1";
 
-fn id(b: u8) -> BindingId {
-    BindingId::from_bytes([b; 32])
+fn id(number: u8) -> BindingId {
+    BindingId::from_bytes([number; 32])
 }
 
 fn scope(groups: &str, networks: &str) -> CommandBody {
@@ -17,27 +17,41 @@ fn scope(groups: &str, networks: &str) -> CommandBody {
     CommandBody::EditSettings(values.map(|(key, to)| SettingEdit::new(key, to).unwrap()).into())
 }
 
-/// Returns the command that creates binding `b` for volume `v` of device 1.
-pub(super) fn create(v: u8, b: u8) -> CommandBody {
-    let key = BindingKey { id: id(b), volume: volume(v), epoch: Epoch::new(1), nonce: [b; 16] };
+/// Returns the command that creates a binding for a volume of device 1.
+pub(super) fn create(volume_number: u8, number: u8) -> CommandBody {
+    let key = BindingKey {
+        id: id(number),
+        volume: volume(volume_number),
+        epoch: Epoch::new(1),
+        nonce: [number; 16],
+    };
     CommandBody::NetworkUnlock(NetworkUnlock::Create { device: device(1), key })
 }
 
-fn report(b: u8, status: BindingStatus) -> CommandBody {
-    let (device, binding, cause) = (device(1), id(b), Text::default());
+fn report(number: u8, status: BindingStatus) -> CommandBody {
+    let device = device(1);
+    let binding = id(number);
+    let cause = Text::default();
     CommandBody::NetworkUnlock(NetworkUnlock::Report { device, binding, status, cause })
 }
 
-fn revoke_binding(b: Option<u8>) -> CommandBody {
-    CommandBody::NetworkUnlock(NetworkUnlock::Revoke { device: device(1), binding: b.map(id) })
+fn revoke_binding(number: Option<u8>) -> CommandBody {
+    CommandBody::NetworkUnlock(NetworkUnlock::Revoke { device: device(1), binding: number.map(id) })
 }
 
-/// Escrows and verifies key `p` of volume `v` on device `d`.
-fn protect(rig: &mut Rig, d: u8, v: u8, p: u8) {
+/// Escrows and verifies a key for a volume of a device.
+fn protect(rig: &mut Rig, device_number: u8, volume_number: u8, key_number: u8) {
     let kind = VolumeKind::OperatingSystem;
-    rig.escrow(Escrow { volume_kind: kind, ..escrow_of(d, v, p, 0, p) });
-    let report = report_of(d, vec![VolumeCompliance { kind, ..verified(v, (p, 1), rig.now) }]);
-    rig.accept(agent(d), CommandBody::ReportCompliance(report));
+    rig.escrow(Escrow {
+        volume_kind: kind,
+        ..escrow_of(device_number, volume_number, key_number, 0, key_number)
+    });
+
+    let report = report_of(
+        device_number,
+        vec![VolumeCompliance { kind, ..verified(volume_number, (key_number, 1), rig.now) }],
+    );
+    rig.accept(agent(device_number), CommandBody::ReportCompliance(report));
 }
 
 /// Returns a cluster in which the enrolled device 1 has the tested binding 1.
@@ -47,8 +61,10 @@ fn rig() -> Rig {
     rig.accept(operator(ROOT), issue_for(1, group("racks", 1)));
     rig.accept(node(1), enrol_of(1, 1, 1, 1));
     protect(&mut rig, 1, 1, 1);
+
     assert_eq!(query::device_unlock(rig.store(), rig.machine.meta(), device(1)).unwrap(), None);
     assert_eq!(rig.refuse(agent(1), create(1, 1)), Rejection::NetworkUnlockOff);
+
     rig.accept(operator(ROOT), scope("racks,desks", "192.0.2.0/24"));
     rig.accept(agent(1), create(1, 1));
     rig.accept(agent(1), report(1, BindingStatus::Ready));
@@ -56,15 +72,18 @@ fn rig() -> Rig {
 }
 
 /// Audits a request for a binding of device 1. Returns the result and the number of new records.
-fn ask_from(rig: &mut Rig, b: u8, from: &str) -> (Result<(), Rejection>, u64) {
-    let body = NetworkUnlock::Request { device: device(1), binding: id(b) };
+fn ask_from(rig: &mut Rig, binding: u8, from: &str) -> (Result<(), Rejection>, u64) {
+    let body = NetworkUnlock::Request { device: device(1), binding: id(binding) };
     let command = codec::decode_command(&rig.encode(node(1), CommandBody::NetworkUnlock(body)));
-    let (address, before) = (from.parse().unwrap(), rig.machine.meta().audit.sequence);
+    let address = from.parse().unwrap();
+
+    let before = rig.machine.meta().audit.sequence;
     let command = Command { address: Some(address), ..command.unwrap() };
     let records =
         rig.entry(Entry::Command(codec::encode_command(&command))).audit.sequence - before;
+
     let meta = rig.machine.meta();
-    match query::unlock_decision(rig.store(), meta, (device(1), id(b)), address).unwrap() {
+    match query::unlock_decision(rig.store(), meta, (device(1), id(binding)), address).unwrap() {
         Some(decision) => {
             assert!(decision.is_audited);
             assert!(records == 0 || rig.last_audit().outcome == decision.outcome());
@@ -74,8 +93,8 @@ fn ask_from(rig: &mut Rig, b: u8, from: &str) -> (Result<(), Rejection>, u64) {
     }
 }
 
-fn ask(rig: &mut Rig, b: u8) -> Result<(), Rejection> {
-    ask_from(rig, b, INSIDE).0
+fn ask(rig: &mut Rig, binding: u8) -> Result<(), Rejection> {
+    ask_from(rig, binding, INSIDE).0
 }
 
 fn must_replace(rig: &Rig) -> Vec<bool> {
@@ -87,6 +106,7 @@ fn must_replace(rig: &Rig) -> Vec<bool> {
 fn each_restriction_ends_the_answers_at_once_and_a_legal_hold_does_not() {
     let mut bound = rig();
     assert_eq!(ask(&mut bound, 1), Ok(()));
+
     let issued = query::enrolment(bound.store(), device(1)).unwrap().unwrap().certificate.der;
     let dual_control = set_policy(0, |policy| policy.dual_control = [group_name("racks")].into());
     for (change, expected) in [
@@ -104,6 +124,7 @@ fn each_restriction_ends_the_answers_at_once_and_a_legal_hold_does_not() {
     ] {
         let mut rig = bound.fork();
         rig.enact(change.clone());
+
         let records = u64::from(expected.is_err());
         assert_eq!(ask_from(&mut rig, 1, INSIDE), (expected, records), "{change:?}");
     }
@@ -115,8 +136,10 @@ fn unplaced_device_gets_no_answer() {
     let restore = CommandBody::Restore { details: note("b"), state_time: at(rig.now), devices: 1 };
     rig.accept(operator(ROOT), restore);
     rig.accept(operator(ROOT), confirm_restore());
+
     let report = CommandBody::ReportCompliance(report_of(1, Vec::new()));
     rig.send_with(agent(1), certificate_by(1, 9), 1, report).outcome.unwrap();
+
     assert_eq!(ask(&mut rig, 1), Err(Rejection::DeviceRestricted));
 }
 
@@ -124,6 +147,7 @@ fn unplaced_device_gets_no_answer() {
 fn requests_share_a_record_within_the_window_and_unknown_ids_get_none() {
     let mut rig = rig();
     assert_eq!(ask_from(&mut rig, 9, INSIDE), (Err(Rejection::UnknownBinding), 0));
+
     for (network, window_ms) in [
         ("192.0.2", limits::UNLOCK_ANSWER_WINDOW_MS),
         ("198.51.100", limits::UNLOCK_REFUSAL_WINDOW_MS),
@@ -131,11 +155,13 @@ fn requests_share_a_record_within_the_window_and_unknown_ids_get_none() {
         let records = |rig: &mut Rig, host: u8| ask_from(rig, 1, &format!("{network}.{host}")).1;
         let hosts = [1, 1, 1, 2, 3, 4, 5].map(|host| records(&mut rig, host));
         assert_eq!(hosts, [1, 0, 0, 1, 1, 1, 0]);
+
         rig.now += window_ms - 1;
         assert_eq!(records(&mut rig, 1), 0);
         rig.now += 1;
         assert_eq!(records(&mut rig, 1), 1);
     }
+
     let binding = query::bindings(rig.store(), device(1)).unwrap().remove(0);
     assert_eq!(binding.last_answer().unwrap().address, INSIDE.parse().ok());
     assert_eq!(binding.requests.len(), 2);
@@ -163,7 +189,9 @@ fn many_bindings_share_the_records_of_their_device_but_each_gets_one_an_hour() {
 fn found_device_needs_a_new_binding() {
     let mut rig = rig();
     [MarkLost, MarkFound].into_iter().for_each(|step| rig.enact(change_state(1, step)));
+
     assert_eq!(rig.refuse(agent(1), report(1, BindingStatus::Ready)), Rejection::BindingRevoked);
+
     rig.accept(agent(1), create(1, 2));
     assert_eq!([ask(&mut rig, 1), ask(&mut rig, 2)], [Err(Rejection::BindingRevoked), Ok(())]);
 }
@@ -187,6 +215,7 @@ fn device_that_claims_the_disk_cannot_end_the_binding() {
     protect(&mut rig, 2, 1, 2);
     rig.disclose(2, 0);
     rig.enact(change_state(2, MarkLost));
+
     assert_eq!((must_replace(&rig), ask(&mut rig, 1)), (vec![false], Ok(())));
 }
 
@@ -196,8 +225,10 @@ fn disclosure_and_loss_follow_the_disk_to_a_later_enrolment() {
     protect(&mut rig, 2, 2, 2);
     protect(&mut rig, 1, 2, 3);
     rig.accept(agent(1), create(2, 2));
+
     rig.disclose(2, 0);
     assert_eq!(must_replace(&rig), [false, true]);
+
     rig.enact(change_state(2, MarkLost));
     assert_eq!(ask(&mut rig, 2), Err(Rejection::BindingRevoked));
 }
@@ -205,9 +236,11 @@ fn disclosure_and_loss_follow_the_disk_to_a_later_enrolment() {
 #[test]
 fn copy_of_a_widespread_image_is_bound_only_after_its_inheritance_has_ended() {
     let mut rig = rig();
-    (2..70).for_each(|d| protect(&mut rig, d, 2, d));
+    (2..70).for_each(|number| protect(&mut rig, number, 2, number));
     protect(&mut rig, 1, 2, 70);
+
     assert_eq!(rig.refuse(agent(1), create(2, 2)), Rejection::NotBindable);
+
     rig.enact(CommandBody::EndInheritance { volume: volume(2), device: None });
     rig.accept(agent(1), create(2, 2));
 }
@@ -218,8 +251,10 @@ fn record_that_is_merged_with_a_lost_one_stays_revoked_after_the_find() {
     protect(&mut rig, 2, 2, 2);
     rig.enact(change_state(2, MarkLost));
     assert_eq!(ask(&mut rig, 1), Ok(()));
+
     rig.enact(CommandBody::MergeDevice { old: device(2), new: device(1), automatic: false });
     assert!(ask(&mut rig, 1).is_err());
+
     rig.enact(change_state(2, MarkFound));
     assert_eq!(ask(&mut rig, 1), Err(Rejection::BindingRevoked));
 }
@@ -232,12 +267,15 @@ fn after_a_disclosure_the_binding_works_until_its_successor_is_tested_or_for_sev
     rig.disclose(1, 0);
     rig.accept(agent(1), create(1, 2));
     assert_eq!(must_replace(&rig), [true, false]);
+
     // A late report about the old binding must not revoke the new one.
     rig.accept(agent(1), report(1, BindingStatus::NotAtBoot));
     assert_eq!([ask(&mut rig, 1), ask(&mut rig, 2)], [Ok(()), Ok(())]);
+
     let mut tested = rig.fork();
     tested.accept(agent(1), report(2, BindingStatus::Ready));
     assert_eq!(ask(&mut tested, 1), Err(Rejection::BindingRevoked));
+
     rig.now += 1;
     assert_eq!([ask(&mut rig, 1), ask(&mut rig, 2)], [Err(Rejection::BindingExpired), Ok(())]);
 }
@@ -249,8 +287,10 @@ fn policy_sees_a_binding_until_it_is_revoked() {
         record.volumes[0].unlock_methods().contains(&UnlockMethod::Network)
     };
     let mut rig = rig();
+
     protect(&mut rig, 1, 1, 1);
     assert!(has_network(&rig));
+
     rig.accept(agent(1), report(1, BindingStatus::Removed));
     assert!(!has_network(&rig));
 }
@@ -270,8 +310,10 @@ fn only_the_own_agent_binds_and_only_a_verified_volume() {
             assert_eq!(rig.refuse(actor, body.clone()).kind(), RejectionKind::Permission);
         }
     }
+
     assert_eq!(rig.refuse(operator(ROOT), revoke_binding(Some(9))), Rejection::UnknownBinding);
     assert_eq!(rig.refuse(agent(1), create(2, 2)), Rejection::NotBindable);
+
     rig.escrow(escrow_of(1, 2, 2, 0, 2));
     assert_eq!(rig.refuse(agent(1), create(2, 2)), Rejection::NotBindable);
 }
@@ -280,10 +322,12 @@ fn only_the_own_agent_binds_and_only_a_verified_volume() {
 fn device_has_at_most_128_bindings_and_keeps_8_revoked_ones_with_the_last_answer() {
     let mut rig = rig();
     ask(&mut rig, 1).unwrap();
-    for b in 2..=128 {
-        rig.accept(agent(1), create(1, b));
+    for binding in 2..=128 {
+        rig.accept(agent(1), create(1, binding));
     }
+
     assert_eq!(rig.refuse(agent(1), create(1, 129)), Rejection::TooManyBindings(128));
+
     rig.accept(agent(1), report(128, BindingStatus::Ready));
     rig.accept(agent(1), create(1, 129));
     let kept = query::bindings(rig.store(), device(1)).unwrap();
@@ -294,10 +338,12 @@ fn device_has_at_most_128_bindings_and_keeps_8_revoked_ones_with_the_last_answer
 fn widening_needs_two_administrators_and_narrowing_needs_one() {
     let mut rig = rig();
     protect(&mut rig, 2, 2, 2);
-    let (old, new) = (DeviceId::of_name("imported"), device(2));
+    let old = DeviceId::of_name("imported");
+    let new = device(2);
     rig.accept(operator(MIA), CommandBody::ImportKeys(vec![imported(old, 7, 7)]));
     rig.accept(operator(ROOT), CommandBody::AddToGroup { device: old, group: group_name("racks") });
     rig.enter_two_person_mode();
+
     let is_held =
         |rig: &mut Rig, body| matches!(rig.accept(operator(ROOT), body), Accepted::Held(_));
     for (body, needs_two) in [
@@ -316,6 +362,7 @@ fn widening_needs_two_administrators_and_narrowing_needs_one() {
     ] {
         assert_eq!(is_held(&mut rig.fork(), body.clone()), needs_two, "{body:?}");
     }
+
     assert!(!is_held(&mut rig, scope("", "")));
     assert!(is_held(&mut rig, scope("laptops", "192.0.2.0/24")));
     assert!(is_held(&mut rig, add_to_group(2, "laptops")));
@@ -329,6 +376,7 @@ fn agents_get_the_newest_address_of_each_member() {
         rig.accept(node(n), CommandBody::NetworkUnlock(NetworkUnlock::Announce(name(address))));
     }
     rig.entry(membership(b"two", &[1, 3]));
+
     let servers = query::unlock_orders(rig.store(), device(1), None).unwrap().servers;
     assert!(servers.iter().map(|server| server.address.as_str()).eq(["a:2", "c:1"]));
 }

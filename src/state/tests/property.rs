@@ -35,6 +35,7 @@ fn set_up() -> Vec<Command> {
         enrol_of(5, 0, 1, 0x11),
         enrol_of(5, 0, 2, 0x22),
     ];
+
     let numbered = bodies.into_iter().chain(group_roles().map(grant_to_group)).zip(1_000_000_000..);
     numbered
         .map(|(body, id)| Command {
@@ -55,29 +56,33 @@ fn set_up() -> Vec<Command> {
 fn presented_certificate(
     model: &Model,
     actor: &Actor,
-    what: &BodyChoice,
+    body: &BodyChoice,
     shown: u8,
 ) -> Option<PresentedCertificate> {
-    let by = if matches!(what, BodyChoice::Report { .. }) { 1 } else { u32::from(shown) % 3 };
+    let agent_ca = if matches!(body, BodyChoice::Report { .. }) { 1 } else { u32::from(shown) % 3 };
+
     // The model has no approvals, so no device may become unplaced: see
     // tests/enrolment/placement.
     let had_contact = |id: &holdfast_core::domain::DeviceId| {
-        model.devices.get(id).is_some_and(|one| one.last_contact != 0)
+        model.devices.get(id).is_some_and(|known| known.last_contact != 0)
     };
     let is_new = matches!(actor, Actor::Agent(id) if !had_contact(id));
-    let by = if is_new && !matches!(what, BodyChoice::Renew { .. }) { 0 } else { by };
-    let by = matches!(actor, Actor::Agent(_)).then_some(by);
-    let certificate = match what {
-        BodyChoice::Renew { d, with: CertificateChoice::Newest, .. } => {
-            model.newest_certificate(device(*d)).map(Into::into)
+    let agent_ca = if is_new && !matches!(body, BodyChoice::Renew { .. }) { 0 } else { agent_ca };
+    let agent_ca = matches!(actor, Actor::Agent(_)).then_some(agent_ca);
+
+    let certificate = match body {
+        BodyChoice::Renew { device_number, with: CertificateChoice::Newest, .. } => {
+            model.newest_certificate(device(*device_number)).map(Into::into)
         }
         BodyChoice::Renew { with: CertificateChoice::Forged, .. } => certificate(9),
-        BodyChoice::Report { d, .. } => {
-            model.certificate_of(device(*d), shown).map(Into::into).or(certificate(shown))
-        }
+        BodyChoice::Report { device_number, .. } => model
+            .certificate_of(device(*device_number), shown)
+            .map(Into::into)
+            .or(certificate(shown)),
         _ => certificate(shown),
     };
-    certificate.map(|certificate| PresentedCertificate { agent_ca: by, ..certificate })
+
+    certificate.map(|certificate| PresentedCertificate { agent_ca, ..certificate })
 }
 
 /// Returns the chosen actor of a command, and the roles in that actor's access token.
@@ -92,19 +97,31 @@ fn actor_with_roles(choice: &ActorChoice, body: &BodyChoice) -> (Actor, BTreeSet
             return (person(PEOPLE[usize::from(*n)]), given.map(|(_, role)| role).collect());
         }
     };
+
     (actor, BTreeSet::new())
 }
 
-/// Runs the steps on the model. Returns the model, the log, and the expected outcome of each entry.
-fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry)>, Vec<Outcome>) {
+/// The result of running steps on the model.
+struct ModelRun {
+    model: Model,
+    log: Vec<(Position, Entry)>,
+    /// The expected outcome of each entry of the log.
+    outcomes: Vec<Outcome>,
+}
+
+/// Runs the steps on the model.
+fn run_model(steps: &[(Step, i64)], ready: bool) -> ModelRun {
     let mut model = Model::new(usize::try_from(MAX_REMEMBERED_REQUESTS).unwrap());
-    let (mut log, mut outcomes, mut sent): (Vec<_>, Vec<_>, Vec<Command>) = Default::default();
+    let mut log = Vec::new();
+    let mut outcomes = Vec::new();
+    let mut sent: Vec<Command> = Vec::new();
     let mut clock = 1_000_000_i64;
     let mut submit = |model: &mut Model, log: &mut Vec<_>, command: &Command| {
         let position = Position { term: 1, index: log.len() as u64 };
         outcomes.push(model.apply(position, command));
         log.push((position, Entry::Command(codec::encode_command(command))));
     };
+
     if ready {
         for command in set_up() {
             submit(&mut model, &mut log, &command);
@@ -114,6 +131,7 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
             }
         }
     }
+
     let mut others = BTreeMap::new();
     for (step, ticks) in steps {
         clock = (clock + ticks).max(0);
@@ -122,10 +140,13 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
         let entry = match step {
             Step::Command { actor, certificate: shown, request: id, body } => {
                 let (actor, roles) = actor_with_roles(actor, body);
-                let (what, body) = (body, body_of(body, &model));
-                let certificate = presented_certificate(&model, &actor, what, *shown);
+                let choice = body;
+                let body = body_of(body, &model);
+                let certificate = presented_certificate(&model, &actor, choice, *shown);
+
                 let request_id = request(*id);
-                let (address, time) = (None, now);
+                let address = None;
+                let time = now;
                 let command = Command {
                     salt: Default::default(),
                     actor,
@@ -136,6 +157,7 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
                     time,
                     body,
                 };
+
                 submit(&mut model, &mut log, &command);
                 sent.push(command);
                 continue;
@@ -156,10 +178,12 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
         others.insert(log.len(), Ok(Accepted::Nothing));
         log.push((position, entry));
     }
+
     for (at, outcome) in others {
         outcomes.insert(at, outcome);
     }
-    (model, log, outcomes)
+
+    ModelRun { model, log, outcomes }
 }
 
 fn machine(store: MemoryStore) -> Machine<MemoryStore> {
@@ -189,7 +213,8 @@ fn without_hashes(outcome: &Outcome) -> Outcome {
     if let Ok(Accepted::Reported { digest, in_use, replaceable, .. }) = &mut outcome {
         *digest = None;
         // These lists change no state, and `tests/escrow/listed_keys.rs` covers them.
-        (*in_use, *replaceable) = Default::default();
+        *in_use = Default::default();
+        *replaceable = Default::default();
     }
     outcome
 }
@@ -197,6 +222,7 @@ fn without_hashes(outcome: &Outcome) -> Outcome {
 fn check_chain(store: &MemoryStore, meta: &StateMeta, answers: &[Applied], model: &Model) {
     let records = query::audit_records(store, 0, u64::MAX, usize::MAX).unwrap();
     assert_eq!(verify_chain(AuditPosition::default(), &records), Ok(meta.audit));
+
     for applied in answers {
         if let Ok(Accepted::Escrowed(receipt)) = &applied.outcome {
             let record = &records[usize::try_from(receipt.audit.sequence).unwrap() - 1];
@@ -205,7 +231,8 @@ fn check_chain(store: &MemoryStore, meta: &StateMeta, answers: &[Applied], model
             assert_eq!(record.log_index, receipt.position.index);
         }
     }
-    let seen = records.into_iter().map(|record| model::ModelRecord {
+
+    let actual = records.into_iter().map(|record| model::ModelRecord {
         time: record.time.as_millis(),
         index: record.log_index,
         actor: record.actor.map(|actor| actor.to_string()).unwrap_or_default(),
@@ -215,7 +242,7 @@ fn check_chain(store: &MemoryStore, meta: &StateMeta, answers: &[Applied], model
         key: record.protector.map(|protector| (protector, record.version.get())),
         user: record.user,
     });
-    assert_eq!(seen.collect::<Vec<_>>(), model.audit);
+    assert_eq!(actual.collect::<Vec<_>>(), model.audit);
 }
 
 use super::model;
@@ -224,70 +251,81 @@ fn check_devices(store: &MemoryStore, model: &Model) {
     let devices = query::devices(store, None, 100).unwrap();
     let ids: Vec<_> = devices.iter().map(|device| device.id).collect();
     assert_eq!(ids, model.devices.keys().copied().collect::<Vec<_>>());
-    for found in devices {
-        let expected = &model.devices[&found.id];
-        assert_eq!(query::device(store, found.id).unwrap().as_ref(), Some(&found));
-        assert_eq!(found.host_name.as_str(), expected.host_name);
-        assert_eq!(found.operating_system.as_str(), expected.operating_system);
-        assert_eq!(found.users, expected.users);
-        assert_eq!(found.first_seen.as_millis(), expected.first_seen);
-        assert_eq!(found.last_contact.as_millis(), expected.last_contact);
-        assert_eq!(found.serial_number.as_str(), expected.serial_number);
-        assert!(found.former_host_names.iter().map(Text::as_str).eq(&expected.former_host_names));
-        assert_eq!(found.id_conflict_at.map(Timestamp::as_millis), expected.id_conflict_at);
-        assert_eq!(found.volumes.len(), expected.volumes.len());
-        for volume in &found.volumes {
+
+    for stored in devices {
+        let expected = &model.devices[&stored.id];
+        assert_eq!(query::device(store, stored.id).unwrap().as_ref(), Some(&stored));
+        assert_eq!(stored.host_name.as_str(), expected.host_name);
+        assert_eq!(stored.operating_system.as_str(), expected.operating_system);
+        assert_eq!(stored.users, expected.users);
+        assert_eq!(stored.first_seen.as_millis(), expected.first_seen);
+        assert_eq!(stored.last_contact.as_millis(), expected.last_contact);
+        assert_eq!(stored.serial_number.as_str(), expected.serial_number);
+        assert!(stored.former_host_names.iter().map(Text::as_str).eq(&expected.former_host_names));
+        assert_eq!(stored.id_conflict_at.map(Timestamp::as_millis), expected.id_conflict_at);
+        assert_eq!(stored.volumes.len(), expected.volumes.len());
+
+        for volume in &stored.volumes {
             let (kind, compliance) = &expected.volumes[&volume.id];
             assert_eq!(volume.kind, *kind);
             let reported = volume.compliance.clone().map(|(report, at)| (report, at.as_millis()));
             assert_eq!(&reported, compliance);
-            assert_eq!(volume.key_version().get(), model.current(found.id, volume.id));
+            assert_eq!(volume.key_version().get(), model.current(stored.id, volume.id));
+
             let mut chain: Vec<_> = model
                 .keys
                 .iter()
-                .filter(|k| k.escrow.device == found.id && k.escrow.volume == volume.id)
-                .map(|k| model.summary(k))
+                .filter(|key| key.escrow.device == stored.id && key.escrow.volume == volume.id)
+                .map(|key| model.summary(key))
                 .collect();
             chain.reverse();
             assert_eq!(volume.key_status(), chain.first().map(|key| key.status));
+
             let mut keys = model.keys.iter().rev();
-            let newest = keys.find(|k| k.escrow.device == found.id && k.escrow.volume == volume.id);
+            let newest =
+                keys.find(|key| key.escrow.device == stored.id && key.escrow.volume == volume.id);
             assert_eq!(
                 volume.rotation_deferrable.then_some(volume.rotation_deferred_at.as_millis()),
                 newest.and_then(|key| key.deferred_at)
             );
             assert_eq!(volume.gone, expected.gone.contains(&volume.id));
-            let walked =
-                query::key_history(store, found.id, Some(volume.id), None, 100, &DeviceScope::ALL)
+
+            let history =
+                query::key_history(store, stored.id, Some(volume.id), None, 100, &DeviceScope::ALL)
                     .unwrap();
-            assert_eq!(walked, chain);
+            assert_eq!(history, chain);
         }
     }
 }
 
 fn check_queries(store: &MemoryStore, model: &Model) {
     check_devices(store, model);
+
     for key in &model.keys {
         let version = KeyVersion::new(key.version);
-        let found = query::key(store, key.escrow.protector, version).unwrap().unwrap();
-        assert_eq!(found.summary, model.summary(key));
-        assert_eq!(found.sealed, key.stored.0);
+        let stored = query::key(store, key.escrow.protector, version).unwrap().unwrap();
+        assert_eq!(stored.summary, model.summary(key));
+        assert_eq!(stored.sealed, key.stored.0);
+
         let package = query::package(store, key.escrow.protector, version).unwrap();
         assert_eq!(package, key.stored.1);
         let digest = sealed_digest(&key.escrow.key, key.escrow.package.as_ref());
         assert_eq!(
-            found.receipt.sealed_digest, digest,
+            stored.receipt.sealed_digest, digest,
             "the receipt is of what was first received"
         );
     }
+
     let grants = query::grants(store, None, usize::MAX).unwrap();
     let pairs =
         grants.into_iter().map(|grant| ((grant.grantee.to_string(), grant.role), grant.reach));
     assert_eq!(pairs.collect::<BTreeMap<_, _>>(), model.grants);
+
     let denials = query::denials(store, None, usize::MAX).unwrap();
     assert_eq!(StateMeta::load(store).unwrap().denials, denials.len() as u64);
     let denials = denials.into_iter().map(|denial| (denial.subject, denial.reason));
     assert_eq!(denials.collect::<BTreeMap<_, _>>(), model.denied);
+
     let listed = query::sealed_keys(store, None, usize::MAX).unwrap();
     assert_eq!(listed.len(), model.keys.len());
     if let Some(keyring) = query::keyring(store).unwrap() {
@@ -299,21 +337,24 @@ fn check_queries(store: &MemoryStore, model: &Model) {
         assert!(model.rekeyed == 0 || by_root(&keyring.signer.private_key));
         assert!(keyring.epochs.iter().take(model.rekeyed).all(|epoch| by_root(&epoch.private_key)));
     }
+
     let meta = StateMeta::load(store).unwrap();
     assert_eq!((meta.seals, meta.sealed), (model.seals, model.sealed.is_some()));
     let sealed = query::seal(store).unwrap().map(|seal| (seal.sealed_by, seal.reason));
     assert_eq!(sealed, model.sealed);
+
     check_enrolment(store, model);
 }
 
 fn check_enrolment(store: &MemoryStore, model: &Model) {
     let meta = StateMeta::load(store).unwrap();
     assert_eq!(query::agent_cas(store).unwrap(), model.agent_cas);
+
     let tokens = query::tokens(store, None, usize::MAX).unwrap();
     assert_eq!(meta.tokens, tokens.len() as u64);
     let mut known = model.tokens.clone();
     known.sort_by_key(|token| token.id);
-    let found = tokens.into_iter().map(|token| model::ModelToken {
+    let stored = tokens.into_iter().map(|token| model::ModelToken {
         id: token.id,
         digest: token.digest,
         binding: token.binding,
@@ -321,20 +362,25 @@ fn check_enrolment(store: &MemoryStore, model: &Model) {
         end: token.expires_at.as_millis(),
         revoked: token.revoked,
     });
-    assert_eq!(found.collect::<Vec<_>>(), known);
+    assert_eq!(stored.collect::<Vec<_>>(), known);
+
     assert_eq!(meta.enrolled, model.enrolments.len() as u64);
     for (device, expected) in &model.enrolments {
-        let found = query::enrolment(store, *device).unwrap().unwrap();
-        assert_eq!(found.certificate, expected.certificate);
-        assert_eq!(found.token, expected.token);
+        let stored = query::enrolment(store, *device).unwrap().unwrap();
+        assert_eq!(stored.certificate, expected.certificate);
+        assert_eq!(stored.token, expected.token);
     }
-    for d in 0..4 {
-        assert_eq!(query::groups_of(store, device(d)).unwrap(), model.groups_of(device(d)));
+
+    for number in 0..4 {
+        assert_eq!(
+            query::groups_of(store, device(number)).unwrap(),
+            model.groups_of(device(number))
+        );
     }
 }
 
 fn check(steps: &[(Step, i64)], ready: bool, cuts: &[usize], restore_at: prop::sample::Index) {
-    let (model, log, expected) = run_model(steps, ready);
+    let ModelRun { model, log, outcomes: expected } = run_model(steps, ready);
     let restore_at = restore_at.index(log.len() + 1);
 
     let mut single = machine(MemoryStore::default());
@@ -346,11 +392,13 @@ fn check(steps: &[(Step, i64)], ready: bool, cuts: &[usize], restore_at: prop::s
         }
         answers.extend(single.apply([entry.clone()]).unwrap());
     }
-    let outcomes: Vec<_> = answers.iter().map(|a| without_hashes(&a.outcome)).collect();
+
+    let outcomes: Vec<_> = answers.iter().map(|applied| without_hashes(&applied.outcome)).collect();
     for (n, (outcome, expected)) in outcomes.iter().zip(&expected).enumerate() {
         assert_eq!(outcome, expected, "entry {n}");
     }
     assert_eq!(outcomes.len(), expected.len());
+
     check_chain(single.store(), single.meta(), &answers, &model);
     check_queries(single.store(), &model);
     assert_eq!(
@@ -358,8 +406,10 @@ fn check(steps: &[(Step, i64)], ready: bool, cuts: &[usize], restore_at: prop::s
         (single.meta().sum, single.meta().records)
     );
 
-    let [mut batched, mut follower] = [(); 2].map(|()| machine(MemoryStore::default()));
-    let (mut rest, mut batch_answers) = (&log[..], Vec::new());
+    let mut batched = machine(MemoryStore::default());
+    let mut follower = machine(MemoryStore::default());
+    let mut rest = &log[..];
+    let mut batch_answers = Vec::new();
     for size in cuts.iter().copied().cycle() {
         if rest.is_empty() {
             break;
@@ -370,8 +420,10 @@ fn check(steps: &[(Step, i64)], ready: bool, cuts: &[usize], restore_at: prop::s
         rest = after;
     }
     assert_eq!(batch_answers, answers);
+
     let mut late = late.unwrap_or_else(|| machine(restored(single.store())));
     assert_eq!(late.apply(log[restore_at..].to_vec()).unwrap(), answers[restore_at..]);
+
     for replica in [&batched, &follower, &late] {
         assert_eq!(replica.store().records(), single.store().records());
         assert_eq!(replica.meta(), single.meta());
@@ -399,17 +451,21 @@ fn the_machine_agrees_with_the_model_on_disclosures_of_several_keys() {
     use prop::strategy::ValueTree as _;
     let mut runner = prop::test_runner::TestRunner::deterministic();
     let steps = (prop::collection::vec((boot_step(), tick()), 40), any::<prop::sample::Index>());
-    let (mut several, mut incomplete) = (0, 0);
+    let mut several = 0;
+    let mut incomplete = 0;
+
     for _ in 0..16 {
         let (steps, restore_at) = steps.new_tree(&mut runner).unwrap().current();
         check(&steps, true, &[3, 1], restore_at);
-        for outcome in run_model(&steps, true).2 {
+
+        for outcome in run_model(&steps, true).outcomes {
             if let Ok(Accepted::Disclosed { keys, omitted, .. }) = outcome {
                 several += usize::from(keys.len() > 1);
                 incomplete += usize::from(!omitted.is_empty());
             }
         }
     }
+
     assert!(several > 0 && incomplete > 0, "{several}, {incomplete}");
 }
 
@@ -423,10 +479,10 @@ fn random_sequences_reach_every_answer_and_nearly_every_refusal() {
     let steps = prop::collection::vec((step(), tick()), 50..60);
     let mut answers: BTreeMap<&str, u32> = BTreeMap::new();
     let sequences = cases(ALL_SEQUENCES);
+
     for _ in 0..sequences {
         let steps = steps.new_tree(&mut runner).unwrap().current();
-        let (_, _, outcomes) = run_model(&steps, true);
-        for outcome in outcomes {
+        for outcome in run_model(&steps, true).outcomes {
             let name = match &outcome {
                 Ok(Accepted::Escrowed(_)) => "escrowed",
                 Ok(Accepted::Reported { .. }) => "reported",
@@ -442,6 +498,7 @@ fn random_sequences_reach_every_answer_and_nearly_every_refusal() {
             *answers.entry(name).or_default() += 1;
         }
     }
+
     for (name, least) in [
         ("escrowed", 200),
         ("reported", 100),
@@ -472,8 +529,8 @@ fn random_sequences_reach_every_answer_and_nearly_every_refusal() {
         ("OUTSIDE_GROUPS", 20),
         ("ESCROWED_BY_DEVICE", 5),
     ] {
-        let found = answers.get(name).copied().unwrap_or_default();
+        let count = answers.get(name).copied().unwrap_or_default();
         let least = least * sequences / ALL_SEQUENCES;
-        assert!(found >= least, "{name}: {found} of {least} in {answers:?}");
+        assert!(count >= least, "{name}: {count} of {least} in {answers:?}");
     }
 }

@@ -1,5 +1,6 @@
-//! Compares the state machine with the files of the previous release in `tests/state/releases`. Servers of
-//! two releases apply the same log during an upgrade, and any difference would split the cluster.
+//! Compares the state machine with the files of the previous release in `tests/state/releases`.
+//! Servers of two releases apply the same log during an upgrade, and any difference would split the
+//! cluster.
 //!
 //! No test changes these files. `tests/state/record` adds those of a new release.
 
@@ -26,9 +27,9 @@ fn directory() -> PathBuf {
 
 /// Returns the version of each release, with the content of one of its files.
 fn released(file: &str) -> Vec<(String, Vec<u8>)> {
-    let mut all = Vec::new();
+    let mut releases = Vec::new();
     if env!("CARGO_PKG_VERSION") == BEFORE_FIRST_RELEASE && !directory().exists() {
-        return all;
+        return releases;
     }
 
     for release in std::fs::read_dir(directory()).expect("no release is recorded") {
@@ -36,11 +37,12 @@ fn released(file: &str) -> Vec<(String, Vec<u8>)> {
         let version = release.file_name().into_string().unwrap();
         let content = std::fs::read(release.path().join(file));
         let content = content.unwrap_or_else(|error| panic!("{version}/{file}: {error}"));
-        all.push((version, content));
+        releases.push((version, content));
     }
-    assert!(!all.is_empty(), "no release is recorded");
-    all.sort();
-    all
+
+    assert!(!releases.is_empty(), "no release is recorded");
+    releases.sort();
+    releases
 }
 
 #[test]

@@ -11,17 +11,20 @@ use crate::*;
 #[test]
 fn the_oldest_request_is_forgotten_first_and_its_record_removed() {
     let mut rig = Rig::ready().remembering(2);
-    for d in 1..=3 {
-        let body = CommandBody::ReportCompliance(report_of(d, vec![]));
-        rig.send(agent(d), 7, body).outcome.unwrap();
+    for number in 1..=3 {
+        let body = CommandBody::ReportCompliance(report_of(number, vec![]));
+        rig.send(agent(number), 7, body).outcome.unwrap();
     }
+
     let requests = rig.machine.meta().requests.clone();
     assert_eq!(requests.end - requests.start, 2);
     assert_eq!(rig.store().scan(Table::Requests, &[], &[], 9).unwrap().len(), 2);
+
     let mut other = report_of(1, vec![]);
     other.host_name = name("other");
     let forgotten = CommandBody::ReportCompliance(other.clone());
     rig.send(agent(1), 7, forgotten).outcome.unwrap();
+
     other.device = device(3);
     let remembered = CommandBody::ReportCompliance(other);
     assert_eq!(rig.refuse_as(agent(3), 7, remembered), Rejection::RequestIdReused);
@@ -32,7 +35,9 @@ fn requests_are_remembered_across_a_restart() {
     let mut rig = Rig::ready();
     let body = CommandBody::ReportCompliance(report_of(1, vec![]));
     rig.send(agent(1), 7, body).outcome.unwrap();
+
     rig.machine = Machine::open(Arc::clone(rig.machine.store())).unwrap();
+
     let mut other = report_of(1, vec![]);
     other.model = name("Anvil 4");
     let other = CommandBody::ReportCompliance(other);
@@ -45,6 +50,7 @@ fn a_refused_request_is_not_remembered_and_may_succeed_later() {
     let body = CommandBody::Escrow(escrow_of(1, 1, 2, 1, 1));
     let refused = rig.refuse_as(agent(1), 7, body.clone());
     assert!(matches!(refused, Rejection::StaleVersion { .. }));
+
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     assert!(rig.send(agent(1), 7, body).outcome.is_ok());
 }
@@ -67,7 +73,9 @@ fn a_machine_remembers_65536_requests_and_not_one_more() {
         let position = Position { term: 1, index: first.position.index + n };
         (position, Entry::Command(codec::encode_command(&command)))
     });
+
     rig.machine.apply(commands).unwrap();
+
     assert_eq!(rig.machine.meta().requests, 1..MAX_REMEMBERED_REQUESTS + 1);
     let reopened = Machine::open(Arc::clone(rig.machine.store())).unwrap();
     assert_eq!(reopened.meta(), rig.machine.meta());
@@ -120,13 +128,16 @@ fn a_command_of_any_kind_that_is_proposed_twice_has_one_effect() {
         (operator(ROOT), add_to_group(1, "vip")),
         (operator(ROOT), remove_from_group(1, "vip")),
     ];
+
     for (id, (actor, body)) in (1..).zip(commands) {
         rig.send(actor.clone(), id, body.clone()).outcome.unwrap();
         let once = (effects(&rig), rig.machine.meta().requests.clone());
         let audit = rig.machine.meta().audit.sequence;
+
         rig.send(actor, id, body.clone()).outcome.unwrap();
         let twice = (effects(&rig), rig.machine.meta().requests.clone());
         assert_eq!(once, twice, "{body:?}");
+
         // A read-only command, or one that announces an action outside the state, may write an
         // audit record that is marked as a repeat.
         let more = rig.machine.meta().audit.sequence - audit;

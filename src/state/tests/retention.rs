@@ -32,12 +32,16 @@ fn settings(rig: &Rig) -> Settings {
     query::settings(rig.store(), &SettingGroup::ALL).unwrap()
 }
 
-fn mark(d: u8, transition: Transition) -> CommandBody {
-    CommandBody::ChangeDeviceState(StateChange { device: device(d), transition, reason: name("x") })
+fn mark(device_number: u8, transition: Transition) -> CommandBody {
+    CommandBody::ChangeDeviceState(StateChange {
+        device: device(device_number),
+        transition,
+        reason: name("x"),
+    })
 }
 
-fn delete(d: u8) -> CommandBody {
-    CommandBody::DeleteDevice { device: device(d), reason: name("scrapped") }
+fn delete(device_number: u8) -> CommandBody {
+    CommandBody::DeleteDevice { device: device(device_number), reason: name("scrapped") }
 }
 
 fn held(rig: &mut Rig, body: CommandBody) -> Held {
@@ -55,13 +59,16 @@ fn step(rig: &mut Rig, step: RetentionStep) -> Accepted {
 fn a_setting_applies_at_once_and_is_audited_with_both_values() {
     let mut rig = rig_with_keys();
     assert_eq!(settings(&rig), Settings::default());
+
     let shorter = || set("device.expired_renewal_days", "off");
     assert!(matches!(rig.refuse(operator(ODO), shorter()), Rejection::NotGranted { .. }));
+
     assert_eq!(rig.accept(operator(ROOT), shorter()), CHANGED);
     assert_eq!(
         rig.last_audit().details.to_string(),
         r#"device.expired_renewal_days from "365" to "off""#
     );
+
     assert_eq!(rig.accept(operator(ROOT), shorter()), UNCHANGED);
     assert_eq!(settings(&rig).days("device.expired_renewal_days"), None);
 }
@@ -70,10 +77,12 @@ fn a_setting_applies_at_once_and_is_audited_with_both_values() {
 fn time_never_enables_deletion_in_two_person_mode() {
     let mut rig = rig_with_keys();
     rig.enter_two_person_mode();
+
     assert!(held(&mut rig, set("retention.audit_days", "400")).needs_approval);
     held(&mut rig, set("self_service.users", "recent"));
     rig.accept(operator(RUTH), set("self_service.users", "primary"));
     assert_eq!(settings(&rig), Settings::default());
+
     rig.now += 7 * DAY_MS;
     rig.accept(node(1), ApplyDueChanges);
     assert_eq!(settings(&rig), Settings::default());

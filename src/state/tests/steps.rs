@@ -40,9 +40,9 @@ pub(super) enum ActorChoice {
 pub(super) enum BodyChoice {
     Bootstrap,
     Escrow {
-        d: u8,
-        v: u8,
-        p: u8,
+        device_number: u8,
+        volume_number: u8,
+        key_number: u8,
         expected: Option<u32>,
         fill: u8,
         package: bool,
@@ -50,14 +50,14 @@ pub(super) enum BodyChoice {
         import: bool,
     },
     Report {
-        d: u8,
+        device_number: u8,
         volumes: Vec<u8>,
         status: bool,
     },
     Find(u8, u8),
     Disclose {
-        p: u8,
-        v: u32,
+        key_number: u8,
+        key_version: u32,
         named: bool,
     },
     /// A grant for all devices, or for one group.
@@ -110,20 +110,20 @@ pub(super) enum BodyChoice {
     RevokeToken(u8),
     /// Adds a device to a group, or removes it.
     Group {
-        d: u8,
-        g: u8,
+        device_number: u8,
+        group_number: u8,
         into: bool,
     },
     Enrol {
-        t: u8,
+        token_number: u8,
         secret: u8,
-        d: u8,
+        device_number: u8,
         key: u8,
         ca: u32,
         fill: u8,
     },
     Renew {
-        d: u8,
+        device_number: u8,
         key: u8,
         age: u64,
         fill: u8,
@@ -172,10 +172,10 @@ fn enrol_choice() -> impl Strategy<Value = BodyChoice> {
     let secret = prop_oneof![9 => Just(None), 1 => (0_u8..6).prop_map(Some)];
     let ca = prop_oneof![9 => Just(1_u32), 1 => 0_u32..3];
     (0_u8..6, secret, 0_u8..3, 0_u8..2, ca, any::<u8>()).prop_map(
-        |(t, secret, d, key, ca, fill)| BodyChoice::Enrol {
-            t,
-            secret: secret.unwrap_or(t),
-            d,
+        |(token_number, secret, device_number, key, ca, fill)| BodyChoice::Enrol {
+            token_number,
+            secret: secret.unwrap_or(token_number),
+            device_number,
             key,
             ca,
             fill,
@@ -186,31 +186,52 @@ fn enrol_choice() -> impl Strategy<Value = BodyChoice> {
 fn body_choice() -> impl Strategy<Value = BodyChoice> {
     let expected = prop_oneof![4 => Just(None), 1 => (0_u32..4).prop_map(Some)];
     let epoch = prop_oneof![9 => Just(1_u32), 1 => Just(2_u32)];
+
     // Protectors 0..3 mostly belong to the first volumes, so that ids are reused, also by other
     // volumes.
     let import = prop::bool::weighted(0.3);
     let escrow = (0_u8..3, 0_u8..3, 0_u8..8, expected, 0_u8..3, any::<bool>(), epoch, import)
-        .prop_map(|(d, v, p, expected, fill, package, epoch, import)| BodyChoice::Escrow {
-            d,
-            v,
-            p: if p < 5 { d * 3 + v } else { p },
-            expected,
-            fill,
-            package,
-            epoch,
-            import,
+        .prop_map(
+            |(device_number, volume_number, key_number, expected, fill, package, epoch, import)| {
+                BodyChoice::Escrow {
+                    device_number,
+                    volume_number,
+                    key_number: if key_number < 5 {
+                        device_number * 3 + volume_number
+                    } else {
+                        key_number
+                    },
+                    expected,
+                    fill,
+                    package,
+                    epoch,
+                    import,
+                }
+            },
+        );
+
+    let report = (0_u8..3, prop::collection::vec(0_u8..4, 0..3), any::<bool>()).prop_map(
+        |(device_number, volumes, status)| BodyChoice::Report { device_number, volumes, status },
+    );
+    let disclose =
+        (0_u8..9, 0_u32..4, any::<bool>()).prop_map(|(key_number, key_version, named)| {
+            BodyChoice::Disclose { key_number, key_version, named }
         });
-    let report = (0_u8..3, prop::collection::vec(0_u8..4, 0..3), any::<bool>())
-        .prop_map(|(d, volumes, status)| BodyChoice::Report { d, volumes, status });
-    let disclose = (0_u8..9, 0_u32..4, any::<bool>())
-        .prop_map(|(p, v, named)| BodyChoice::Disclose { p, v, named });
     let with = prop_oneof![
         Just(CertificateChoice::Any),
         Just(CertificateChoice::Newest),
         Just(CertificateChoice::Forged)
     ];
-    let renew = (0_u8..3, 0_u8..2, 50_u64..90, any::<u8>(), with)
-        .prop_map(|(d, key, age, fill, with)| BodyChoice::Renew { d, key, age, fill, with });
+    let renew = (0_u8..3, 0_u8..2, 50_u64..90, any::<u8>(), with).prop_map(
+        |(device_number, key, age, fill, with)| BodyChoice::Renew {
+            device_number,
+            key,
+            age,
+            fill,
+            with,
+        },
+    );
+
     prop_oneof![
         1 => Just(BodyChoice::Bootstrap),
         10 => escrow,
@@ -218,12 +239,15 @@ fn body_choice() -> impl Strategy<Value = BodyChoice> {
         4 => (0_u8..7, 0_u8..9).prop_map(|(kind, n)| BodyChoice::Find(kind, n)),
         14 => disclose,
         3 => (0_u8..5, role(), prop::option::of(0_u8..3))
-            .prop_map(|(o, role, g)| BodyChoice::Grant(o, role, g.filter(|_| role.may_be_limited()))),
-        2 => (0_u8..5, role()).prop_map(|(o, role)| BodyChoice::Revoke(o, role)),
+            .prop_map(|(grantee, role, group)| {
+                BodyChoice::Grant(grantee, role, group.filter(|_| role.may_be_limited()))
+            }),
+        2 => (0_u8..5, role()).prop_map(|(grantee, role)| BodyChoice::Revoke(grantee, role)),
         1 => Just(BodyChoice::AuditRead),
         1 => (0_u8..3).prop_map(BodyChoice::Refusals),
         1 => Just(BodyChoice::ClusterChange),
-        1 => prop_oneof![0..SUBJECTS, 7..12_u8, 7..10_u8, 14..SUBJECTS, 14..SUBJECTS].prop_map(BodyChoice::Deny),
+        1 => prop_oneof![0..SUBJECTS, 7..12_u8, 7..10_u8, 14..SUBJECTS, 14..SUBJECTS]
+            .prop_map(BodyChoice::Deny),
         2 => (0..SUBJECTS).prop_map(BodyChoice::Allow),
         1 => (0_u8..3).prop_map(BodyChoice::Seal),
         1 => prop::bool::weighted(0.3).prop_map(|late| BodyChoice::Rotate { late }),
@@ -232,15 +256,20 @@ fn body_choice() -> impl Strategy<Value = BodyChoice> {
         ),
         4 => (any::<bool>(), prop::bool::weighted(0.2))
             .prop_map(|(shares, late)| BodyChoice::Unseal { shares, late }),
-        2 => (1_u8..4, prop::bool::weighted(0.3)).prop_map(|(to, late)| BodyChoice::Rekey { to, late }),
+        2 => (1_u8..4, prop::bool::weighted(0.3))
+            .prop_map(|(to, late)| BodyChoice::Rekey { to, late }),
         1 => (1_u8..4, prop::bool::weighted(0.3))
             .prop_map(|(to, late)| BodyChoice::RenewSigner { to, late }),
         2 => (1_u64..4, 1_u64..4, prop::bool::weighted(0.2))
             .prop_map(|(node, giver, late)| BodyChoice::PeerUnseal { node, giver, late }),
         2 => (0_u32..4, any::<u8>()).prop_map(|(number, fill)| BodyChoice::AgentCa(number, fill)),
-        3 => (0_u8..6, prop::option::of(0_u8..3)).prop_map(|(n, g)| BodyChoice::Issue(n, g)),
-        4 => (0_u8..4, 0_u8..3, prop::bool::weighted(0.7))
-            .prop_map(|(d, g, into)| BodyChoice::Group { d, g, into }),
+        3 => (0_u8..6, prop::option::of(0_u8..3))
+            .prop_map(|(token, group)| BodyChoice::Issue(token, group)),
+        4 => (0_u8..4, 0_u8..3, prop::bool::weighted(0.7)).prop_map(
+            |(device_number, group_number, into)| {
+                BodyChoice::Group { device_number, group_number, into }
+            }
+        ),
         1 => (0_u8..6).prop_map(BodyChoice::RevokeToken),
         8 => enrol_choice(),
         3 => renew,
@@ -263,10 +292,12 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
     let command = (actor_choice(), certificate, request, body_choice()).prop_map(
         |(actor, certificate, request, body)| Step::Command { actor, certificate, request, body },
     );
+
     prop_oneof![
         1 => Just(Step::Blank),
         // Most memberships have two nodes, neither of which may be denied.
-        1 => any::<u8>().prop_map(|n| Step::Membership([0b0110, 0b1010, 0b1100, n][usize::from(n / 64)])),
+        1 => any::<u8>()
+            .prop_map(|n| Step::Membership([0b0110, 0b1010, 0b1100, n][usize::from(n / 64)])),
         28 => command,
         5 => any::<prop::sample::Index>().prop_map(Step::Retry),
     ]
@@ -275,15 +306,30 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
 /// Generates a step that mostly concerns the volumes of one device, so that disclosures often cover
 /// several keys. Now and then, the certificate changes or an operator writes to the device.
 pub(super) fn boot_step() -> impl Strategy<Value = Step> {
-    let escrow =
-        (0_u8..3, 0_u8..2, 0_u8..3, prop::bool::weighted(0.1)).prop_map(|(v, id, fill, import)| {
-            let (p, expected) = (v + 3 * id, None);
-            BodyChoice::Escrow { d: 1, v, p, expected, fill, package: false, epoch: 1, import }
-        });
+    let escrow = (0_u8..3, 0_u8..2, 0_u8..3, prop::bool::weighted(0.1)).prop_map(
+        |(volume_number, id, fill, import)| {
+            let key_number = volume_number + 3 * id;
+            let expected = None;
+            BodyChoice::Escrow {
+                device_number: 1,
+                volume_number,
+                key_number,
+                expected,
+                fill,
+                package: false,
+                epoch: 1,
+                import,
+            }
+        },
+    );
     let report = (prop::sample::subsequence(vec![0_u8, 1, 2, 3], 2..=4), any::<bool>())
-        .prop_map(|(volumes, status)| BodyChoice::Report { d: 1, volumes, status });
-    let disclose =
-        (0_u8..6, any::<bool>()).prop_map(|(p, named)| BodyChoice::Disclose { p, v: 0, named });
+        .prop_map(|(volumes, status)| BodyChoice::Report { device_number: 1, volumes, status });
+    let disclose = (0_u8..6, any::<bool>()).prop_map(|(key_number, named)| BodyChoice::Disclose {
+        key_number,
+        key_version: 0,
+        named,
+    });
+
     let certificate = prop_oneof![4 => Just(0_u8), 1 => Just(1_u8)];
     let body = prop_oneof![2 => escrow, 1 => report, 3 => disclose];
     let command =
@@ -301,13 +347,15 @@ pub(super) fn tick() -> impl Strategy<Value = i64> {
 pub(super) fn permitted_actor(body: &BodyChoice) -> Actor {
     match body {
         BodyChoice::Escrow { import: true, .. } => operator(MIA),
-        BodyChoice::Escrow { d, .. } | BodyChoice::Report { d, .. } => agent(*d),
+        BodyChoice::Escrow { device_number, .. } | BodyChoice::Report { device_number, .. } => {
+            agent(*device_number)
+        }
         BodyChoice::Find(..) => operator(HUGO),
         BodyChoice::Disclose { named, .. } => operator(if *named { HUGO } else { ADA }),
         BodyChoice::AuditRead | BodyChoice::Unseal { shares: true, .. } => operator(ODO),
-        BodyChoice::Renew { d, .. } => agent(*d),
+        BodyChoice::Renew { device_number, .. } => agent(*device_number),
         BodyChoice::Refusals(_) | BodyChoice::Enrol { .. } => node(1),
-        BodyChoice::PeerUnseal { node: asks, .. } => node(*asks),
+        BodyChoice::PeerUnseal { node: receiver, .. } => node(*receiver),
         BodyChoice::Bootstrap
         | BodyChoice::Grant(..)
         | BodyChoice::Revoke(..)
@@ -330,44 +378,39 @@ pub(super) fn permitted_actor(body: &BodyChoice) -> Actor {
 pub(super) fn body_of(body_choice: &BodyChoice, model: &Model) -> CommandBody {
     match body_choice {
         BodyChoice::Bootstrap => bootstrap(),
-        BodyChoice::Escrow { d, v, p, expected, fill, package, epoch, import: _ } => {
-            let right = model.current(device(*d), volume(*v));
-            let mut escrow = escrow_of(*d, *v, *p, expected.unwrap_or(right), *fill);
+        BodyChoice::Escrow {
+            device_number,
+            volume_number,
+            key_number,
+            expected,
+            fill,
+            package,
+            epoch,
+            import: _,
+        } => {
+            let current = model.current(device(*device_number), volume(*volume_number));
+            let mut escrow = escrow_of(
+                *device_number,
+                *volume_number,
+                *key_number,
+                expected.unwrap_or(current),
+                *fill,
+            );
             escrow.key.epoch = Epoch::new(*epoch);
             escrow.package = package.then(|| sealed(1, fill + 100));
             escrow.users = users(usize::from(*fill));
-            if *v == 0 {
+
+            if *volume_number == 0 {
                 escrow.protector_kind = ProtectorKind::Luks2RecoveryKey;
             }
             if *fill == 1 {
                 escrow.host_name = Text::default();
             }
+
             CommandBody::Escrow(escrow)
         }
-        BodyChoice::Report { d, volumes, status } => {
-            let status =
-                if *status { EncryptionState::Encrypted } else { EncryptionState::Unknown };
-            // The number of volumes also selects the run and the name, which may be another device's.
-            let run = Some(1 + volumes.len() as u64 % 2);
-            let host_name = name(&format!("pc-{}", d + u8::from(volumes.len() == 2)));
-            // The device's clock is ahead, and only an encrypted volume has been inspected.
-            let inspected = status == EncryptionState::Encrypted;
-            let verified =
-                |v| VerifiedKey { protector: protector(v), version: version(1), at: at(u64::MAX) };
-            let report = |v: &u8| VolumeCompliance {
-                // The boot order is the reverse of the order of the ids.
-                boot_order: 3 - u32::from(*v),
-                mount_point: name(&format!("/{v}")),
-                recovery_keys_complete: inspected,
-                verified_key: inspected.then(|| verified(*v)),
-                ..compliance(*v, status)
-            };
-            let volumes = volumes.iter().map(report).collect();
-            CommandBody::ReportCompliance(ReportCompliance {
-                run,
-                host_name,
-                ..report_of(*d, volumes)
-            })
+        BodyChoice::Report { device_number, volumes, status } => {
+            report_body(*device_number, volumes, *status)
         }
         BodyChoice::Find(kind, n) => CommandBody::FindKeys(match kind {
             0 => FindQuery::Prefix(protector(*n).prefix()),
@@ -378,10 +421,12 @@ pub(super) fn body_of(body_choice: &BodyChoice, model: &Model) -> CommandBody {
             6 => FindQuery::Term(term(&format!("SN-{}", n % 4))),
             _ => FindQuery::Volume(device(n % 3), volume(n / 3)),
         }),
-        BodyChoice::Disclose { p, v, named } => disclose_of(*p, *v, named.then_some("eve")),
+        BodyChoice::Disclose { key_number, key_version, named } => {
+            disclose_of(*key_number, *key_version, named.then_some("eve"))
+        }
         BodyChoice::Grant(to, role, None) => grant(OPERATORS[usize::from(*to)], *role),
-        BodyChoice::Grant(to, role, Some(g)) => {
-            grant_for(OPERATORS[usize::from(*to)], *role, &[GROUPS[usize::from(*g)]])
+        BodyChoice::Grant(to, role, Some(group_number)) => {
+            grant_for(OPERATORS[usize::from(*to)], *role, &[GROUPS[usize::from(*group_number)]])
         }
         BodyChoice::Revoke(from, role) => revoke(OPERATORS[usize::from(*from)], *role),
         BodyChoice::AuditRead => CommandBody::AuditRead { details: note("1 to 9") },
@@ -408,20 +453,55 @@ pub(super) fn body_of(body_choice: &BodyChoice, model: &Model) -> CommandBody {
         }
         BodyChoice::Reseal { key, fill, from_escrow, ahead } => {
             let epoch = model.newest_epoch() + u32::from(*ahead);
-            reseal_body(model, (*key, *fill), *from_escrow, epoch)
+            reseal_body(model, *key, *fill, *from_escrow, epoch)
         }
         BodyChoice::Unseal { shares, late } => {
             let seals = model.seals.saturating_sub(u64::from(*late));
             if *shares { unseal_by_shares(seals) } else { unseal(seals) }
         }
-        BodyChoice::Group { d, g, into: true } => add_to_group(*d, GROUPS[usize::from(*g)]),
-        BodyChoice::Group { d, g, into: false } => remove_from_group(*d, GROUPS[usize::from(*g)]),
+        BodyChoice::Group { device_number, group_number, into: true } => {
+            add_to_group(*device_number, GROUPS[usize::from(*group_number)])
+        }
+        BodyChoice::Group { device_number, group_number, into: false } => {
+            remove_from_group(*device_number, GROUPS[usize::from(*group_number)])
+        }
         BodyChoice::AgentCa(..)
         | BodyChoice::Issue(..)
         | BodyChoice::RevokeToken(_)
         | BodyChoice::Enrol { .. }
         | BodyChoice::Renew { .. } => enrolment_body(body_choice, model),
     }
+}
+
+fn report_body(device_number: u8, volumes: &[u8], is_encrypted: bool) -> CommandBody {
+    let status = if is_encrypted { EncryptionState::Encrypted } else { EncryptionState::Unknown };
+    // The number of volumes also selects the run and the name, which may be another
+    // device's.
+    let run = Some(1 + volumes.len() as u64 % 2);
+    let host_name = name(&format!("pc-{}", device_number + u8::from(volumes.len() == 2)));
+
+    // The device's clock is ahead, and only an encrypted volume has been inspected.
+    let inspected = status == EncryptionState::Encrypted;
+    let verified = |volume_number| VerifiedKey {
+        protector: protector(volume_number),
+        version: version(1),
+        at: at(u64::MAX),
+    };
+    let report = |volume_number: &u8| VolumeCompliance {
+        // The boot order is the reverse of the order of the ids.
+        boot_order: 3 - u32::from(*volume_number),
+        mount_point: name(&format!("/{volume_number}")),
+        recovery_keys_complete: inspected,
+        verified_key: inspected.then(|| verified(*volume_number)),
+        ..compliance(*volume_number, status)
+    };
+    let volumes = volumes.iter().map(report).collect();
+
+    CommandBody::ReportCompliance(ReportCompliance {
+        run,
+        host_name,
+        ..report_of(device_number, volumes)
+    })
 }
 
 fn next_signer(model: &Model, to: u8, late: bool) -> CommandBody {
@@ -448,26 +528,30 @@ fn enrolment_body(body_choice: &BodyChoice, model: &Model) -> CommandBody {
         BodyChoice::AgentCa(number, fill) => {
             agent_ca_by(model.root + u8::from(fill % 8 == 0), *number, *fill)
         }
-        BodyChoice::Issue(n, of) => {
-            let binding = of.map_or(group(GROUPS[0], 1), |g| group(GROUPS[usize::from(g)], 2));
+        BodyChoice::Issue(n, group_choice) => {
+            let binding = group_choice.map_or(group(GROUPS[0], 1), |group_number| {
+                group(GROUPS[usize::from(group_number)], 2)
+            });
             issue_for(*n, binding)
         }
         BodyChoice::RevokeToken(n) => CommandBody::RevokeToken(token_id(*n)),
-        BodyChoice::Enrol { t, secret, d, key, ca, fill } => CommandBody::Enrol(Enrol {
-            firmware_uuid: None,
-            token: token_id(*t),
-            token_digest: [*secret; 32],
-            device: device(*d),
-            certificate: DeviceCertificate {
-                agent_ca: *ca,
-                ..device_certificate(*key, *fill, 1_000_000)
-            },
-        }),
+        BodyChoice::Enrol { token_number, secret, device_number, key, ca, fill } => {
+            CommandBody::Enrol(Enrol {
+                firmware_uuid: None,
+                token: token_id(*token_number),
+                token_digest: [*secret; 32],
+                device: device(*device_number),
+                certificate: DeviceCertificate {
+                    agent_ca: *ca,
+                    ..device_certificate(*key, *fill, 1_000_000)
+                },
+            })
+        }
         // `age` is the old certificate's age in days; 60 days are two thirds of its lifetime.
-        BodyChoice::Renew { d, key, age, fill, with: _ } => {
+        BodyChoice::Renew { device_number, key, age, fill, with: _ } => {
             let day = 86_400_000;
             CommandBody::Renew(Renew {
-                device: device(*d),
+                device: device(*device_number),
                 certificate: device_certificate(*key, *fill, model.now()),
                 old_not_before: at((model.now() + 90 * day).saturating_sub(age * day)),
                 old_not_after: at((model.now() + 180 * day).saturating_sub(age * day)),
@@ -480,10 +564,11 @@ fn enrolment_body(body_choice: &BodyChoice, model: &Model) -> CommandBody {
 
 /// Returns a command with one re-encrypted key, derived from the stored or from the originally
 /// escrowed ciphertext.
-fn reseal_body(model: &Model, (key, fill): (u8, u8), from_escrow: bool, epoch: u32) -> CommandBody {
+fn reseal_body(model: &Model, key: u8, fill: u8, from_escrow: bool, epoch: u32) -> CommandBody {
     let Some(key) = model.keys.get(usize::from(key) % model.keys.len().max(1)) else {
         return reseal(epoch, Vec::new());
     };
+
     let escrowed = (key.escrow.key.clone(), key.escrow.package.clone());
     let (old, package) = if from_escrow { escrowed } else { key.stored.clone() };
     let version = KeyVersion::new(key.version);
@@ -493,5 +578,6 @@ fn reseal_body(model: &Model, (key, fill): (u8, u8), from_escrow: bool, epoch: u
         sealed: sealed(epoch, fill + 200),
         package: package.map(|_| sealed(epoch, fill + 210)),
     };
+
     reseal(epoch, vec![new])
 }

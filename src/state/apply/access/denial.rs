@@ -36,14 +36,17 @@ impl Batch<'_> {
         if self.is_rollback(context) {
             return Ok(());
         }
+
         let Some(denied) = self.denial_of(&command.actor, command.certificate)? else {
             return self.refuse_foreign_record(context);
         };
+
         if matches!(command.body, CommandBody::Deny { .. })
             && matches!(self.earlier_request(context), Ok(Some(_)))
         {
             return Ok(());
         }
+
         Err(match denied {
             DenialSubject::AgentCa(number) => Rejection::AgentCaWithdrawn(number),
             DenialSubject::Identity(_) | DenialSubject::Certificate(_) => {
@@ -64,6 +67,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeDenials)? {
             return Ok(accepted);
         }
+
         let changed = self.add_denial(context, subject, reason, None)?;
         self.finish_change(context, changed)
     }
@@ -81,6 +85,7 @@ impl Batch<'_> {
         let key = keys::denial(subject);
         let old: Option<Denial> = self.txn.record(Table::Denials, &key)?;
         let is_new = old.is_none();
+
         let changed = old.is_none_or(|old| old.joining_node.is_some() && joining_node.is_none());
         if changed {
             if is_new {
@@ -88,6 +93,7 @@ impl Batch<'_> {
             }
             self.put_denial(context, subject, reason, joining_node)?;
         }
+
         Ok(changed)
     }
 
@@ -109,10 +115,12 @@ impl Batch<'_> {
             joining_node,
         };
         self.txn.put(Table::Denials, &key, codec::encode(&denial))?;
+
         self.end_denied_sessions(subject)?;
         if let DenialSubject::Identity(Actor::Service(account)) = subject {
             self.end_service_tokens(context, |token| token.account == *account)?;
         }
+
         self.meta.denials += u64::from(is_new);
         self.meta.denial_changes += 1;
         Ok(())
@@ -125,8 +133,8 @@ impl Batch<'_> {
     ) -> Result<(), StoreError> {
         self.txn.remove(Table::Denials, &keys::denial(subject))?;
         self.meta.denials = self.meta.denials.checked_sub(1).ok_or_else(|| {
-            let what = "there are more denials than it counts".to_owned();
-            StoreError::Corrupt { table: Table::Meta, what }
+            let problem = "there are more denials than it counts".to_owned();
+            StoreError::Corrupt { table: Table::Meta, what: problem }
         })?;
         self.meta.denial_changes += 1;
         Ok(())
@@ -141,11 +149,13 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeDenials)? {
             return Ok(accepted);
         }
+
         let changed = self.txn.get(Table::Denials, &keys::denial(subject))?.is_some();
         if changed {
             self.refuse_if_lost(subject)?;
             self.remove_denial(subject)?;
         }
+
         self.finish_change(context, changed)
     }
 
@@ -156,6 +166,7 @@ impl Batch<'_> {
         if self.is_deny_list_full()? {
             return Err(Rejection::TooManyDenials(self.meta.denials).into());
         }
+
         let command = context.command;
         match subject {
             // The denial blocks all credentials of the person. An administrator who has lost a
@@ -175,7 +186,9 @@ impl Batch<'_> {
             // CA can issue a new certificate, so the denial does not lock an administrator out
             // permanently, but the last administrator must not do this by accident.
             DenialSubject::Certificate(denied)
-                if command.certificate.is_some_and(|shown| shown.fingerprint == *denied) =>
+                if command
+                    .certificate
+                    .is_some_and(|presented| presented.fingerprint == *denied) =>
             {
                 if matches!(command.actor, Actor::Operator(_))
                     && !self.has_other_administrator(&[command.actor.clone()].into())?
@@ -196,6 +209,7 @@ impl Batch<'_> {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -205,6 +219,7 @@ impl Batch<'_> {
         let Some(excess) = self.meta.denials.checked_sub(limits::MAX_DENIALS) else {
             return Ok(false);
         };
+
         let limit = usize::try_from(limits::MAX_DENIALS).unwrap_or(usize::MAX);
         let lost = self.count_marked(MarkKind::Lost, limit)?;
         Ok(u64::try_from(lost).is_ok_and(|lost| lost <= excess))
@@ -217,11 +232,13 @@ impl Batch<'_> {
         if !self.meta.members.contains(&node) {
             return Ok(());
         }
-        let mut denied = false;
+
+        let mut is_other_denied = false;
         for other in self.meta.members.iter().filter(|other| **other != node) {
-            denied |= self.is_denied(&Actor::Node(*other))?;
+            is_other_denied |= self.is_denied(&Actor::Node(*other))?;
         }
-        if denied || self.meta.members.len() < MIN_MEMBERS_FOR_DENIAL {
+
+        if is_other_denied || self.meta.members.len() < MIN_MEMBERS_FOR_DENIAL {
             return Err(Rejection::TooManyNodesDenied.into());
         }
         Ok(())

@@ -32,8 +32,10 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
             return Ok(accepted);
         }
+
         let known = self.grants_of_person(grantee, role)?;
-        let changed = known.is_empty() || known.iter().any(|one| one.reach != *scope);
+        let changed = known.is_empty() || known.iter().any(|grant| grant.reach != *scope);
+
         if known.is_empty() {
             self.put_grant(context, grantee, role, scope, Some(name))?;
         }
@@ -42,6 +44,7 @@ impl Batch<'_> {
             let name = if is_renamed { name } else { &old.name };
             self.put_grant(context, &old.grantee, role, scope, Some(name))?;
         }
+
         self.finish_grants(context, changed, &known, scope)
     }
 
@@ -61,11 +64,13 @@ impl Batch<'_> {
         grantee: &Grantee,
         role: Role,
     ) -> Result<Vec<Grant>, StoreError> {
-        let mut found = Vec::new();
-        for own in self.grantees_of_person(grantee)? {
-            found.extend(self.txn.record::<Grant>(Table::Grants, &codec::grant_key(&own, role))?);
+        let mut grants = Vec::new();
+        for credential in self.grantees_of_person(grantee)? {
+            grants.extend(
+                self.txn.record::<Grant>(Table::Grants, &codec::grant_key(&credential, role))?,
+            );
         }
-        Ok(found)
+        Ok(grants)
     }
 
     /// Finishes a grant or a revocation, with an audit record for each of the `old` grants.
@@ -79,6 +84,7 @@ impl Batch<'_> {
         let Some((last, others)) = old.split_last() else {
             return self.finish_change(context, changed);
         };
+
         let fields = |old: &Grant| {
             let details = fields::named_grant(&old.grantee, old.role, &old.name);
             AuditFields::from(with_old_scope(
@@ -86,14 +92,16 @@ impl Batch<'_> {
                 &old.reach,
             ))
         };
-        for one in others.iter().filter(|_| changed) {
+
+        for grant in others.iter().filter(|_| changed) {
             self.record(
                 context,
                 context.command.body.audit_action(),
                 AuditOutcome::Ok,
-                fields(one),
+                fields(grant),
             );
         }
+
         self.finish_change_with(context, changed, fields(last))
     }
 
@@ -128,22 +136,26 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
             return Ok(accepted);
         }
+
         let known = self.grants_of_person(grantee, role)?;
-        let credentials = known.iter().filter_map(|one| one.grantee.credential());
+        let credentials = known.iter().filter_map(|grant| grant.grantee.credential());
         let certificates: BTreeSet<_> =
-            credentials.filter(|one| matches!(one, Actor::Operator(_))).collect();
+            credentials.filter(|credential| matches!(credential, Actor::Operator(_))).collect();
         if role == Role::Administrator && !certificates.is_empty() {
             self.check_lockout(context, &certificates)?;
         }
-        for one in &known {
-            self.txn.remove(Table::Grants, &codec::grant_key(&one.grantee, role))?;
+
+        for grant in &known {
+            self.txn.remove(Table::Grants, &codec::grant_key(&grant.grantee, role))?;
         }
+
         // The tokens must not work again when the account's name is next used.
         if let Grantee::Service(account) = grantee
             && !self.is_active_account(account)?
         {
             self.end_service_tokens(context, |token| token.account == *account)?;
         }
+
         self.finish_grants(context, !known.is_empty(), &known, &DeviceScope::ALL)
     }
 
@@ -158,10 +170,14 @@ impl Batch<'_> {
         if !self.has_other_administrator(removed)? {
             return Err(Rejection::LastAdministrator.into());
         }
+
         // The other administrator may be a name for which no certificate exists. Requiring a
         // second person ensures that an active administrator remains.
-        let own = credentials_from(&self.txn, &context.command.actor)?;
-        if own.intersection(removed).any(|one| matches!(one, Actor::Operator(_))) {
+        let senders_credentials = credentials_from(&self.txn, &context.command.actor)?;
+        if senders_credentials
+            .intersection(removed)
+            .any(|credential| matches!(credential, Actor::Operator(_)))
+        {
             return Err(Rejection::SecondPersonRequired.into());
         }
         Ok(())

@@ -26,13 +26,17 @@ impl Batch<'_> {
             && command.certificate == Some(link.certificate.first.into())
             && !command.claims.is_from_login_link;
         if !presents_certificate {
-            let (actor, action) = (command.actor.clone(), AuditAction::LoginLink);
+            let actor = command.actor.clone();
+            let action = AuditAction::LoginLink;
             return Err(Rejection::NotGranted { actor, action }.into());
         }
+
         if self.earlier_request(context)?.is_some() {
             return Ok(Accepted::Done { changed: false });
         }
+
         self.sweep_sessions()?;
+
         let record = Session {
             number: context.position.index,
             digest: link.digest,
@@ -47,6 +51,7 @@ impl Batch<'_> {
             has_changed_login: false,
         };
         self.txn.put(Table::Sessions, &keys::sequence(record.number), codec::encode(&record))?;
+
         self.record(context, AuditAction::LoginLink, AuditOutcome::Ok, command.body.audit_fields());
         self.remember(context, RememberedResponse::Body)?;
         Ok(Accepted::Done { changed: true })
@@ -67,6 +72,7 @@ impl Batch<'_> {
                 && now < link.ends_at()
         });
         let Some(link) = link else { return Ok(Accepted::Done { changed: false }) };
+
         // A later change of these settings updates the flag.
         let lacks_second_factor =
             settings_from(&self.txn, &[SettingGroup::Login])?.requires_second_factor();
@@ -79,10 +85,14 @@ impl Batch<'_> {
             is_unused_link: false,
             ..link
         };
+
         self.txn.remove(Table::Sessions, &keys::sequence(used.number))?;
         self.txn.put(Table::Sessions, &keys::sequence(session.number), codec::encode(&session))?;
-        let details = AuditDetails::of(Detail::Event, AuditCode::LoginLinkUsed)
-            .with_all(Detail::Certificate, session.certificate.map(|own| own.first));
+
+        let details = AuditDetails::of(Detail::Event, AuditCode::LoginLinkUsed).with_all(
+            Detail::Certificate,
+            session.certificate.map(|certificate| certificate.first),
+        );
         self.record(context, AuditAction::Login, AuditOutcome::Ok, details.into());
         Ok(Accepted::Done { changed: true })
     }

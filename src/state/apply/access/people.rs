@@ -21,8 +21,10 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
             return Ok(accepted);
         }
+
         let provider = provider_digest_from(&self.txn)?;
-        let (mut earlier, mut changed) = (BTreeSet::new(), false);
+        let mut earlier = BTreeSet::new();
+        let mut changed = false;
         for credential in credentials {
             let person = person_from(&self.txn, credential)?;
             changed |= person.is_none_or(|person| {
@@ -30,9 +32,11 @@ impl Batch<'_> {
             });
             earlier.extend(credentials_from(&self.txn, credential)?);
         }
+
         if !changed {
             return self.finish_change(context, false);
         }
+
         // A link would extend the denial, possibly to the last administrator, and the end of a link
         // would lift it for a part of the person.
         for credential in credentials {
@@ -40,10 +44,12 @@ impl Batch<'_> {
                 return Err(Rejection::LinkDenied(credential.clone()).into());
             }
         }
+
         for credential in earlier.difference(credentials) {
             self.txn.remove(Table::Controls, &keys::person(credential))?;
         }
         self.put_link(credentials)?;
+
         self.finish_change(context, true)
     }
 
@@ -75,6 +81,7 @@ impl Batch<'_> {
         if !is_login || is_outdated {
             return Ok(());
         }
+
         let old = known_login_from(&self.txn, actor)?.unwrap_or_default();
         let mut new = KnownLogin {
             display_name: claims.display_name.clone(),
@@ -82,16 +89,18 @@ impl Batch<'_> {
             groups: claims.groups.clone(),
             ..old.clone()
         };
+
         let accounts = if let CommandBody::KeepSession(keep) = body {
             keep.accounts.as_slice()
-        } else if let CommandBody::DiscloseOwn(own) = body {
-            own.accounts.as_slice()
+        } else if let CommandBody::DiscloseOwn(self_service) = body {
+            self_service.accounts.as_slice()
         } else {
             &[]
         };
         new.accounts.retain(|account| !accounts.contains(account));
         new.accounts.splice(..0, accounts.iter().rev().cloned());
         new.accounts.truncate(limits::MAX_DEVICE_USERS);
+
         match (old.groups.is_empty(), new.groups.is_empty()) {
             (true, false) => {
                 self.txn.put(Table::Controls, &keys::group_member(actor), Bytes::new())?
@@ -99,6 +108,7 @@ impl Batch<'_> {
             (false, true) => self.txn.remove(Table::Controls, &keys::group_member(actor))?,
             (true, true) | (false, false) => {}
         }
+
         if new != old || self.meta.time.as_millis().abs_diff(old.seen_at.as_millis()) >= DAY_MS {
             new.seen_at = self.meta.time;
             self.txn.put(Table::Logins, &keys::login(actor), codec::encode(&new))?;

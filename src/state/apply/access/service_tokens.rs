@@ -31,27 +31,32 @@ impl Batch<'_> {
         if !self.is_active_account(account)? {
             return Err(Rejection::UnknownServiceAccount(Actor::Service(account.clone())).into());
         }
-        let (now, ttl_ms) = (self.meta.time, ttl_ms.min(*limits::SERVICE_TOKEN_TTL_MS.end()));
+
+        let now = self.meta.time;
+        let ttl_ms = ttl_ms.min(*limits::SERVICE_TOKEN_TTL_MS.end());
         let token = ServiceToken {
             account: account.clone(),
             digest,
             issued_by: context.command.actor.clone(),
-            certificate: context.command.certificate.map(|shown| shown.fingerprint),
+            certificate: context.command.certificate.map(|presented| presented.fingerprint),
             issued_at: now,
             expires_at: Timestamp::from_millis(now.as_millis().saturating_add(ttl_ms)),
         };
         if service_token_from(&self.txn, token.id())?.is_some() {
             return Err(Rejection::TokenExists.into());
         }
+
         let (valid, expired): (Vec<_>, Vec<_>) =
-            service_tokens_from(&self.txn)?.into_iter().partition(|one| now < one.expires_at);
+            service_tokens_from(&self.txn)?.into_iter().partition(|stored| now < stored.expires_at);
         if valid.len() >= limits::MAX_SERVICE_TOKENS {
             return Err(Rejection::TooManyServiceTokens(valid.len()).into());
         }
+
         for old in expired {
             self.txn.remove(Table::Controls, &keys::service_token(old.id()))?;
         }
         self.txn.put(Table::Controls, &keys::service_token(token.id()), codec::encode(&token))?;
+
         self.finish_change(context, true)
     }
 
@@ -63,6 +68,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
             return Ok(accepted);
         }
+
         let token = service_token_from(&self.txn, id)?.ok_or(Rejection::UnknownServiceToken)?;
         self.txn.remove(Table::Controls, &keys::service_token(id))?;
         self.finish_change_with(context, true, details(&token.account, id).into())

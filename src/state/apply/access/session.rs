@@ -29,10 +29,12 @@ impl Batch<'_> {
             && !context.is_released
             // The retried command may be the one that changed the settings.
             && !self.is_remembered(context)
-            && claims.login_digest != settings_from(&self.txn, &[SettingGroup::Login])?.login_digest()
+                        && claims.login_digest
+                            != settings_from(&self.txn, &[SettingGroup::Login])?.login_digest()
         {
             return Err(Rejection::LoginOutdated.into());
         }
+
         Ok(())
     }
 
@@ -44,13 +46,17 @@ impl Batch<'_> {
         context: &Context<'_>,
         keep: &KeepSession,
     ) -> RuleResult<Accepted> {
-        let (person, claims) = (&context.command.actor, &context.command.claims);
+        let person = &context.command.actor;
+        let claims = &context.command.claims;
         if !matches!(person, Actor::Oidc(_)) {
             let action = context.command.body.audit_action();
             return Err(Rejection::NotGranted { actor: person.clone(), action }.into());
         }
-        let (now, grants) = (self.meta.time, granted_from(&self.txn, person, claims)?);
+
+        let now = self.meta.time;
+        let grants = granted_from(&self.txn, person, claims)?;
         let has_role = !grants.is_empty();
+
         let (session, previous) = if keep.number == 0 {
             self.sweep_sessions()?;
             self.observe_domains(&keep.accounts, &Text::default())?;
@@ -69,21 +75,29 @@ impl Batch<'_> {
             };
             (session, None)
         } else {
-            let found = session_from(&self.txn, keep.number)?.filter(|session| {
+            let stored = session_from(&self.txn, keep.number)?.filter(|session| {
                 session.digest == keep.digest
                     && session.person == *person
                     && session.claims.is_self_service_only == claims.is_self_service_only
                     && now < session.ends_at()
             });
-            let Some(found) = found else { return Ok(Accepted::Done { changed: false }) };
-            let previous = Some((found.claims.groups.clone(), found.has_role));
-            let accounts = keep.accounts.clone();
-            let claims = claims.clone();
-            let found = Session { renewed_at: now, has_changed_login: false, ..found };
-            (Session { claims, accounts, has_role, ..found }, previous)
+            let Some(stored) = stored else { return Ok(Accepted::Done { changed: false }) };
+
+            let previous = Some((stored.claims.groups.clone(), stored.has_role));
+            let session = Session {
+                claims: claims.clone(),
+                accounts: keep.accounts.clone(),
+                has_role,
+                renewed_at: now,
+                has_changed_login: false,
+                ..stored
+            };
+            (session, previous)
         };
+
         let key = keys::sequence(session.number);
         self.txn.put(Table::Sessions, &key, codec::encode(&session))?;
+
         if previous != Some((claims.groups.clone(), has_role)) {
             let port = claims.is_self_service_only.then_some(AuditCode::SelfServicePort);
             // The account links the login to the user, so that an erasure finds the login.
@@ -94,6 +108,7 @@ impl Batch<'_> {
             };
             self.record(context, AuditAction::Login, AuditOutcome::Ok, audit_fields);
         }
+
         Ok(Accepted::Done { changed: true })
     }
 
@@ -103,12 +118,13 @@ impl Batch<'_> {
         context: &Context<'_>,
         number: u64,
     ) -> RuleResult<Accepted> {
-        let found = session_from(&self.txn, number)?;
-        let changed = found.is_some_and(|session| session.person == context.command.actor);
+        let stored = session_from(&self.txn, number)?;
+        let changed = stored.is_some_and(|session| session.person == context.command.actor);
         if changed {
             self.txn.remove(Table::Sessions, &keys::sequence(number))?;
             self.record(context, AuditAction::Logout, AuditOutcome::Ok, AuditFields::default());
         }
+
         Ok(Accepted::Done { changed })
     }
 
@@ -120,12 +136,14 @@ impl Batch<'_> {
         attempt: &LoginAttempt,
     ) -> RuleResult<Accepted> {
         require_node(context)?;
+
         let earlier = login_attempts_from(&self.txn, &attempt.login)?;
         let counted = earlier.with(attempt, self.meta.time);
         if let Some(attempts) = &counted {
             let key = keys::login_attempts(&attempt.login);
             self.txn.put(Table::Tallies, &key, codec::encode(attempts))?;
         }
+
         Ok(Accepted::Done { changed: counted.is_some() })
     }
 
@@ -149,10 +167,12 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeDenials)? {
             return Ok(accepted);
         }
+
         let until_ms = self.meta.time.as_millis().saturating_add(UNLOCK_TTL_MS);
         let unlocked_until = Timestamp::from_millis(until_ms);
         let attempts = LoginAttempts { unlocked_until, ..LoginAttempts::default() };
         self.txn.put(Table::Tallies, &keys::login_attempts(login), codec::encode(&attempts))?;
+
         self.finish_change(context, true)
     }
 
@@ -168,9 +188,9 @@ impl Batch<'_> {
                 self.end_sessions(|session| credentials.contains(&session.person))
             }
             DenialSubject::Certificate(denied) => self.end_sessions(|session| {
-                session
-                    .certificate
-                    .is_some_and(|own| own.first == *denied || own.renewal == Some(*denied))
+                session.certificate.is_some_and(|certificate| {
+                    certificate.first == *denied || certificate.renewal == Some(*denied)
+                })
             }),
             DenialSubject::AgentCa(_) => Ok(()),
         }
@@ -205,6 +225,7 @@ impl Batch<'_> {
                     None => self.txn.remove(Table::Sessions, key)?,
                 }
             }
+
             match records.last() {
                 Some((key, _)) if records.len() == SCAN_RECORDS => from = key_successor(key),
                 _ => return Ok(()),
@@ -227,10 +248,13 @@ impl Batch<'_> {
 
 /// Returns the roles of a login. A role that is limited to groups has one value for each group.
 fn role_details(grants: &Grants) -> AuditDetails {
-    grants.iter().fold(AuditDetails::default(), |details, (role, scope)| match scope.is_limited() {
-        true => {
+    let mut details = AuditDetails::default();
+    for (role, scope) in grants.iter() {
+        details = if scope.is_limited() {
             details.with_all(Detail::Roles, scope.groups().map(|group| format!("{role}:{group}")))
-        }
-        false => details.with(Detail::Roles, role),
-    })
+        } else {
+            details.with(Detail::Roles, role)
+        };
+    }
+    details
 }

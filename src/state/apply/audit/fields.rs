@@ -123,14 +123,17 @@ pub(in crate::apply) fn kinds(escrow: &Escrow) -> AuditDetails {
 }
 
 pub(in crate::apply) fn unlock_change(change: &UnlockChange) -> AuditFields {
-    let (added, removed) = (change.added.iter(), change.removed.iter());
+    let added = change.added.iter();
+    let removed = change.removed.iter();
     let details = AuditDetails::of(Detail::DetectedMs, change.detected_at.as_millis())
         .with_all(Detail::AddedMethods, added.clone().map(|slot| slot.method))
         .with_all(Detail::AddedSlots, added.filter_map(|slot| slot.number))
         .with_all(Detail::RemovedMethods, removed.clone().map(|slot| slot.method))
         .with_all(Detail::RemovedSlots, removed.filter_map(|slot| slot.number))
         .with_flag(Detail::Automatic, change.is_automatic);
-    let (volume, user) = (Some(change.volume), change.account.clone());
+
+    let volume = Some(change.volume);
+    let user = change.account.clone();
     AuditFields { volume, user, details, ..change.device.into() }
 }
 
@@ -160,8 +163,9 @@ pub(in crate::apply) fn disclosure(disclose: &Disclose) -> AuditFields {
     }
 }
 
-pub(in crate::apply) fn self_service(own: &DiscloseOwn) -> AuditFields {
-    let (protector, reason) = (Some(own.protector), Some(own.reason.clone()));
+pub(in crate::apply) fn self_service(request: &DiscloseOwn) -> AuditFields {
+    let protector = Some(request.protector);
+    let reason = Some(request.reason.clone());
     AuditFields { protector, reason, ..AuditFields::default() }
 }
 
@@ -284,5 +288,6 @@ pub(in crate::apply) fn fence(step: &crate::FenceStep) -> AuditDetails {
         Response { node, is_fenced: true, .. } => (AuditCode::Fenced, *node),
         Response { node, is_fenced: false, .. } => (AuditCode::FenceUndone, *node),
     };
+
     event(code).with(Detail::Node, node)
 }

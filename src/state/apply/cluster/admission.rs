@@ -26,10 +26,12 @@ impl Batch<'_> {
         if self.meta.members.contains(&node) || self.meta.removed.contains(&node) {
             return Err(Rejection::NodeIdUsed(self.meta.free_node_id().get()).into());
         }
+
         if self.earlier_request(context)?.is_none() {
             let subject = DenialSubject::Certificate(certificate);
             self.add_denial(context, &subject, &Text::default(), Some(node))?;
         }
+
         self.audit_external_action(context, Right::ChangeCluster)
     }
 

@@ -5,7 +5,7 @@ use holdfast_core::domain::{
     AuditCode, AuditOutcome, Detail, DeviceId, Right, Text, Timestamp, limits,
 };
 
-use crate::apply::{Batch, Context, RuleResult, require_node};
+use crate::apply::{Batch, Context, PreviousState, RuleResult, require_node};
 use crate::query::{backups_from, key_record};
 use crate::records::{BackupFailure, BackupRecord, Device, keys};
 use crate::{
@@ -30,14 +30,16 @@ impl Batch<'_> {
         }) {
             return Ok(Accepted::Done { changed: false });
         }
+
         // A retry does not extend the node's time limit, so that another node gets its turn
         // afterwards.
-        let again = last.as_ref().filter(|last| {
+        let retried = last.as_ref().filter(|last| {
             last.running && last.node == node && last.age_ms(now) < 2 * limits::BACKUP_TIMEOUT_MS
         });
-        let begun_at = again.map_or(now, |last| last.begun_at);
+        let begun_at = retried.map_or(now, |last| last.begun_at);
         let (stored, failure) = last.map(|last| (last.stored, last.failure)).unwrap_or_default();
         let record = BackupRecord { node, begun_at, running: true, stored, failure };
+
         self.record_backup(context, &record)
     }
 
@@ -52,12 +54,14 @@ impl Batch<'_> {
         let Some(mut record) = backups_from(&self.txn)? else {
             return Ok(Accepted::Done { changed: false });
         };
+
         record.running &= record.node != node;
         let stored = &mut record.stored;
         stored.retain(|other| other.location == file.location && other.name != file.name);
         stored.push(file.clone());
-        stored.sort_by_key(|one| one.sequence);
+        stored.sort_by_key(|backup| backup.sequence);
         stored.drain(..stored.len().saturating_sub(limits::MAX_RECORDED_BACKUPS));
+
         self.record_backup(context, &record)
     }
 
@@ -71,6 +75,7 @@ impl Batch<'_> {
         let Some(mut record) = backups_from(&self.txn)? else {
             return Ok(Accepted::Done { changed: false });
         };
+
         record.running &= record.node != node;
         record.failure =
             Some(BackupFailure { node, at: context.command.time, error: error.clone() });
@@ -89,6 +94,7 @@ impl Batch<'_> {
             record.stored.retain(|file| file.name != *name);
             return self.record_backup(context, &record);
         }
+
         let key = keys::archive_file(name.as_str());
         let changed = self.txn.get(Table::Controls, &key)?.is_some();
         if changed {
@@ -110,6 +116,7 @@ impl Batch<'_> {
         let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
         self.apply_restore_safeguards(context, state_time, devices)?;
         self.remove_automatic_deletion()?;
+
         // A server of the restored cluster may have the node id of a server on another host.
         if self.txn.get(Table::Controls, &keys::UNLOCK_ADDRESSES.into())?.is_some() {
             self.txn.remove(Table::Controls, &keys::UNLOCK_ADDRESSES.into())?;
@@ -121,7 +128,7 @@ impl Batch<'_> {
     /// term with a blank entry, so no proposal can pass for a rollback.
     pub(in crate::apply) fn is_rollback(&self, context: &Context<'_>) -> bool {
         matches!(context.command.body, CommandBody::Rollback { .. })
-            && self.previous.0.term < context.position.term
+            && self.previous.position.term < context.position.term
     }
 
     /// Records that the cluster continues from disk copies, which is a restore on the same servers.
@@ -136,14 +143,17 @@ impl Batch<'_> {
         if !self.is_rollback(context) {
             return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
         }
+
         self.record(context, action, AuditOutcome::Ok, body.audit_fields());
-        let (after, state_time) = self.previous;
+        let PreviousState { position: after, time: state_time } = self.previous;
         self.apply_restore_safeguards(context, state_time, devices)?;
         self.put_seal(context, &Text::default())?;
         self.meta.needs_epoch = true;
+
         let rollbacks = &mut self.meta.rollbacks;
         rollbacks.push(DiscardedLog { after, before_term: context.position.term });
         rollbacks.drain(..rollbacks.len().saturating_sub(DiscardedLog::MAX_REMEMBERED));
+
         Ok(Accepted::Recorded)
     }
 
@@ -163,12 +173,14 @@ impl Batch<'_> {
         };
         let backup_time = backup_time.unwrap_or_default();
         let first_record = self.meta.audit.sequence;
+
         self.meta.add_lost_period(state_time);
 
         // The age of the backup explains why the clock is ahead of the counted time.
         if matches!(self.meta.clock_status(), crate::ClockStatus::Ahead(_)) {
             self.meta.accept_clock();
         }
+
         // They may have been cancelled since the backup, and holds may have been placed.
         self.void_changes(context, AuditCode::Restore, |_| true)?;
         self.cancel_all_deletions(context, AuditCode::Restore)?;
@@ -177,12 +189,14 @@ impl Batch<'_> {
         self.end_approvals(context, AuditCode::Restore)?;
         self.end_any_mass_recovery(context, AuditCode::Restore)?;
         self.end_sessions(|_| true)?;
+
         // A scheduled backup records itself as running, on a node that no longer exists. The
         // original cluster may have deleted the earlier backups since, so they are not expected.
         if let Some(mut last) = backups_from(&self.txn)? {
             last.stored.iter_mut().for_each(|file| file.location = 0);
             self.put_backups(&BackupRecord { running: false, ..last })?;
         }
+
         self.meta.restored = Some(match self.meta.unconfirmed_restore() {
             // The changes that the earlier restore undid still have to be repeated.
             Some(earlier) => RestoreStatus { index, backup_time, newer: 0, ..earlier },
@@ -208,6 +222,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCluster)? {
             return Ok(accepted);
         }
+
         self.meta.rehearsed_at = self.meta.time;
         self.finish_change(context, true)
     }
@@ -223,17 +238,22 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCluster)? {
             return Ok(accepted);
         }
+
         if self.root_check()? != Some(*root_check) {
             return Err(Rejection::WrongRootKey.into());
         }
 
-        let restored = self.meta.restored.as_mut();
-        let changed = restored.is_some_and(|last| !std::mem::replace(&mut last.confirmed, true));
+        let mut changed = false;
+        if let Some(restored) = &mut self.meta.restored {
+            changed = !restored.confirmed;
+            restored.confirmed = true;
+        }
 
         // A new host's clock may have been behind at the restore. Nothing was disclosed since.
         if changed && let Some(period) = self.meta.lost_periods.last_mut() {
             period.until = period.until.max(self.meta.time);
         }
+
         self.finish_change(context, changed)
     }
 
@@ -259,12 +279,14 @@ impl Batch<'_> {
         if device.id == DeviceId::SETUP_CHECK || device.first_seen > restored.state_time {
             return Ok(());
         }
+
         for key in device.volumes.iter().filter_map(|volume| volume.key) {
             let key = key_record(&self.txn, key.protector, key.version)?;
             if key.is_some_and(|key| key.position.index > restored.index) {
                 return Ok(());
             }
         }
+
         self.meta.restored = Some(RestoreStatus { newer: restored.newer + 1, ..restored });
         Ok(())
     }

@@ -59,6 +59,7 @@ impl Batch<'_> {
             self.meta.time = before.max(context.command.time);
             return Ok(());
         };
+
         let trusted_until = self.meta.clock.as_ref().map_or(before, |clock| clock.trusted_until);
         let steps_before = self.meta.clock.as_ref().map(ClusterClock::accepted_steps_ms);
         if self.meta.advance_clock(reading) {
@@ -67,10 +68,12 @@ impl Batch<'_> {
                 old.body == CommandBody::AcceptClock
             })?;
         }
+
         if self.meta.clock.as_ref().map(ClusterClock::accepted_steps_ms) < steps_before {
             // The wrong time had been accepted, so every expiry is final, and all records move.
             return self.correct_dates(before, Timestamp::default());
         }
+
         self.correct_dates(before, trusted_until.min(self.meta.time))
     }
 
@@ -79,12 +82,15 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCluster)? {
             return Ok(accepted);
         }
-        let (before, changed) = (self.meta.time, self.meta.clock_status() != ClockStatus::Trusted);
+
+        let before = self.meta.time;
+        let changed = self.meta.clock_status() != ClockStatus::Trusted;
         if changed {
             self.meta.accept_clock();
             // The wrong time had been accepted, so every expiry is final, and all records move.
             self.correct_dates(before, Timestamp::default())?;
         }
+
         self.finish_change(context, changed)
     }
 
@@ -93,14 +99,19 @@ impl Batch<'_> {
         &mut self,
         details: AuditDetails,
     ) -> (Timestamp, AuditDetails) {
-        let (time, status) = (self.meta.audit_time(), self.meta.clock_status());
-        let clock = self.meta.clock.as_mut();
-        let is_set_back =
-            clock.is_some_and(|clock| time < std::mem::replace(&mut clock.last_audited, time));
+        let time = self.meta.audit_time();
+        let status = self.meta.clock_status();
+
+        let mut is_set_back = false;
+        if let Some(clock) = &mut self.meta.clock {
+            is_set_back = time < clock.last_audited;
+            clock.last_audited = time;
+        }
         if is_set_back {
             let sequence = self.meta.audit.sequence + 1;
             self.txn.insert(Table::Controls, keys::audit_run(sequence), keys::sequence(sequence));
         }
+
         let details = details.with_flag(Detail::ClockInDoubt, status != ClockStatus::Trusted);
         (time, details.with_flag(Detail::ClockSetBack, is_set_back))
     }
@@ -114,8 +125,10 @@ impl Batch<'_> {
             let keys = volume.run_keys.iter_mut().map(|key| &mut key.reported_at);
             keys.chain([&mut volume.rotation_deferred_at])
         });
-        let own = [&mut device.first_seen, &mut device.last_contact, &mut device.merged_at];
-        let dates = own.into_iter().chain(&mut device.id_conflict_at);
+        let device_dates =
+            [&mut device.first_seen, &mut device.last_contact, &mut device.merged_at];
+        let dates = device_dates.into_iter().chain(&mut device.id_conflict_at);
+
         for date in dates.chain(marks).chain(runs).chain(volumes) {
             *date = self.meta.time.min(*date);
         }
@@ -132,6 +145,7 @@ impl Batch<'_> {
         if size_ms == 0 {
             return Ok(());
         }
+
         let step = Correction { now, size_ms, wrong_after };
         self.correct_expiries(step)?;
         self.correct_counters(step)?;
@@ -142,6 +156,7 @@ impl Batch<'_> {
         self.update_all(Table::Tokens, &[], |token: &mut Token| {
             step.shift([&mut token.issued_at, &mut token.expires_at]);
         })?;
+
         self.update_all(
             Table::Controls,
             keys::SERVICE_TOKEN_PREFIX,
@@ -149,6 +164,7 @@ impl Batch<'_> {
                 step.shift([&mut token.issued_at, &mut token.expires_at]);
             },
         )?;
+
         self.update_all(Table::Exemptions, &[], |exemption: &mut ExemptionRecord| {
             step.shift([&mut exemption.at, &mut exemption.until]);
             if let Some(request) = &mut exemption.request {
@@ -156,10 +172,12 @@ impl Batch<'_> {
             }
         })?;
         self.meta.exemption_writes = self.meta.exemption_writes.wrapping_add(1);
+
         self.update_all(Table::Sessions, &[], |session: &mut Session| {
             step.shift([&mut session.begun_at]);
             step.shift([&mut session.renewed_at]);
         })?;
+
         self.update_all(Table::Approvals, &[], |approval: &mut Approval| {
             // An approval runs from its decision, and a request from its creation.
             match &mut approval.decision {
@@ -170,6 +188,7 @@ impl Batch<'_> {
                 None => step.shift([&mut approval.requested_at, &mut approval.expires_at]),
             }
         })?;
+
         let mut until = self.meta.mass_recovery_until;
         self.update_all(Table::Controls, keys::MASS_RECOVERY, |recovery: &mut MassRecovery| {
             step.shift([&mut recovery.started_at]);
@@ -195,11 +214,13 @@ impl Batch<'_> {
                 }
                 return Ok(codec::encode(&attempts));
             }
+
             let mut tallies: Tallies = codec::decode(key, value)?;
             tallies.minutes.shift(QuotaWindow::HOUR, step.now, |start| step.shift_ms(start));
             tallies.hours.shift(QuotaWindow::DAY, step.now, |start| step.shift_ms(start));
             Ok(codec::encode(&tallies))
         })?;
+
         let today = keys::day(u32::try_from(step.now.as_millis() / DAY_MS).unwrap_or(u32::MAX));
         for (key, _) in self.txn.range(Table::Totals, &[], &today, SCAN_RECORDS)? {
             self.txn.remove(Table::Totals, &key)?;
@@ -210,14 +231,18 @@ impl Batch<'_> {
     fn correct_starts(&mut self, step: Correction) -> Result<(), StoreError> {
         step.clamp(&mut self.meta.waiting_day_began);
         step.clamp(&mut self.meta.rehearsed_at);
+
         self.update_all(Table::Controls, keys::CHANGE_PREFIX, |change: &mut PendingChange| {
             step.clamp(&mut change.proposed_at);
             change.waiting_since.iter_mut().for_each(|since| step.clamp(since));
         })?;
+
         self.update_all(Table::Grants, &[], |grant: &mut Grant| step.clamp(&mut grant.granted_at))?;
+
         self.update_all(Table::Deletions, keys::DELETION_PREFIX, |deletion: &mut Deletion| {
             step.clamp(&mut deletion.scheduled_at);
         })?;
+
         self.update_all(Table::Controls, keys::SYNCS, |syncs: &mut Syncs| {
             for status in &mut syncs.statuses {
                 step.clamp(&mut status.first_reported_at);
@@ -252,6 +277,7 @@ impl Batch<'_> {
             let records = self.txn.range(table, prefix, &from, SCAN_RECORDS)?;
             let Some((last, _)) = records.last() else { return Ok(()) };
             from = key_successor(last);
+
             for (key, value) in &records {
                 let new = replace(key, value).map_err(corruption_error(table))?;
                 if new != *value {

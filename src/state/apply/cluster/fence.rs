@@ -20,9 +20,10 @@ impl Batch<'_> {
                 require_node(context)?;
                 let now = context.command.time.as_millis();
                 let generation = now.max(former.generation.saturating_add(1));
-                let all = [former.servers.as_slice(), servers].concat();
+                let combined = [former.servers.as_slice(), servers].concat();
                 let (_, newest) =
-                    all.split_at(all.len().saturating_sub(limits::MAX_FORMER_SERVERS));
+                    combined.split_at(combined.len().saturating_sub(limits::MAX_FORMER_SERVERS));
+
                 // This drops the orders in the backup, so that a restore never stops a server.
                 former = FormerServers { generation, servers: Vec::new() };
                 former.add(newest);
@@ -37,28 +38,35 @@ impl Batch<'_> {
                 if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCluster)? {
                     return Ok(accepted);
                 }
+
                 let fields = order.fields();
-                let named =
-                    former.servers.iter_mut().find(|one| one.is(fields.node, fields.incarnation));
+                let named = former
+                    .servers
+                    .iter_mut()
+                    .find(|server| server.is(fields.node, fields.incarnation));
                 let named = named.filter(|_| fields.generation == former.generation);
                 let server = named.ok_or(Rejection::UnknownFormerServer)?;
-                (server.order, server.is_fenced) = (Some(order.clone()), false);
+
+                server.order = Some(order.clone());
+                server.is_fenced = false;
                 self.put_former_servers(&former)?;
                 return self.finish_change(context, true);
             }
             FenceStep::Response { node, order, is_fenced } => {
                 require_node(context)?;
-                let Some(server) = former.servers.iter_mut().find(|one| {
-                    (one.node, one.order_id()) == (*node, Some(*order))
-                        && one.is_fenced != *is_fenced
+                let Some(server) = former.servers.iter_mut().find(|server| {
+                    (server.node, server.order_id()) == (*node, Some(*order))
+                        && server.is_fenced != *is_fenced
                 }) else {
                     return Ok(Accepted::Done { changed: false });
                 };
+
                 server.is_fenced = *is_fenced;
                 let body = &context.command.body;
                 self.record(context, body.audit_action(), AuditOutcome::Ok, body.audit_fields());
             }
         }
+
         self.put_former_servers(&former)?;
         Ok(Accepted::Done { changed: true })
     }

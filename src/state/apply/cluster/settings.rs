@@ -21,10 +21,12 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeSettings)? {
             return Ok(accepted);
         }
+
         let old = settings_from(&self.txn, &SettingGroup::ALL)?;
         let new = old.clone().with(edits);
         // The server has checked this before it proposed the command, so another change came first.
         old.check_stored_secrets(&new).map_err(|_| Rejection::SettingsChanged)?;
+
         let pending = self.pending_changes()?;
         if !context.is_released && edits.is_outdated(&settings_version(&old, &pending)) {
             // A form that is sent twice conflicts only with itself.
@@ -35,29 +37,34 @@ impl Batch<'_> {
                 return Err(Rejection::SettingsChanged.into());
             }
         }
+
         let changes = old.describe_changes(&new);
         if changes.is_empty() {
             return self.finish_change(context, false);
         }
+
         for group in SettingEdit::groups(edits) {
             self.put_settings(&new, group)?;
         }
         if old.group(SettingGroup::Login) != new.group(SettingGroup::Login) {
             self.apply_login_change(context, &old, &new)?;
         }
+
         if old.provider_digest() != new.provider_digest() {
             // These name identities of the previous provider. With a new identity, the proposer
             // could approve their own change.
-            self.void_changes(context, AuditCode::ProviderChanged, |old| {
-                matches!(old.actor, Actor::Oidc(_))
-                    || matches!(old.body, CommandBody::LinkCredentials { .. })
+            self.void_changes(context, AuditCode::ProviderChanged, |command| {
+                matches!(command.actor, Actor::Oidc(_))
+                    || matches!(command.body, CommandBody::LinkCredentials { .. })
             })?;
         }
+
         let first = self.meta.audit.sequence + 1;
         for details in changes {
             self.record(context, AuditAction::SettingChange, AuditOutcome::Ok, details.into());
         }
         self.extend_setting_history(first)?;
+
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
@@ -116,6 +123,7 @@ impl Batch<'_> {
         let keeps_authors =
             self.meta.mode == Mode::Standard || old.provider_digest() == new.provider_digest();
         let authors = [Some(&context.command.actor), context.approver];
+
         self.update_sessions(|mut session| {
             let is_author = keeps_authors
                 && authors.contains(&Some(&session.person))
@@ -124,12 +132,14 @@ impl Batch<'_> {
             if is_author && is_approved && session.certificate.is_none() {
                 session.claims.login_digest = new.login_digest();
             }
+
             if is_outdated {
                 session.accounts.clear();
             }
             if changes_factor {
                 session.claims.lacks_second_factor = new.requires_second_factor();
             }
+
             (!is_outdated || is_author || session.certificate.is_some()).then_some(session)
         })
     }
@@ -144,9 +154,11 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeSettings)? {
             return Ok(accepted);
         }
+
         let in_force = settings_from(&self.txn, &[SettingGroup::Mail])?.mail_digest();
         self.meta.mail_tests.retain(|tested| *tested == in_force);
         self.meta.mail_tests.insert(digest);
+
         self.finish_change(context, true)
     }
 
@@ -154,8 +166,10 @@ impl Batch<'_> {
     fn extend_setting_history(&mut self, first: u64) -> Result<(), StoreError> {
         let mut history = setting_history_from(&self.txn)?;
         history.sequences.extend(first..=self.meta.audit.sequence);
+
         let excess = history.sequences.len().saturating_sub(limits::MAX_SETTING_HISTORY);
         history.sequences.drain(..excess);
+
         self.txn.put(Table::Controls, &keys::SETTING_HISTORY.into(), codec::encode(&history))
     }
 }

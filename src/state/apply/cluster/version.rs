@@ -15,9 +15,11 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCluster)? {
             return Ok(accepted);
         }
+
         // Later log entries may require this version. Continuing without support for it would make
         // the replicas diverge.
         to.check(self.supported_version)?;
+
         let changed = to > self.meta.version;
         self.meta.version = self.meta.version.max(to);
         self.finish_change(context, changed)

@@ -21,20 +21,27 @@ impl Batch<'_> {
         check_ins: &[CheckIn],
     ) -> RuleResult<Accepted> {
         require_node(context)?;
-        let results = check_ins.iter().map(|check_in| match self.check_in(context, check_in) {
-            Err(RuleError::Refused(_) | RuleError::OutOfScope(_)) => Ok(Accepted::Nothing),
-            result @ (Ok(_) | Err(RuleError::Fault(_))) => result,
-        });
-        results.collect::<RuleResult<_>>().map(Accepted::CheckedIn)
+
+        let mut responses = Vec::new();
+        for check_in in check_ins {
+            let response = match self.check_in(context, check_in) {
+                Ok(response) => response,
+                Err(RuleError::Refused(_) | RuleError::OutOfScope(_)) => Accepted::Nothing,
+                Err(fault @ RuleError::Fault(_)) => return Err(fault),
+            };
+            responses.push(response);
+        }
+        Ok(Accepted::CheckedIn(responses))
     }
 
-    /// Stores one check-in as a report of its device. Returns `Nothing`, and changes nothing, unless
-    /// the digest is current.
+    /// Stores one check-in as a report of its device. Returns `Nothing`, and changes nothing,
+    /// unless the digest is current.
     fn check_in(&mut self, batch: &Context<'_>, check_in: &CheckIn) -> RuleResult<Accepted> {
         let device = self.device(check_in.device)?;
         let Some(device) = device.filter(|device| device.digest() == check_in.digest) else {
             return Ok(Accepted::Nothing);
         };
+
         let report = last_report(&device);
         let command = Command {
             actor: Actor::Agent(device.id),
@@ -47,6 +54,7 @@ impl Batch<'_> {
             body: CommandBody::ReportCompliance(report.clone()),
         };
         let context = Context { command: &command, ..*batch };
+
         self.refuse_denied(&context)?;
         let response =
             self.store_report(&context, Device::clone(&device), &report, ReportSource::Record)?;

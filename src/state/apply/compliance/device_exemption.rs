@@ -17,8 +17,10 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::RequestExemptions)? {
             return Ok(accepted);
         }
+
         let permitted = self.authorize(context, Right::RequestExemptions)?;
         self.check_device_scope(&permitted, request.device.ok_or(Rejection::UnknownDevice)?)?;
+
         let known = self.find_device_exemption(request.device, &request.subject)?;
         match known.filter(|known| known.until > self.meta.time) {
             Some(known) if known.state == ExemptionState::Refused => {
@@ -27,6 +29,7 @@ impl Batch<'_> {
             Some(_) => return self.finish_change(context, false),
             None => {}
         }
+
         self.put_exemption(&ExemptionRecord {
             subject: request.subject.clone(),
             state: ExemptionState::Requested,
@@ -51,15 +54,18 @@ impl Batch<'_> {
     ) -> RuleResult<Option<ExemptionRecord>> {
         let id = device.ok_or(Rejection::UnknownDevice)?;
         let known = self.device(id)?.ok_or(Rejection::UnknownDevice)?;
+
         let key = keys::scoped_exemption(device, subject);
         let record: Option<ExemptionRecord> = self.txn.record(Table::Exemptions, &key)?;
-        let is_unknown = |volume| known.volumes.iter().all(|one| one.id != volume);
+
+        let is_unknown = |volume| known.volumes.iter().all(|recorded| recorded.id != volume);
         if record.is_none()
             && subject.volume().is_some_and(is_unknown)
             && self.meta.unconfirmed_restore().is_none()
         {
             return Err(Rejection::UnknownVolume.into());
         }
+
         Ok(record)
     }
 }

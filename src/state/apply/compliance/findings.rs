@@ -64,9 +64,10 @@ pub(in crate::apply) fn remember_missing_volumes(
 ) {
     for volume in &mut device.volumes {
         let Some((last, _)) = &volume.compliance else { continue };
-        let is_its =
-            |it: &VolumeCompliance| it.volume == last.volume || it.mount_point == last.mount_point;
-        volume.is_remembered = !reports.iter().any(is_its)
+        let is_same_or_successor = |report: &VolumeCompliance| {
+            report.volume == last.volume || report.mount_point == last.mount_point
+        };
+        volume.is_remembered = !reports.iter().any(is_same_or_successor)
             && volume.moved_to.is_none()
             && if volume.gone { volume.is_remembered } else { volume.has_lasting_finding() };
     }
@@ -80,7 +81,7 @@ impl Batch<'_> {
         reports: &[VolumeCompliance],
         earlier: &EarlierVolumes,
     ) -> Result<(), StoreError> {
-        let built_in = reports.iter().filter(|it| it.kind != VolumeKind::RemovableData);
+        let built_in = reports.iter().filter(|report| report.kind != VolumeKind::RemovableData);
         // A header that cannot be read now has no hash, which repairs nothing.
         for report in built_in.filter(|report| report.volume_key_hash != 0) {
             let hash = report.volume_key_hash;
@@ -90,6 +91,7 @@ impl Batch<'_> {
             if !is_new && !volume.is_key_contested {
                 continue;
             }
+
             if volume.volume_key_hash != hash {
                 replace_volume_key(device, report.volume, hash);
             }
@@ -121,7 +123,8 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Returns true if a volume key of `device` is shared, and marks the other machines that have it.
+    /// Returns true if a volume key of `device` is shared, and marks the other machines that have
+    /// it.
     fn compare_volume_key(
         &mut self,
         device: &Device,
@@ -129,24 +132,31 @@ impl Batch<'_> {
         is_new: bool,
     ) -> Result<bool, StoreError> {
         let has_key = |volume: &Volume| volume.volume_key_hash == hash;
-        let is_known = |volume: &Volume| volume.shared_key().is_some_and(|it| !it.is_dismissed);
+        let is_known =
+            |volume: &Volume| volume.shared_key().is_some_and(|finding| !finding.is_dismissed);
         let others = self.other_machines(device, hash)?;
-        let mut theirs = others.iter().flat_map(|other| &other.volumes).filter(|it| has_key(it));
+        let mut other_volumes =
+            others.iter().flat_map(|other| &other.volumes).filter(|volume| has_key(volume));
         // No disk moves through that many machines, and not all of them could be marked.
         let is_shared = others.len() + 1 >= MAX_KEY_HOLDERS
-            || theirs.any(|it| is_known(it) || !(is_new || it.gone));
+            || other_volumes.any(|volume| is_known(volume) || !(is_new || volume.gone));
+
         for other in others {
             let mut marked = Device::clone(&other);
-            for volume in marked.volumes.iter_mut().filter(|it| has_key(it) && !it.gone) {
-                match is_shared {
-                    true => volume.note_shared_key(self.meta.audit.sequence),
-                    false => volume.is_key_contested = true,
+            for volume in marked.volumes.iter_mut().filter(|volume| has_key(volume) && !volume.gone)
+            {
+                if is_shared {
+                    volume.note_shared_key(self.meta.audit.sequence);
+                } else {
+                    volume.is_key_contested = true;
                 }
             }
+
             if marked != *other {
                 self.put_device(marked);
             }
         }
+
         Ok(is_shared)
     }
 
@@ -156,7 +166,8 @@ impl Batch<'_> {
         device: &Device,
         hash: u64,
     ) -> Result<Vec<Arc<Device>>, StoreError> {
-        let (prefix, mut found) = (hash.to_be_bytes(), Vec::new());
+        let prefix = hash.to_be_bytes();
+        let mut others = Vec::new();
         for (key, _) in self.txn.range(Table::VolumeKeys, &prefix, &[], MAX_KEY_HOLDERS)? {
             let id = DeviceId::from_slice(key.get(prefix.len()..).unwrap_or_default());
             let id = id.map_err(|error| StoreError::Corrupt {
@@ -164,11 +175,12 @@ impl Batch<'_> {
                 what: error.to_string(),
             })?;
             if id != device.id {
-                found.extend(self.device(id)?);
+                others.extend(self.device(id)?);
             }
         }
-        found.retain(|other| other.firmware().is_none() || other.firmware() != device.firmware());
-        Ok(found)
+
+        others.retain(|other| other.firmware().is_none() || other.firmware() != device.firmware());
+        Ok(others)
     }
 
     /// Removes a device from the index of volume keys.
@@ -190,17 +202,24 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCompliance)? {
             return Ok(accepted);
         }
+
         let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
         if volume.is_some_and(|id| known.volume(id).is_none()) {
             return Err(Rejection::UnknownVolume.into());
         }
+
         let mut dismissed = Device::clone(&known);
-        let named = dismissed.volumes.iter_mut().filter(|one| volume.is_none_or(|id| id == one.id));
+        let named = dismissed
+            .volumes
+            .iter_mut()
+            .filter(|recorded| volume.is_none_or(|id| id == recorded.id));
         named.for_each(Volume::dismiss_findings);
+
         let changed = dismissed != *known;
         if changed {
             self.put_device(dismissed);
         }
+
         self.finish_change(context, changed)
     }
 }

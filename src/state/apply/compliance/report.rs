@@ -45,16 +45,19 @@ impl Batch<'_> {
             };
             return Ok(self.report_response(&device, report, None)?);
         }
+
         check_users(&report.users)?;
         check_users(&report.logins)?;
         if report.volumes.len() > limits::MAX_DEVICE_VOLUMES {
             return Err(Rejection::TooManyVolumes(report.volumes.len()).into());
         }
+
         // Work on a copy, because the report may still be rejected.
         let device = match known {
             Some(known) => Device::clone(&known),
             None => Device::new(report.device, self.meta.time),
         };
+
         let response = self.store_report(context, device, report, ReportSource::Device)?;
         self.remember(context, RememberedResponse::Body)?;
         Ok(response)
@@ -71,6 +74,7 @@ impl Batch<'_> {
         if self.may_be_other_machine(context, &device)? {
             return Ok(self.answer_without_storing(context, device, report)?);
         }
+
         let keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys).copied();
         let new_keys: Vec<_> = keys.filter(|key| device.volume_with(*key).is_none()).collect();
         self.claim_reported_volumes(context, &device, report)?;
@@ -78,23 +82,29 @@ impl Batch<'_> {
         self.update_volumes(&mut device, &report.volumes)?;
         let is_user_change_pending =
             source == ReportSource::Device && self.record_claims(context, &mut device, report)?;
+
         self.count_check_in_after_restore(&device);
         self.claim_imports(&mut device, &new_keys)?;
         self.track_run(context, &mut device, report.run);
         self.track_merged_record(context, &mut device)?;
+
         let has_clones = device.has_clones();
         device.volumes.iter_mut().for_each(|volume| volume.has_clones = has_clones);
+
         device.rename(&report.host_name);
         device.serial_number = report.serial_number.clone();
         device.operating_system = report.operating_system.clone();
         device.manufacturer = report.manufacturer.clone();
         device.agent_version = report.agent_version.clone();
         device.model = report.model.clone();
-        (device.has_tpm, device.is_portable) = (report.has_tpm, report.is_portable);
+        device.has_tpm = report.has_tpm;
+        device.is_portable = report.is_portable;
         device.last_contact = self.meta.time;
+
         self.mark_if_unknown(context, report.device)?;
         let device = self.put_device(device);
         let device = self.end_retirement(context, device);
+
         // Only a full report completes a change of the primary user, and without a digest the
         // agent sends no check-in.
         let digest = (self.is_awaited && !is_user_change_pending).then(|| device.digest());
@@ -112,13 +122,17 @@ impl Batch<'_> {
         self.mark_if_unknown(context, device.id)?;
         let device = self.put_device(device);
         let device = self.end_retirement(context, device);
+
         let mut response = self.report_response(&device, report, None)?;
         if let Accepted::Reported { newest, .. } = &mut response {
-            for listed in report.volumes.iter().filter(|one| device.volume(one.volume).is_none()) {
+            for listed in
+                report.volumes.iter().filter(|listed| device.volume(listed.volume).is_none())
+            {
                 let archived = volume_from(&self.txn, &device, listed.volume)?;
                 newest.push((listed.volume, archived.and_then(|volume| volume.key)));
             }
         }
+
         Ok(response)
     }
 
@@ -136,16 +150,22 @@ impl Batch<'_> {
         report: &ReportCompliance,
         digest: Option<u64>,
     ) -> Result<Accepted, StoreError> {
-        let (mut visible, mut newest) = (Vec::new(), Vec::new());
+        let mut visible = Vec::new();
+        let mut newest = Vec::new();
         for volume in &device.volumes {
             let listed = report.volumes.iter().rfind(|listed| listed.volume == volume.id);
             if listed.is_some() || volume.has_own_key() {
-                let of_clone = listed.filter(|_| device.has_clones());
-                let own = of_clone.map(|listed| self.newest_listed_key(device, listed));
-                newest.push((volume.id, own.transpose()?.flatten().or(volume.key)));
+                let key_of_clone = match listed {
+                    Some(listed) if device.has_clones() => {
+                        self.newest_listed_key(device, listed)?
+                    }
+                    _ => None,
+                };
+                newest.push((volume.id, key_of_clone.or(volume.key)));
                 visible.push(volume);
             }
         }
+
         let due = visible.iter().filter(|volume| volume.rotation_due && !device.has_clones());
         let ListedKeys { in_use, replaceable } = self.classify_listed_keys(device, report)?;
         let ordered = visible.iter().filter(|volume| volume.tpm_ordered);

@@ -19,20 +19,28 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::OrderRotations)? {
             return Ok(accepted);
         }
+
         let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
-        let is_stale = |one: &Volume| {
-            volume.is_none_or(|id| id == one.id) && !one.gone && one.stale_tpm_digest().is_some()
+        let is_stale = |candidate: &Volume| {
+            volume.is_none_or(|id| id == candidate.id)
+                && !candidate.gone
+                && candidate.stale_tpm_digest().is_some()
         };
         if !known.volumes.iter().any(is_stale) {
             return Err(Rejection::NoStaleTpm.into());
         }
-        let (mut ordered, mut changed) = (Device::clone(&known), false);
-        for one in ordered.volumes.iter_mut().filter(|one| is_stale(one)) {
-            changed |= !std::mem::replace(&mut one.tpm_ordered, true);
+
+        let mut ordered = Device::clone(&known);
+        let mut changed = false;
+        for stale in ordered.volumes.iter_mut().filter(|candidate| is_stale(candidate)) {
+            changed |= !stale.tpm_ordered;
+            stale.tpm_ordered = true;
         }
+
         if changed {
             self.put_device(ordered);
         }
+
         self.finish_change(context, changed)
     }
 }

@@ -17,6 +17,7 @@ impl Batch<'_> {
         change: &UnlockChange,
     ) -> RuleResult<Accepted> {
         require_own_device(context, change.device)?;
+
         let old = claims_from(&self.txn, change.device)?;
         let last = old.last_unlock_change;
         let request = context.command.request_id;
@@ -25,6 +26,7 @@ impl Batch<'_> {
         {
             return Ok(Accepted::Done { changed: false });
         }
+
         let mut fields = fields::unlock_change(change);
         // A device that has never sent a report has no users to notify.
         if !old.users.is_unset() {
@@ -35,9 +37,11 @@ impl Batch<'_> {
                 notifications += 1;
                 fields.details = fields.details.with(Detail::Notification, notifications);
             }
+
             let last_unlock_change = Some(LastUnlockChange { request, day, notifications });
             self.put_claims(change.device, &DeviceClaims { last_unlock_change, ..old })?;
         }
+
         self.record(context, AuditAction::UnlockChange, AuditOutcome::Ok, fields);
         self.remember(context, RememberedResponse::Body)?;
         Ok(Accepted::Done { changed: true })

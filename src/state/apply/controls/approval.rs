@@ -38,6 +38,7 @@ impl Batch<'_> {
         let permitted = self.authorize(context, Right::RequestApprovals)?;
         let user = approval_request.user.as_ref();
         check_user_named(&permitted, user)?;
+
         if let Some(request) = self.earlier_request(context)? {
             let RememberedResponse::Approval(id) = request.answer else {
                 let what = "a remembered request for approval has no number".to_owned();
@@ -48,12 +49,14 @@ impl Batch<'_> {
                 expires_at: request_expiry(request.time),
             });
         }
-        let at =
+
+        let requested =
             KeyRef { protector: approval_request.protector, version: approval_request.version };
-        let (key, device) = self.disclosable_key(&permitted, user, at)?;
+        let (key, device) = self.disclosable_key(&permitted, user, requested)?;
         let others = BootLayout::of(&key, &device).other_keys(&self.txn)?;
         let keys = self.with_disclosable_keys(&permitted, user, key.clone(), &others)?;
         self.ensure_approval_capacity(&context.command.actor)?;
+
         let id = ApprovalId::after(self.meta.approvals);
         let now = self.meta.time;
         let approval = Approval {
@@ -73,9 +76,11 @@ impl Batch<'_> {
             state: ApprovalState::Pending,
             decision: None,
         };
+
         self.put_approval(&approval)?;
         self.meta.approvals = id.get();
         self.meta.approvals_kept += 1;
+
         for key in &keys {
             let audit_fields = AuditFields {
                 reason: Some(approval_request.reason.clone()),
@@ -85,6 +90,7 @@ impl Batch<'_> {
             };
             self.record(context, AuditAction::ApprovalRequest, AuditOutcome::Ok, audit_fields);
         }
+
         self.remember(context, RememberedResponse::Approval(id))?;
         Ok(Accepted::ApprovalRequested { id, expires_at: approval.expires_at })
     }
@@ -99,26 +105,31 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ApproveDisclosures)? {
             return Ok(accepted);
         }
-        let found = approval_from(&self.txn, decide.approval)?;
+
+        let stored = approval_from(&self.txn, decide.approval)?;
         let permitted = self.authorize(context, Right::ApproveDisclosures)?;
-        let approval = found.ok_or(match permitted.scope.is_limited() {
-            true => Rejection::OutsideGroups,
-            false => Rejection::UnknownApproval(decide.approval),
-        })?;
+        let unknown = if permitted.scope.is_limited() {
+            Rejection::OutsideGroups
+        } else {
+            Rejection::UnknownApproval(decide.approval)
+        };
+        let approval = stored.ok_or(unknown)?;
         let keys = self.keys_of(&approval)?;
         keys.iter().try_for_each(|key| self.check_key_scope(&permitted, key))?;
+
         let actor = &context.command.actor;
         if decide.approve {
             let is_administrator = permitted.grants.roles().contains(&Role::Administrator);
             self.check_may_approve(&approval.requester, actor, is_administrator)?;
         }
+
         let now = self.meta.time;
-        let open = match approval.state {
+        let is_open = match approval.state {
             ApprovalState::Pending => true,
             ApprovalState::Approved => !decide.approve && !decide.only_if_waiting,
             ApprovalState::Denied | ApprovalState::Used { .. } => false,
         };
-        if !open {
+        if !is_open {
             return Err(Rejection::ApprovalUnusable(Unusable::Decided).into());
         }
         if now >= approval.expires_at {
@@ -127,6 +138,7 @@ impl Batch<'_> {
         if decide.approve {
             self.check_loss_known(&approval)?;
         }
+
         let (state, expires_at) = if decide.approve {
             (ApprovalState::Approved, self.approval_expiry()?)
         } else {
@@ -134,19 +146,22 @@ impl Batch<'_> {
         };
         let decision = Decision {
             by: actor.clone(),
-            certificate: context.command.certificate.map(|shown| shown.fingerprint),
+            certificate: context.command.certificate.map(|presented| presented.fingerprint),
             at: now,
             reason: decide.reason.clone(),
         };
         let approval = Approval { state, expires_at, decision: Some(decision), ..approval };
         self.put_approval(&approval)?;
+
         let action = context.command.body.audit_action();
-        let is_own = decide.approve && self.is_self_approved(&approval)?;
+        let is_self_approved = decide.approve && self.is_self_approved(&approval)?;
         for key in &keys {
             let mut audit_fields = approval_audit_fields(&approval, key, &decide.reason);
-            audit_fields.details = audit_fields.details.with_flag(Detail::SelfApproved, is_own);
+            audit_fields.details =
+                audit_fields.details.with_flag(Detail::SelfApproved, is_self_approved);
             self.record(context, action, AuditOutcome::Ok, audit_fields);
         }
+
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
@@ -162,7 +177,8 @@ impl Batch<'_> {
         disclose: &Disclose,
     ) -> RuleResult<Approval> {
         let approval = approval_from(&self.txn, id)?.ok_or(Rejection::UnknownApproval(id))?;
-        let unusable = |why| Err(Rejection::ApprovalUnusable(why).into());
+        let unusable = |reason| Err(Rejection::ApprovalUnusable(reason).into());
+
         // The audit record names the approver, so it must have what the approver saw.
         let is_same_user = match (&approval.user, &disclose.user) {
             (Some(approved), Some(named)) => approved.is_same(named),
@@ -172,17 +188,20 @@ impl Batch<'_> {
         if approval.requester != context.command.actor || approval.key != key || !is_same_case {
             return unusable(Unusable::Mismatch);
         }
+
         match approval.state {
             ApprovalState::Approved => {}
             ApprovalState::Pending => return unusable(Unusable::Pending),
             ApprovalState::Denied => return unusable(Unusable::Denied),
             ApprovalState::Used { .. } => return unusable(Unusable::Used),
         }
+
         let now = self.meta.time;
         if now >= approval.expires_at {
             return Err(Rejection::ApprovalExpired(approval.expires_at).into());
         }
         self.check_loss_known(&approval)?;
+
         // Grants and links may have changed since the request and the decision.
         if let Some(decision) = &approval.decision {
             for key in self.keys_of(&approval)? {
@@ -191,6 +210,7 @@ impl Batch<'_> {
             let is_administrator = is_still_administrator(&self.txn, &decision.by)?;
             self.check_may_approve(&approval.requester, &decision.by, is_administrator)?;
         }
+
         Ok(Approval { state: ApprovalState::Used { at: now }, ..approval })
     }
 
@@ -202,7 +222,7 @@ impl Batch<'_> {
     ) -> RuleResult<()> {
         let refusal =
             approval_refusal(&self.txn, self.meta.mode, requester, approver, is_administrator)?;
-        refusal.map_or(Ok(()), |why| Err(why.into()))
+        refusal.map_or(Ok(()), |rejection| Err(rejection.into()))
     }
 
     /// Returns whether the requester has decided the request, with any linked credential.
@@ -210,13 +230,13 @@ impl Batch<'_> {
         &self,
         approval: &Approval,
     ) -> Result<bool, StoreError> {
-        let own = credentials_from(&self.txn, &approval.requester)?;
-        Ok(approval.decision.as_ref().is_some_and(|decision| own.contains(&decision.by)))
+        let credentials = credentials_from(&self.txn, &approval.requester)?;
+        Ok(approval.decision.as_ref().is_some_and(|decision| credentials.contains(&decision.by)))
     }
 
     /// Returns the records of the keys to which an approval applies.
     fn keys_of(&self, approval: &Approval) -> Result<Vec<KeyRecord>, StoreError> {
-        approval.keys().map(|at| referenced_key(&self.txn, at)).collect()
+        approval.keys().map(|key| referenced_key(&self.txn, key)).collect()
     }
 
     /// Rejects an approval that was requested before the key's device was marked as lost, because
@@ -235,9 +255,10 @@ impl Batch<'_> {
     fn check_approver(&self, decision: &Decision, groups: &BTreeSet<GroupName>) -> RuleResult<()> {
         let approver = &decision.by;
         let grants = last_known_grants(&self.txn, approver)?;
-        let may = has_right(&grants, Right::ApproveDisclosures, groups);
-        let shown = decision.certificate.map(PresentedCertificate::from);
-        if may && self.denial_of(approver, shown)?.is_none() {
+        let may_approve = has_right(&grants, Right::ApproveDisclosures, groups);
+        let certificate = decision.certificate.map(PresentedCertificate::from);
+
+        if may_approve && self.denial_of(approver, certificate)?.is_none() {
             Ok(())
         } else {
             Err(Rejection::ApproverRevoked(approver.clone()).into())
@@ -248,7 +269,7 @@ impl Batch<'_> {
     pub(in crate::apply) fn end_approvals(
         &mut self,
         context: &Context<'_>,
-        why: AuditCode,
+        code: AuditCode,
     ) -> Result<(), StoreError> {
         for approval in all_approvals(&self.txn)? {
             // An expired approval would be valid again after a wrong clock is corrected.
@@ -256,8 +277,9 @@ impl Batch<'_> {
                 self.txn.remove(Table::Approvals, &keys::approval(approval.id))?;
                 self.meta.approvals_kept = self.meta.approvals_kept.saturating_sub(1);
             }
+
             if approval.is_open(self.meta.time) {
-                let details = cause(why).with(Detail::Approval, approval.id);
+                let details = cause(code).with(Detail::Approval, approval.id);
                 let fields = (approval.device, details).into();
                 self.record(context, AuditAction::ApprovalDeny, AuditOutcome::Ok, fields);
             }
@@ -283,20 +305,27 @@ impl Batch<'_> {
     /// the request if there are none.
     fn ensure_approval_capacity(&mut self, requester: &Actor) -> RuleResult<()> {
         let now = self.meta.time;
-        let all = all_approvals(&self.txn)?;
-        let own = all.iter().filter(|of| of.requester == *requester && of.is_open(now)).count();
-        if own >= limits::MAX_REQUESTER_APPROVALS {
-            let count = u64::try_from(own).unwrap_or(u64::MAX);
+        let approvals = all_approvals(&self.txn)?;
+        let open_count = approvals
+            .iter()
+            .filter(|approval| approval.requester == *requester && approval.is_open(now))
+            .count();
+        if open_count >= limits::MAX_REQUESTER_APPROVALS {
+            let count = u64::try_from(open_count).unwrap_or(u64::MAX);
             return Err(Rejection::TooManyApprovals(count).into());
         }
+
         if self.meta.approvals_kept < limits::MAX_APPROVALS {
             return Ok(());
         }
-        let (open, closed): (Vec<_>, Vec<_>) = all.into_iter().partition(|of| of.is_open(now));
+
+        let (open, closed): (Vec<_>, Vec<_>) =
+            approvals.into_iter().partition(|approval| approval.is_open(now));
         if closed.is_empty() {
             let count = u64::try_from(open.len()).unwrap_or(u64::MAX);
             return Err(Rejection::TooManyApprovals(count).into());
         }
+
         for approval in closed {
             self.txn.remove(Table::Approvals, &keys::approval(approval.id))?;
             self.meta.approvals_kept = self.meta.approvals_kept.saturating_sub(1);
@@ -305,8 +334,8 @@ impl Batch<'_> {
     }
 }
 
-fn request_expiry(asked_at: Timestamp) -> Timestamp {
-    Timestamp::from_millis(asked_at.as_millis().saturating_add(limits::APPROVAL_REQUEST_TTL_MS))
+fn request_expiry(requested_at: Timestamp) -> Timestamp {
+    Timestamp::from_millis(requested_at.as_millis().saturating_add(limits::APPROVAL_REQUEST_TTL_MS))
 }
 
 /// Returns the audit fields for one key of an approval: the key, the approval's id, the requester

@@ -29,6 +29,7 @@ impl Batch<'_> {
         {
             return Ok(accepted);
         }
+
         let old = self.policy()?;
         if set.revision != old.revision {
             return Err(Rejection::PolicyChanged(old.revision).into());
@@ -36,6 +37,7 @@ impl Batch<'_> {
         if set.policy.has_dual_control() && !self.meta.mode.is_two_person() {
             return Err(Rejection::TwoPersonModeRequired.into());
         }
+
         let changed = old.policy != set.policy;
         if changed {
             let record = PolicyRecord {
@@ -46,6 +48,7 @@ impl Batch<'_> {
             };
             self.put_policy(&record)?;
         }
+
         let old = old.policy.parts();
         let details = disclosure_policy(&set.policy)
             .with(Detail::OldRequesterPerHour, old.requester_hour)
@@ -81,9 +84,11 @@ impl Batch<'_> {
         {
             return Ok(accepted);
         }
+
         if self.active_mass_recovery().is_some() {
             return Err(Rejection::MassRecoveryOn(self.meta.mass_recovery_until).into());
         }
+
         self.meta.mass_recoveries += 1;
         let recovery = MassRecovery {
             number: self.meta.mass_recoveries,
@@ -96,6 +101,7 @@ impl Batch<'_> {
         };
         self.meta.mass_recovery_until = recovery.until().unwrap_or_default();
         self.put_mass_recovery(&recovery)?;
+
         let details = period(recovery.duration_ms)
             .with(Detail::MassRecovery, recovery.number)
             .with_reason(&recovery.reason);
@@ -113,10 +119,12 @@ impl Batch<'_> {
         {
             return Ok(accepted);
         }
+
         let recovery = self.mass_recovery(number)?;
         if recovery.until().is_some_and(|until| until <= self.meta.time) {
             return Err(Rejection::NoMassRecovery.into());
         }
+
         let ended = Some((context.command.actor.clone(), self.meta.time));
         self.put_mass_recovery(&MassRecovery { ended, ..recovery })?;
         self.meta.mass_recovery_until = Timestamp::default();
@@ -127,13 +135,15 @@ impl Batch<'_> {
     pub(in crate::apply) fn end_any_mass_recovery(
         &mut self,
         context: &Context<'_>,
-        why: AuditCode,
+        code: AuditCode,
     ) -> Result<(), StoreError> {
         let now = self.meta.time;
         self.meta.mass_recovery_until = Timestamp::default();
-        let is_open = |one: &MassRecovery| one.until().is_some_and(|until| now < until);
+
+        let is_open = |recovery: &MassRecovery| recovery.until().is_some_and(|until| now < until);
         let Some(open) = mass_recovery_from(&self.txn)?.filter(is_open) else { return Ok(()) };
-        let fields = cause(why).with(Detail::MassRecovery, open.number).into();
+
+        let fields = cause(code).with(Detail::MassRecovery, open.number).into();
         self.record(context, AuditAction::MassRecoveryEnd, AuditOutcome::Ok, fields);
         let ended = Some((context.command.actor.clone(), now));
         self.put_mass_recovery(&MassRecovery { ended, ..open })

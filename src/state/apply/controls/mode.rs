@@ -22,8 +22,10 @@ impl Batch<'_> {
         &mut self,
         context: &Context<'_>,
     ) -> RuleResult<Accepted> {
-        let (body, class) = (&context.command.body, self.resolved_class(context)?);
+        let body = &context.command.body;
+        let class = self.resolved_class(context)?;
         self.auditing.needs_two = class != Class::Alone;
+
         let is_two_person =
             self.meta.mode.is_two_person() || matches!(body, CommandBody::SetMode(_));
         let lacks_approval = class != Class::Alone && is_two_person && context.approver.is_none();
@@ -34,6 +36,7 @@ impl Batch<'_> {
         if !lacks_approval && !lacks_time {
             return self.dispatch(context);
         }
+
         let response = self.dry_run(context)?;
         if !context.is_released && self.is_remembered(context) {
             Ok(response)
@@ -52,6 +55,7 @@ impl Batch<'_> {
     fn dry_run(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
         let saved = (self.txn.fork(), self.devices.clone(), self.meta.clone());
         let response = self.dispatch(&Context { is_dry_run: true, ..*context });
+
         (self.txn, self.devices, self.meta) = saved;
         self.auditing.taken.clear();
         response
@@ -61,10 +65,10 @@ impl Batch<'_> {
     fn resolved_class<'a>(&self, context: &Context<'a>) -> Result<Class<'a>, StoreError> {
         Ok(match context.command.body.class() {
             fixed @ (Class::Alone | Class::Two | Class::Destructive) => fixed,
-            Class::TwoUnlessInvited(subject) => match self.completes_admission(context, subject)? {
-                true => Class::Alone,
-                false => Class::Two,
-            },
+            Class::TwoUnlessInvited(subject) if self.completes_admission(context, subject)? => {
+                Class::Alone
+            }
+            Class::TwoUnlessInvited(_) => Class::Two,
             Class::TwoIfRestricted(devices) => self.class_for_devices(&devices)?,
             Class::JoinsGroup(_, group) if is_unlock_group(&self.txn, group)? => Class::Two,
             Class::JoinsGroup(device, _) => self.class_for_devices(device.as_slice())?,
@@ -79,7 +83,7 @@ impl Batch<'_> {
             Class::OfSettings(edits) => {
                 let old = settings_from(&self.txn, &SettingGroup::ALL)?;
                 let has_backups =
-                    backups_from(&self.txn)?.is_some_and(|all| !all.stored.is_empty());
+                    backups_from(&self.txn)?.is_some_and(|backups| !backups.stored.is_empty());
                 match old.class_of_change(&old.clone().with(edits), has_backups) {
                     SettingClass::Alone => Class::Alone,
                     SettingClass::Two => Class::Two,
@@ -110,9 +114,11 @@ impl Batch<'_> {
         {
             return Ok(accepted);
         }
+
         if mode == self.meta.mode {
             return self.finish_change(context, false);
         }
+
         match mode {
             Mode::Standard if self.policy()?.policy.has_dual_control() => {
                 return Err(Rejection::DualControlInUse.into());
@@ -124,16 +130,19 @@ impl Batch<'_> {
             }
             Mode::Standard | Mode::TwoPerson => {}
         }
+
         self.meta.mode = mode;
         if mode.is_two_person() {
             // A session may have its claims from a provider that one administrator had set for a
             // moment. The approver sees only the settings in force.
             self.end_sessions(|session| session.certificate.is_none())?;
         }
+
         self.end_approvals(context, AuditCode::ModeChanged)?;
         self.end_any_mass_recovery(context, AuditCode::ModeChanged)?;
         self.void_changes(context, AuditCode::ModeChanged, |_| true)?;
         self.cancel_all_deletions(context, AuditCode::ModeChanged)?;
+
         self.finish_change(context, true)
     }
 
@@ -162,16 +171,19 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
             return Ok(accepted);
         }
+
         if !self.meta.mode.is_two_person() {
             return Err(Rejection::TwoPersonModeRequired.into());
         }
 
         // Only a certificate with a grant of its own makes that colleague removable.
         let caller = &context.command.actor;
-        let irremovable = match matches!(administrator, Actor::Operator(_)) {
-            true => self.irremovable_colleague(caller)?,
-            false => BTreeSet::new(),
+        let irremovable = if matches!(administrator, Actor::Operator(_)) {
+            self.irremovable_colleague(caller)?
+        } else {
+            BTreeSet::new()
         };
+
         let certificates = administrator_certificates(&self.txn)?;
         if has_two_people(&self.txn, &(&certificates - &irremovable))? {
             return Err(Rejection::AdministratorsRemain.into());
@@ -183,10 +195,12 @@ impl Batch<'_> {
         // An appointee without a certificate would not count, so the root key could appoint any
         // number of them.
         let appointee: BTreeSet<_> = link.iter().chain([administrator]).collect();
-        let has_certificate = appointee.iter().any(|one| matches!(one, Actor::Operator(_)));
+        let has_certificate =
+            appointee.iter().any(|credential| matches!(credential, Actor::Operator(_)));
         let grantee = Grantee::of(administrator)
             .filter(|_| has_certificate)
             .ok_or_else(|| Rejection::NotAppointable(administrator.clone()))?;
+
         for credential in appointee {
             let person = credentials_from(&self.txn, credential)?;
             if self.is_denied(credential)?
@@ -208,6 +222,7 @@ impl Batch<'_> {
                 .with_flag(Detail::RootKey, true);
             self.record(context, AuditAction::UserLink, AuditOutcome::Ok, details.into());
         }
+
         self.put_grant(context, &grantee, Role::Administrator, &DeviceScope::ALL, None)?;
         self.finish_change(context, true)
     }

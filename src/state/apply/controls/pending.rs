@@ -23,21 +23,25 @@ impl Batch<'_> {
         context: &Context<'_>,
         needs_approval: bool,
     ) -> RuleResult<Held> {
-        let (body, pending) = (&context.command.body, self.pending_changes()?);
+        let body = &context.command.body;
+        let pending = self.pending_changes()?;
+
         // A script that repeats its command must neither restart the time nor fill the table.
         let (held, outcome) = if let Some(same) =
-            pending.iter().find(|one| one.command.body == *body)
+            pending.iter().find(|change| change.command.body == *body)
         {
             (same.response(Vec::new()), AuditOutcome::Repeated)
         } else {
             let staying = pending.iter().filter(|old| !replaces(body, &old.command.body)).count();
-            let limit = match matches!(body, CommandBody::DeleteDevice { .. }) {
-                true => limits::MAX_PENDING_CHANGES_FOR_DELETION,
-                false => limits::MAX_PENDING_CHANGES,
+            let limit = if matches!(body, CommandBody::DeleteDevice { .. }) {
+                limits::MAX_PENDING_CHANGES_FOR_DELETION
+            } else {
+                limits::MAX_PENDING_CHANGES
             };
             if staying >= limit {
                 return Err(Rejection::TooManyChanges(staying).into());
             }
+
             let replaced = self.void_replaced_changes(context)?;
             self.meta.changes_proposed += 1;
             let change = PendingChange {
@@ -51,7 +55,9 @@ impl Batch<'_> {
             self.put_change(&change)?;
             (change.response(replaced), AuditOutcome::Ok)
         };
-        let (proposed, is_new) = (body.audit_fields(), outcome == AuditOutcome::Ok);
+
+        let proposed = body.audit_fields();
+        let is_new = outcome == AuditOutcome::Ok;
         let details = proposed
             .details
             .with(Detail::Change, held.id)
@@ -63,19 +69,25 @@ impl Batch<'_> {
             outcome,
             AuditFields { details, ..proposed },
         );
+
         if is_new && let CommandBody::EditSettings(edits) = body {
             self.record_proposed_settings(context, edits, held.id)?;
         }
+
         self.remember(context, RememberedResponse::Held(held.clone()))?;
         Ok(held)
     }
 
     /// Begins the waiting time of the destructive proposal that is being approved.
     pub(super) fn begin_waiting(&mut self, context: &Context<'_>) -> Result<Held, StoreError> {
-        let own = self.pending_changes()?.into_iter().find(|one| one.command == *context.command);
+        let proposal =
+            self.pending_changes()?.into_iter().find(|change| change.command == *context.command);
         let what = "an approved proposal is missing".to_owned();
-        let mut change = own.ok_or(StoreError::Corrupt { table: Table::Controls, what })?;
-        (change.waiting_since, change.approver) = (Some(self.meta.time), context.approver.cloned());
+        let mut change = proposal.ok_or(StoreError::Corrupt { table: Table::Controls, what })?;
+
+        change.waiting_since = Some(self.meta.time);
+        change.approver = context.approver.cloned();
+
         self.put_change(&change)?;
         Ok(change.response(Vec::new()))
     }
@@ -90,7 +102,9 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::DecidePendingChanges)? {
             return Ok(accepted);
         }
-        let (change, approver) = (self.pending_change(id)?, &context.command.actor);
+
+        let change = self.pending_change(id)?;
+        let approver = &context.command.actor;
         if !change.needs_approval() {
             return Err(Rejection::ChangeWaiting(change.effective_at()).into());
         }
@@ -98,14 +112,15 @@ impl Batch<'_> {
             return Err(Rejection::UnknownChange(id).into());
         }
         self.check_two_people(&change.command.actor, approver)?;
+
         let released = Context { approver: Some(approver), ..released_context(context, &change) };
-        let approved = (AuditAction::ChangeApprove, AuditOutcome::Ok);
         if let Accepted::Held(held) = self.run_rule(&released)? {
-            self.record_step(context, &change, approved, None);
+            self.record_step(context, &change, AuditAction::ChangeApprove, AuditOutcome::Ok, None);
             self.remember(context, RememberedResponse::Held(held.clone()))?;
             return Ok(Accepted::Held(held));
         }
-        self.end_change(context, &change, approved, None)?;
+
+        self.end_change(context, &change, AuditAction::ChangeApprove, AuditOutcome::Ok, None)?;
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
@@ -116,7 +131,10 @@ impl Batch<'_> {
         first: &Actor,
         second: &Actor,
     ) -> RuleResult<()> {
-        two_people_refusal(&self.txn, first, second)?.map_or(Ok(()), |why| Err(why.into()))
+        match two_people_refusal(&self.txn, first, second)? {
+            Some(rejection) => Err(rejection.into()),
+            None => Ok(()),
+        }
     }
 
     /// Discards a pending change. Any administrator may do this, including the proposer.
@@ -128,8 +146,9 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::DecidePendingChanges)? {
             return Ok(accepted);
         }
+
         let change = self.pending_change(id)?;
-        self.end_change(context, &change, (AuditAction::ChangeCancel, AuditOutcome::Ok), None)?;
+        self.end_change(context, &change, AuditAction::ChangeCancel, AuditOutcome::Ok, None)?;
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
@@ -141,17 +160,22 @@ impl Batch<'_> {
         context: &Context<'_>,
     ) -> RuleResult<Accepted> {
         require_node(context)?;
+
         let mut due = self.pending_changes()?;
         due.retain(|change| change.is_due(&self.meta));
+
         for change in &due {
             // An earlier change of the same pass may have made this one void.
             if self.txn.get(Table::Controls, &keys::pending_change(change.id))?.is_none() {
                 continue;
             }
-            let refused = |why: Rejection| AuditOutcome::Refused(Cow::Borrowed(why.reason()));
-            let applied = match change.needs_approval() {
-                true => Err(Rejection::SecondPersonRequired.into()),
-                false => self.run_rule(&released_context(context, change)).map(drop),
+
+            let refused =
+                |rejection: Rejection| AuditOutcome::Refused(Cow::Borrowed(rejection.reason()));
+            let applied = if change.needs_approval() {
+                Err(Rejection::SecondPersonRequired.into())
+            } else {
+                self.run_rule(&released_context(context, change)).map(drop)
             };
             let outcome = match applied {
                 Ok(()) => AuditOutcome::Ok,
@@ -159,8 +183,9 @@ impl Batch<'_> {
                 Err(RuleError::OutOfScope(_)) => refused(Rejection::OutsideGroups),
                 Err(fault @ RuleError::Fault(_)) => return Err(fault),
             };
-            self.end_change(context, change, (AuditAction::ChangeDue, outcome), None)?;
+            self.end_change(context, change, AuditAction::ChangeDue, outcome, None)?;
         }
+
         Ok(Accepted::Done { changed: !due.is_empty() })
     }
 
@@ -171,6 +196,7 @@ impl Batch<'_> {
         changed: bool,
     ) -> Result<Accepted, StoreError> {
         use CommandBody::*;
+
         let body = &context.command.body;
         let removes_rights = matches!(body, Revoke { .. } | Deny { .. });
         if removes_rights {
@@ -180,6 +206,7 @@ impl Batch<'_> {
                 }
             }
         }
+
         // The approver of the switch vouches for what one administrator has set up until then.
         let is_reviewed = removes_rights
             || matches!(
@@ -198,6 +225,7 @@ impl Batch<'_> {
                 old.body == SetMode(Mode::TwoPerson)
             })?;
         }
+
         if matches!(body, Revoke { .. } | EditSettings(_)) {
             let changes = self.void_replaced_changes(context)?;
             if !changes.is_empty() {
@@ -218,6 +246,7 @@ impl Batch<'_> {
                     if proposed == role && person.contains(grantee))
             });
         }
+
         self.void_changes(context, AuditCode::Superseded, |old| replaces(new, &old.body))
     }
 
@@ -250,6 +279,7 @@ impl Batch<'_> {
         if self.denial_of(&context.command.actor, context.command.certificate)?.is_some() {
             return Ok(false);
         }
+
         match self.authorize(context, Right::DecidePendingChanges) {
             Ok(_) => Ok(true),
             Err(RuleError::Refused(_) | RuleError::OutOfScope(_)) => Ok(false),
@@ -276,7 +306,7 @@ impl Batch<'_> {
         change: &PendingChange,
         cause: AuditCode,
     ) -> Result<(), StoreError> {
-        self.end_change(context, change, (AuditAction::ChangeCancel, AuditOutcome::Ok), Some(cause))
+        self.end_change(context, change, AuditAction::ChangeCancel, AuditOutcome::Ok, Some(cause))
     }
 
     /// Removes a pending change and writes the audit record of how it ended.
@@ -284,10 +314,11 @@ impl Batch<'_> {
         &mut self,
         context: &Context<'_>,
         change: &PendingChange,
-        step: (AuditAction, AuditOutcome),
+        action: AuditAction,
+        outcome: AuditOutcome,
         cause: Option<AuditCode>,
     ) -> Result<(), StoreError> {
-        self.record_step(context, change, step, cause);
+        self.record_step(context, change, action, outcome, cause);
         self.txn.remove(Table::Controls, &keys::pending_change(change.id))
     }
 
@@ -295,7 +326,8 @@ impl Batch<'_> {
         &mut self,
         context: &Context<'_>,
         change: &PendingChange,
-        (action, outcome): (AuditAction, AuditOutcome),
+        action: AuditAction,
+        outcome: AuditOutcome,
         cause: Option<AuditCode>,
     ) {
         let details = AuditDetails::of(Detail::Change, change.id)

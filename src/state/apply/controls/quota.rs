@@ -13,9 +13,9 @@ use crate::{Rejection, StoreError, Table, codec};
 /// The quota counters after counting one permitted disclosure, not yet written to the state.
 pub(in crate::apply) struct QuotaCharge {
     /// The requester's disclosure counters, including this disclosure.
-    own: Tallies,
+    requester: Tallies,
     /// The cluster-wide disclosure counters, including this disclosure.
-    all: Tallies,
+    cluster: Tallies,
     /// The record keys of the requester's and the cluster-wide counters.
     keys: [Bytes; 2],
 }
@@ -59,13 +59,15 @@ impl Batch<'_> {
         keys: [Bytes; 2],
         quota: impl Fn(QuotaScope) -> u32,
     ) -> RuleResult<QuotaCharge> {
-        let [requester, cluster] = &keys;
-        let (mut own, mut all) = (self.tallies(requester)?, self.tallies(cluster)?);
+        let [requester_key, cluster_key] = &keys;
+        let mut requester = self.tallies(requester_key)?;
+        let mut cluster = self.tallies(cluster_key)?;
+
         let now = self.meta.time;
         let counted = [
-            (QuotaScope::RequesterHour, &mut own.minutes, QuotaWindow::HOUR),
-            (QuotaScope::RequesterDay, &mut own.hours, QuotaWindow::DAY),
-            (QuotaScope::ClusterHour, &mut all.minutes, QuotaWindow::HOUR),
+            (QuotaScope::RequesterHour, &mut requester.minutes, QuotaWindow::HOUR),
+            (QuotaScope::RequesterDay, &mut requester.hours, QuotaWindow::DAY),
+            (QuotaScope::ClusterHour, &mut cluster.minutes, QuotaWindow::HOUR),
         ];
         for (scope, tally, window) in counted {
             let limit = quota(scope);
@@ -74,16 +76,17 @@ impl Batch<'_> {
             }
             tally.add(window, now);
         }
-        Ok(QuotaCharge { own, all, keys })
+
+        Ok(QuotaCharge { requester, cluster, keys })
     }
 
     pub(in crate::apply) fn write_charge(
         &mut self,
         charge: &QuotaCharge,
     ) -> Result<(), StoreError> {
-        let [requester, cluster] = &charge.keys;
-        self.txn.put(Table::Tallies, requester, codec::encode(&charge.own))?;
-        self.txn.put(Table::Tallies, cluster, codec::encode(&charge.all))
+        let [requester_key, cluster_key] = &charge.keys;
+        self.txn.put(Table::Tallies, requester_key, codec::encode(&charge.requester))?;
+        self.txn.put(Table::Tallies, cluster_key, codec::encode(&charge.cluster))
     }
 
     fn tallies(&mut self, key: &Bytes) -> Result<Tallies, StoreError> {

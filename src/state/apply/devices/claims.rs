@@ -22,8 +22,9 @@ impl Batch<'_> {
     ) -> Result<bool, StoreError> {
         let (old, removals) = users_and_removals(&self.txn, device.id)?;
         let mut users = old.users.clone();
-        self.update_users(context, device, (&mut users, &removals), report)?;
+        self.update_users(context, device, &mut users, &removals, report)?;
         self.show_users(device, &users)?;
+
         let recovery_keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys);
         let mut new = DeviceClaims {
             host_name: report.host_name.clone(),
@@ -46,6 +47,7 @@ impl Batch<'_> {
             self.observe_domains(added, &report.host_name)?;
             self.put_claims(device.id, &new)?;
         }
+
         Ok(new.users.announced().is_some())
     }
 
@@ -101,6 +103,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
+
         if device.is_none() && self.authorize(context, Right::ManageDevices)?.scope.is_limited() {
             return Err(Rejection::OutsideGroups.into());
         }
@@ -140,6 +143,7 @@ impl Batch<'_> {
         if added.is_empty() {
             return Ok(());
         }
+
         let mut claims = claims_from(&self.txn, device)?;
         claims.kept_claims.extend(added);
         self.put_claims(device, &claims)
@@ -151,13 +155,16 @@ impl Batch<'_> {
         device: DeviceId,
         new: &DeviceClaims,
     ) -> Result<(), StoreError> {
-        let (before, after) = (claims_from(&self.txn, device)?.claims(), new.claims());
+        let before = claims_from(&self.txn, device)?.claims();
+        let after = new.claims();
+
         for claim in before.difference(&after) {
             self.txn.remove(Table::Claims, &keys::claim(*claim, device))?;
         }
         for claim in after.difference(&before) {
             self.txn.put(Table::Claims, &keys::claim(*claim, device), Default::default())?;
         }
+
         self.txn.put(Table::DeviceClaims, &keys::device(device), codec::encode(new))
     }
 }

@@ -36,29 +36,33 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
+
         let created = created_groups_from(&self.txn)?;
         let is_new = !created.contains(group);
         if is_new {
-            if let Some(similar) = created.iter().find(|one| self.are_similar(one, group)) {
+            if let Some(similar) = created.iter().find(|existing| self.are_similar(existing, group))
+            {
                 return Err(Rejection::SimilarGroup(similar.clone()).into());
             }
             if created.len() >= limits::MAX_CREATED_GROUPS {
                 return Err(Rejection::TooManyCreatedGroups(created.len()).into());
             }
+
             self.txn.put(Table::Controls, &keys::group(group), Default::default())?;
         }
+
         self.finish_change(context, is_new)
     }
 
     /// Returns true if one group name could be mistaken for the other.
-    fn are_similar(&self, one: &GroupName, other: &GroupName) -> bool {
+    fn are_similar(&self, first: &GroupName, second: &GroupName) -> bool {
         #[cfg(any(test, feature = "testing"))]
         if self.meta.version >= crate::StateVersion::TEST {
             let without_hyphens = |name: &GroupName| name.as_str().replace('-', "");
-            return without_hyphens(one).eq_ignore_ascii_case(&without_hyphens(other));
+            return without_hyphens(first).eq_ignore_ascii_case(&without_hyphens(second));
         }
 
-        one.as_str().eq_ignore_ascii_case(other.as_str())
+        first.as_str().eq_ignore_ascii_case(second.as_str())
     }
 
     /// Removes the record of a group. The proposing node has checked that it is unused, because
@@ -72,10 +76,12 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
+
         let exists = self.txn.get(Table::Controls, &keys::group(group))?.is_some();
         if exists {
             self.txn.remove(Table::Controls, &keys::group(group))?;
         }
+
         self.finish_change(context, exists)
     }
 
@@ -89,10 +95,13 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
+
         self.device(device)?.ok_or(Rejection::UnknownDevice)?;
         let changed = self.check_addition(device, group)?;
+
         let adopted = self.adopt_only_certificate(device)?;
         self.place(device, group)?;
+
         let details = AuditDetails::of(Detail::Group, group).with_all(Detail::Certificate, adopted);
         self.finish_change_with(context, changed, (device, details).into())
     }
@@ -120,6 +129,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
+
         self.device(device)?.ok_or(Rejection::UnknownDevice)?;
         let changed = self.edit_groups(device, |groups| groups.remove(group))?;
         self.finish_change(context, changed)
@@ -134,6 +144,7 @@ impl Batch<'_> {
         let old = device_groups_from(&self.txn, device)?;
         let mut new = old.clone();
         edit(&mut new);
+
         if new != old {
             self.put_groups(device, &new)?;
         }

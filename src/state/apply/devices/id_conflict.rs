@@ -18,10 +18,11 @@ impl Batch<'_> {
     /// Keeps the verified keys of the device's previous report, which may have come from a clone.
     /// `device` is the record before `report` is applied.
     pub(in crate::apply) fn track_run_keys(&self, device: &mut Device, report: &ReportCompliance) {
-        let (previous_run, has_clones) =
-            (device.runs.first().map(|run| run.id), device.has_clones());
+        let previous_run = device.runs.first().map(|run| run.id);
+        let has_clones = device.has_clones();
         for listed in &report.volumes {
             let Some(volume) = device.volume_mut(listed.volume) else { continue };
+
             let previous = previous_run.zip(volume.compliance.as_ref());
             let previous = previous.and_then(|(run, (report, at))| RunKey::of(run, report, *at));
             let current = (report.run, listed);
@@ -39,6 +40,7 @@ impl Batch<'_> {
         for id in &listed.recovery_keys {
             keys.extend(key_record(&self.txn, *id, KeyVersion::NONE)?);
         }
+
         keys.retain(|key| (key.device, key.volume) == (device.id, listed.volume));
         let escrowed = keys.iter().filter(|key| key.at.version != KeyVersion::IMPORTED);
         Ok(escrowed.map(|key| key.at).max_by_key(|at| at.version))
@@ -52,16 +54,18 @@ impl Batch<'_> {
         run: Option<u64>,
     ) {
         let now = self.meta.time;
-        if run.is_some_and(|run| record_run(&mut device.runs, run, now)) {
-            if device.id_conflict_at.replace(now).is_none() {
+        let is_alternating = run.is_some_and(|run| record_run(&mut device.runs, run, now));
+        if is_alternating {
+            let is_new_conflict = device.id_conflict_at.is_none();
+            device.id_conflict_at = Some(now);
+            if is_new_conflict {
                 let details = cause(AuditCode::AlternatingReports);
                 self.audit_id_conflict(context, device, details);
             }
-        } else if device
-            .id_conflict_at
-            .take_if(|at| now.as_millis().saturating_sub(at.as_millis()) >= CONFLICT_DAYS * DAY_MS)
-            .is_some()
+        } else if let Some(at) = device.id_conflict_at
+            && now.as_millis().saturating_sub(at.as_millis()) >= CONFLICT_DAYS * DAY_MS
         {
+            device.id_conflict_at = None;
             let details = cause(AuditCode::NoAlternatingReports).with(Detail::Days, CONFLICT_DAYS);
             let fields = (device.id, details).into();
             self.record(context, AuditAction::IdConflictEnd, AuditOutcome::Ok, fields);

@@ -29,13 +29,15 @@ impl Batch<'_> {
         report: &ReportCompliance,
     ) -> Result<(), StoreError> {
         for volume in &report.volumes {
-            self.claim_volume(context, device, (volume.volume, volume.kind))?;
+            self.claim_volume(context, device, volume.volume, volume.kind)?;
+
             if volume.kind == VolumeKind::OperatingSystem {
                 let is_new = |key: &&ProtectorId| device.volume_with(**key).is_none();
                 for key in volume.recovery_keys.iter().filter(is_new) {
                     self.follow_key(device.id, volume.volume, *key)?;
                 }
             }
+
             let last = device.volume(volume.volume).and_then(|known| known.compliance.as_ref());
             if let Some((last, _)) = last
                 && last.kind == VolumeKind::FixedData
@@ -57,6 +59,7 @@ impl Batch<'_> {
         uuid: Option<FirmwareUuid>,
     ) -> Result<(), StoreError> {
         let Some(uuid) = uuid.and_then(FirmwareUuid::unless_placeholder) else { return Ok(()) };
+
         // A record whose id is its firmware UUID is indexed only once that is needed.
         if let Some(earlier) = self.device(DeviceId::new(uuid.uuid()))?
             && earlier.id != device.id
@@ -65,8 +68,9 @@ impl Batch<'_> {
             let entry = keys::volume_holder(uuid.as_volume(), earlier.id);
             self.txn.put(Table::VolumeHolders, &entry, Default::default())?;
         }
+
         device.firmware_uuid = Some(uuid);
-        self.claim_volume(context, device, (uuid.as_volume(), VolumeKind::FixedData))
+        self.claim_volume(context, device, uuid.as_volume(), VolumeKind::FixedData)
     }
 
     /// Records that a device has a volume, before the volume is written to the device's record.
@@ -74,12 +78,14 @@ impl Batch<'_> {
         &mut self,
         context: &Context<'_>,
         device: &Device,
-        (volume, kind): (VolumeId, VolumeKind),
+        volume: VolumeId,
+        kind: VolumeKind,
     ) -> Result<(), StoreError> {
         let extent = Extent::of(kind);
         if device.volume(volume).is_some_and(|known| Extent::of(known.kind) == extent) {
             return Ok(());
         }
+
         let entry = keys::volume_holder(volume, device.id);
         if self.txn.get(Table::VolumeHolders, &entry)?.is_some() {
             return match extent {
@@ -87,8 +93,10 @@ impl Batch<'_> {
                 Extent::Volume => Ok(()),
             };
         }
+
         let earlier = volume_holders(&self.txn, volume.as_bytes(), MAX_RELATED_DEVICES + 1)?;
         self.txn.insert(Table::VolumeHolders, entry, Default::default());
+
         let kept = keys::inheritance(device.id, Extent::Device, volume);
         if earlier.is_empty()
             || is_cloned(&self.txn, volume)?
@@ -96,20 +104,24 @@ impl Batch<'_> {
         {
             return Ok(());
         }
+
         let details = match earlier.as_slice() {
             [(_, only)] => AuditDetails::of(Detail::OtherDevice, only),
-            all if all.len() > MAX_RELATED_DEVICES => cause(AuditCode::TooManyHolders),
-            all => AuditDetails::of(Detail::Devices, all.len()),
+            holders if holders.len() > MAX_RELATED_DEVICES => cause(AuditCode::TooManyHolders),
+            holders => AuditDetails::of(Detail::Devices, holders.len()),
         };
-        let holders: BTreeSet<_> = match earlier.len() > MAX_RELATED_DEVICES {
-            true => BTreeSet::new(),
-            false => earlier.into_iter().map(|(_, holder)| holder).collect(),
+        let holders: BTreeSet<_> = if earlier.len() > MAX_RELATED_DEVICES {
+            BTreeSet::new()
+        } else {
+            earlier.into_iter().map(|(_, holder)| holder).collect()
         };
         if kind == VolumeKind::OperatingSystem {
             self.mark_moved(&holders, volume, device.id)?;
         }
+
         let key = keys::inheritance(device.id, extent, volume);
         self.txn.put(Table::Inheritances, &key, codec::encode(&Inheritance { holders }))?;
+
         let audit_fields = match device.firmware_uuid.filter(|uuid| uuid.as_volume() == volume) {
             Some(uuid) => (device.id, details.with(Detail::FirmwareUuid, uuid)).into(),
             None => AuditFields { volume: Some(volume), ..(device.id, details).into() },
@@ -139,12 +151,14 @@ impl Batch<'_> {
         for holder in holders {
             let holder = self.device(*holder)?;
             let known = holder.as_ref().and_then(|holder| holder.volume(volume));
-            in_place +=
-                usize::from(known.is_some_and(|it| it.key.is_some() && it.moved_to.is_none()));
+            in_place += usize::from(
+                known.is_some_and(|known| known.key.is_some() && known.moved_to.is_none()),
+            );
         }
         if in_place > 1 {
             return Ok(());
         }
+
         holders.iter().try_for_each(|holder| self.set_moved(*holder, volume, to))
     }
 
@@ -194,6 +208,7 @@ impl Batch<'_> {
         if device.firmware().is_some_and(|uuid| uuid.as_volume() == volume) {
             return Ok(());
         }
+
         self.txn.remove(Table::VolumeHolders, &keys::volume_holder(volume, device.id))?;
         // A foreign key outlives its volume's place in the record, and must stay restricted.
         if device.foreign_key.is_some() {
@@ -211,9 +226,10 @@ impl Batch<'_> {
             self.txn
                 .remove(Table::VolumeHolders, &keys::volume_holder(uuid.as_volume(), device.id))?;
         }
+
         let prefix = device.id.as_bytes().to_vec();
-        let all = self.txn.range(Table::Inheritances, &prefix, &[], usize::MAX)?;
-        all.iter().try_for_each(|(key, _)| self.txn.remove(Table::Inheritances, key))
+        let inheritances = self.txn.range(Table::Inheritances, &prefix, &[], usize::MAX)?;
+        inheritances.iter().try_for_each(|(key, _)| self.txn.remove(Table::Inheritances, key))
     }
 
     fn remove_inheritance(&mut self, device: DeviceId, volume: VolumeId) -> Result<(), StoreError> {
@@ -245,6 +261,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
+
         let mut inherits = false;
         if let Some(device) = device {
             self.managed_device(context, device)?;
@@ -259,11 +276,13 @@ impl Batch<'_> {
             let imported = claimants(&self.txn, Claim::import_of_volume(volume), 2)?;
             inherits = devices.len() + imported.len() > 1;
         }
+
         // After a restore, the decision is repeated before the device reports the volume again.
         let is_expected = self.meta.unconfirmed_restore().is_some();
         if !(inherits || is_expected) || is_cloned(&self.txn, volume)? {
             return Err(Rejection::NothingInherited.into());
         }
+
         match device {
             Some(device) if inherits => self.remove_inheritance(device, volume)?,
             // An inheritance from the device itself is empty, and no later claim replaces it.
@@ -277,6 +296,7 @@ impl Batch<'_> {
                 self.txn.put(Table::ClonedVolumes, &key, Default::default())?;
             }
         }
+
         self.finish_change(context, true)
     }
 }

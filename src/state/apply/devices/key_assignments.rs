@@ -29,13 +29,11 @@ impl Batch<'_> {
             if assignment_problem(&self.txn, row)?.is_some() {
                 continue;
             }
+
             for id in &row.keys {
                 let key = imported_key_of(&self.txn, row.device, *id)?;
-                if self.assign_key(
-                    context,
-                    &key.ok_or(Rejection::UnknownImportedKey)?,
-                    &row.user,
-                )? {
+                let key = key.ok_or(Rejection::UnknownImportedKey)?;
+                if self.assign_key(context, &key, &row.user)? {
                     let change =
                         UserChange { device: row.device, user: row.user.clone(), key: Some(*id) };
                     let fields = user_change(&change);

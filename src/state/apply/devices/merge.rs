@@ -29,6 +29,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
+
         let pair = [self.managed_device(context, old)?, self.managed_device(context, new)?];
         let confirms =
             !automatic && device_groups_from(&self.txn, new)?.unconfirmed_merges.contains(&old);
@@ -38,6 +39,7 @@ impl Batch<'_> {
         if moves_imports(old, new) && !automatic {
             self.check_groups_for_imports(old, new)?;
         }
+
         if confirms {
             self.return_imports(old, new)?;
         }
@@ -45,11 +47,14 @@ impl Batch<'_> {
             self.move_imports(old, new, automatic)?;
             self.void_proposed_claim_ends(context, new, AuditCode::DeviceMerged)?;
         }
+
         let now = self.meta.time;
         self.edit_device(old, |old| {
-            (old.merged_into, old.merged_at) = (Some(new), now);
+            old.merged_into = Some(new);
+            old.merged_at = now;
         })?;
         self.edit_device(new, |new| new.merged_from.extend([old]))?;
+
         self.refresh_shown_users(new)?;
         self.void_proposed_deletion(context, new, AuditCode::DeviceMerged)?;
         self.finish_change(context, true)
@@ -63,6 +68,7 @@ impl Batch<'_> {
         if merge_targets_from(&self.txn, new)?.iter().any(|target| target.id == old.id) {
             return Err(Rejection::MergeCycle.into());
         }
+
         let mut records = 0;
         for device in pair {
             if let Some(into) = device.merged_into {
@@ -85,16 +91,20 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
+
         let new = self.managed_device(context, old)?.merged_into.ok_or(Rejection::NotMerged)?;
         self.managed_device(context, new)?;
+
         if moves_imports(old, new) {
             self.return_imports(old, new)?;
         }
+
         self.edit_device(old, |old| {
             old.merged_into = None;
             old.merged_at = Timestamp::default();
         })?;
         self.edit_device(new, |new| new.merged_from.retain(|id| *id != old))?;
+
         [old, new].into_iter().try_for_each(|id| self.refresh_shown_users(id))?;
         self.finish_change(context, true)
     }
@@ -106,11 +116,16 @@ impl Batch<'_> {
         context: &Context<'_>,
         device: &mut Device,
     ) -> Result<(), StoreError> {
-        let (mut next, since) = (device.merged_into, device.merged_at.max(device.last_contact));
+        let mut next = device.merged_into;
+        let since = device.merged_at.max(device.last_contact);
         for _ in 1..limits::MAX_MERGED_DEVICES {
-            let Some(target) = next.map(|id| self.device(id)).transpose()?.flatten() else { break };
+            let Some(id) = next else { break };
+            let Some(target) = self.device(id)? else { break };
+
             if target.last_contact > since {
-                if device.id_conflict_at.replace(self.meta.time).is_none() {
+                let is_new_conflict = device.id_conflict_at.is_none();
+                device.id_conflict_at = Some(self.meta.time);
+                if is_new_conflict {
                     let details =
                         cause(AuditCode::MergedDevicesActive).with(Detail::OtherDevice, target.id);
                     self.audit_id_conflict(context, device, details);
@@ -137,6 +152,7 @@ impl Batch<'_> {
         let mut device = self.take_device(known);
         edit(&mut device);
         self.put_device(device);
+
         // A report in the same batch follows the links in the transaction, and not in the cache.
         Ok(self.flush_devices()?)
     }

@@ -25,8 +25,10 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
+
         let known = self.real_device(change.device)?;
         check_transition(&known, change.transition)?;
+
         let mark = Some(self.new_mark(context, change.reason.clone()));
         let mut device = self.take_device(known);
         match change.transition {
@@ -38,8 +40,10 @@ impl Batch<'_> {
         }
         self.index_marks(&device)?;
         self.put_device(device);
+
         // The next steps read the marks from the transaction.
         self.flush_devices()?;
+
         // A record may have been merged with the device while it was lost.
         if matches!(change.transition, Transition::MarkLost | Transition::MarkFound) {
             self.revoke_lost_bindings(context, change.device)?;
@@ -90,6 +94,7 @@ impl Batch<'_> {
             if !is_still_lost && self.is_denied(&agent)? {
                 self.remove_denial(&DenialSubject::Identity(agent))?;
             }
+
             self.set_rotation_due(context, &mut record, None);
             self.put_device(record);
         }
@@ -117,6 +122,7 @@ impl Batch<'_> {
         let Some(days) = setting_days_from(&self.txn, "device.retire_after_days")? else {
             return Ok(Accepted::Done { changed: false });
         };
+
         let now = self.meta.verified_days(self.meta.time, days);
         let mut changed = false;
         for id in devices.iter().filter(|id| **id != DeviceId::SETUP_CHECK) {
@@ -125,6 +131,7 @@ impl Batch<'_> {
             if known.state() != DeviceState::Active || silent_ms / DAY_MS < u64::from(days) {
                 continue;
             }
+
             let retired = Some(self.new_mark(context, Text::default()));
             let device = self.take_device(known);
             self.put_device(Device { retired, ..device });
@@ -132,6 +139,7 @@ impl Batch<'_> {
             self.record(context, AuditAction::DeviceRetire, AuditOutcome::Ok, audit_fields);
             changed = true;
         }
+
         Ok(Accepted::Done { changed })
     }
 
@@ -145,8 +153,10 @@ impl Batch<'_> {
         if known.retired.is_none() || known.lost.is_some() {
             return known;
         }
+
         let device = self.take_device(known);
         let device = self.put_device(Device { retired: None, ..device });
+
         let audit_fields = device.id.into();
         self.record(context, AuditAction::DeviceReturn, AuditOutcome::Ok, audit_fields);
         device

@@ -31,6 +31,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
+
         self.device(change.device)?.ok_or(Rejection::UnknownDevice)?;
         let domains = user_domains_from(&self.txn)?;
         if change.user.domain().is_empty() && domains.is_bare_name_ambiguous() {
@@ -49,13 +50,14 @@ impl Batch<'_> {
         if claims.users.assignments() > limits::MAX_DEVICE_USERS {
             return Err(Rejection::TooManyUserDecisions(limits::MAX_DEVICE_USERS).into());
         }
+
         self.put_claims(change.device, &claims)?;
         self.refresh_shown_users(change.device)?;
         self.finish_change(context, changed)
     }
 
-    /// Removes a user at once from a device and from the devices and keys that have its restrictions,
-    /// and cancels the user's pending assignments to them.
+    /// Removes a user at once from a device and from the devices and keys that have its
+    /// restrictions, and cancels the user's pending assignments to them.
     pub(in crate::apply) fn remove_user(
         &mut self,
         context: &Context<'_>,
@@ -64,30 +66,33 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
+
         let device = self.device(removal.device)?.ok_or(Rejection::UnknownDevice)?;
         let mut ids = BTreeSet::from_iter(self.with_heirs(device.id)?);
         let held =
             held_keys(&self.txn, &merge_family(&self.txn, device.id)?, limits::MAX_HELD_KEYS)?;
         ids.extend(held.keys.iter().map(|key| key.device));
 
-        let (user, domains): (_, UserDomains) =
-            (&removal.user, setting_from(&self.txn, "user.domains")?);
+        let user = &removal.user;
+        let domains: UserDomains = setting_from(&self.txn, "user.domains")?;
         let mut pending = Vec::new();
         for change in self.pending_changes()? {
-            if let CommandBody::AssignUser(one) = &change.command.body
-                && domains.may_be_same_person(user, &one.user)
-                && ids.contains(&one.device)
+            if let CommandBody::AssignUser(assignment) = &change.command.body
+                && domains.may_be_same_person(user, &assignment.user)
+                && ids.contains(&assignment.device)
             {
                 pending.push(change);
             }
         }
+
         let mut changed = !pending.is_empty();
         for id in &ids {
             let entries = users_and_removals(&self.txn, *id)?.0.users.entries;
             changed |= entries
                 .iter()
-                .any(|one| one.is_current() && domains.may_be_same_person(user, &one.user));
+                .any(|entry| entry.is_current() && domains.may_be_same_person(user, &entry.user));
         }
+
         let (claims, applying) = users_and_removals(&self.txn, device.id)?;
         let knows_users =
             claims.users.counted_until_day.is_some() && !self.may_lack_reports(&device);
@@ -96,16 +101,19 @@ impl Batch<'_> {
         if knows_users && !changed && applying.index_of(user, &domains).is_none() {
             return Err(Rejection::UnknownDeviceUser.into());
         }
-        let is_new = known.entries.iter().all(|one| !one.user.is_same(user));
+        let is_new = known.entries.iter().all(|entry| !entry.user.is_same(user));
         if is_new && known.entries.len() >= limits::MAX_REMOVED_USERS {
             return Err(Rejection::TooManyRemovedUsers(limits::MAX_REMOVED_USERS).into());
         }
+
         let removed = [RemovedUser { user: user.clone(), index: context.position.index }];
         self.add_removed_users(device.id, &removed)?;
         for change in &pending {
             self.void_change(context, change, AuditCode::Superseded)?;
         }
-        let (changed, changes) = (changed || is_new, pending.iter().map(|one| one.id).collect());
+
+        let changed = changed || is_new;
+        let changes = pending.iter().map(|change| change.id).collect();
         let done = self.finish_change(context, changed)?;
         Ok(if pending.is_empty() { done } else { Accepted::Replaced { changed, changes } })
     }
@@ -124,14 +132,15 @@ impl Batch<'_> {
         &mut self,
         id: DeviceId,
     ) -> Result<(), StoreError> {
-        let (own, removed) = users_and_removals(&self.txn, id)?;
+        let (deleted_claims, removed) = users_and_removals(&self.txn, id)?;
         let restricting = device_restrictions(&self.txn, id)?.groups;
         let excluded =
             &restricting & &groups_without_self_service(&self.txn)?.into_iter().collect();
+
         for heir in heirs(&self.txn, &merge_family(&self.txn, id)?, &[Extent::Device])?.devices {
-            self.edit_groups(heir, |own| own.restricting.extend(&excluded - &own.groups))?;
+            self.edit_groups(heir, |stored| stored.restricting.extend(&excluded - &stored.groups))?;
             let mut claims = claims_from(&self.txn, heir)?;
-            claims.users.requires_assignment |= own.users.needs_assignment();
+            claims.users.requires_assignment |= deleted_claims.users.needs_assignment();
             self.put_claims(heir, &claims)?;
             self.add_removed_users(heir, &removed.entries)?;
         }
@@ -140,7 +149,7 @@ impl Batch<'_> {
 
     fn add_removed_users(&mut self, id: DeviceId, added: &[RemovedUser]) -> Result<(), StoreError> {
         let mut removed = removed_users_from(&self.txn, id)?;
-        added.iter().for_each(|one| removed.add(one));
+        added.iter().for_each(|removal| removed.add(removal));
         self.txn.put(Table::RemovedUsers, &keys::device(id), codec::encode(&removed))?;
         self.refresh_shown_users(id)
     }
@@ -151,7 +160,8 @@ impl Batch<'_> {
         &mut self,
         context: &Context<'_>,
         device: &mut Device,
-        (users, removals): (&mut DeviceUsers, &RemovedUsers),
+        users: &mut DeviceUsers,
+        removals: &RemovedUsers,
         report: &ReportCompliance,
     ) -> Result<(), StoreError> {
         let update = users.update(&ReportInput {
@@ -164,12 +174,15 @@ impl Batch<'_> {
             removals,
             domains: &setting_from(&self.txn, "user.domains")?,
         });
+
         for (code, user) in update.events {
             let details = event(code);
-            let (user, host_name) = (Some(user), Some(report.host_name.clone()));
+            let user = Some(user);
+            let host_name = Some(report.host_name.clone());
             let fields = AuditFields { user, host_name, ..(device.id, details).into() };
             self.record(context, AuditAction::PrimaryUser, AuditOutcome::Ok, fields);
         }
+
         for volume in device.volumes.iter_mut().filter(|_| update.needs_rotation) {
             // A rotation that is due already keeps its deferral.
             if !volume.rotation_due && volume.has_own_key() {
@@ -185,6 +198,7 @@ impl Batch<'_> {
         for id in self.with_heirs(id)? {
             let Some(device) = self.device(id)? else { continue };
             let (claims, removed) = users_and_removals(&self.txn, id)?;
+
             let mut device = self.take_device(device);
             if claims.users.is_unset() {
                 let domains = setting_from(&self.txn, "user.domains")?;
@@ -214,11 +228,12 @@ impl Batch<'_> {
         &self,
         device: &mut Device,
         escrow: &Escrow,
-        own: bool,
+        is_own_key: bool,
     ) -> Result<(), StoreError> {
-        if escrow.users.is_empty() || !(own || device.users.is_empty()) {
+        if escrow.users.is_empty() || !(is_own_key || device.users.is_empty()) {
             return Ok(());
         }
+
         let (claims, removed) = users_and_removals(&self.txn, device.id)?;
         if claims.users.is_unset() {
             let domains = setting_from(&self.txn, "user.domains")?;
@@ -237,9 +252,10 @@ impl Batch<'_> {
     ) -> Result<(), StoreError> {
         let short = host_name.as_str().split('.').next().unwrap_or_default();
         let computer = [".", short, short.get(..NETBIOS_NAME_BYTES).unwrap_or(short)];
+
         let old = observed_domains_from(&self.txn)?;
         let mut new = old.clone();
-        for domain in users.into_iter().map(User::domain_text).filter(|one| !one.is_empty()) {
+        for domain in users.into_iter().map(User::domain_text).filter(|domain| !domain.is_empty()) {
             let is_domain = |name: &str| name.eq_ignore_ascii_case(domain.as_str());
             if computer.into_iter().any(is_domain) {
                 new.has_local_accounts = true;
@@ -249,6 +265,7 @@ impl Batch<'_> {
                 new.domains.push(domain.clone());
             }
         }
+
         if new == old {
             return Ok(());
         }

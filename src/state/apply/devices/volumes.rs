@@ -21,31 +21,39 @@ impl Batch<'_> {
         let earlier = EarlierVolumes::of(device);
         remember_missing_volumes(device, reports);
         device.volumes.iter_mut().for_each(|volume| volume.gone = true);
+
         for report in reports {
             self.restore_volume(device, report.volume)?;
             let volume =
                 device.volume_or_insert(report.volume, || Volume::new(report.volume, report.kind));
-            (volume.kind, volume.gone, volume.moved_to) = (report.kind, false, None);
+
+            volume.kind = report.kind;
+            volume.gone = false;
+            volume.moved_to = None;
             volume.exposed.retain(|key| report.recovery_keys.contains(key));
             volume.tpm_ordered &= volume.stale_tpm_digest() == Some(report.stale_tpm_digest);
             volume.set_report(report.clone(), self.meta.time, self.meta.audit.sequence);
             volume.key_missing = self.is_key_missing(volume)?;
+
             // The time runs from this report: a machine may stay offline for days after a recovery.
             if volume.rotation_deferrable && volume.rotation_deferred_at.as_millis() == 0 {
                 volume.rotation_deferred_at = self.meta.time;
             }
         }
         self.track_volume_keys(device, reports, &earlier)?;
+
         // Every USB stick is a volume, so volumes without a key are dropped and not archived.
         for volume in take_oldest(device, |volume| volume.key.is_none()) {
             self.release_volume(device, volume.id)?;
         }
+
         for mut volume in take_oldest(device, |volume| volume.key.is_some() && volume.gone) {
             // The index of volume keys does not cover the archive.
             volume.volume_key_hash = 0;
             let key = keys::archived_volume(device.id, volume.id);
             self.txn.put(Table::ArchivedVolumes, &key, codec::encode(&volume))?;
         }
+
         self.index_volume_keys(device, &earlier)
     }
 
@@ -72,6 +80,7 @@ impl Batch<'_> {
         if device.volume(id).is_some() {
             return Ok(());
         }
+
         let key = keys::archived_volume(device.id, id);
         if let Some(volume) = read_record::<Volume>(&self.txn, Table::ArchivedVolumes, &key)? {
             self.txn.remove(Table::ArchivedVolumes, &key)?;
@@ -85,6 +94,7 @@ impl Batch<'_> {
         if device.has_disclosed_import {
             return device;
         }
+
         let device = self.take_device(device);
         self.put_device(Device { has_disclosed_import: true, ..device })
     }
@@ -98,9 +108,13 @@ fn take_oldest(device: &mut Device, counts: fn(&Volume) -> bool) -> Vec<Volume> 
     if excess == 0 {
         return Vec::new();
     }
+
     let mut oldest: Vec<Volume> = counted.filter(|volume| volume.gone).cloned().collect();
-    oldest.sort_by_key(|it| (it.is_remembered, it.compliance.as_ref().map(|(_, at)| *at), it.id));
+    oldest.sort_by_key(|volume| {
+        (volume.is_remembered, volume.compliance.as_ref().map(|(_, at)| *at), volume.id)
+    });
     oldest.truncate(excess);
+
     device.volumes.retain(|volume| oldest.iter().all(|old| old.id != volume.id));
     oldest
 }

@@ -20,8 +20,10 @@ impl Batch<'_> {
         require_own_device(context, renew.device)?;
         let known = enrolment_from(&self.txn, renew.device)?;
         let now = self.meta.time;
+
         if self.is_adopted(context, renew.device)? {
-            let (device, not_after) = (renew.device, renew.old_not_after);
+            let device = renew.device;
+            let not_after = renew.old_not_after;
             let not_before = renew.old_not_before;
             let adopted = ExpiredCertificate { device, is_newest: true, not_before, not_after };
             return match expired_renewal_refusal_from(&self.txn, adopted, now)? {
@@ -29,6 +31,7 @@ impl Batch<'_> {
                 None => self.store_renewal(context, renew, known),
             };
         }
+
         let (Some(known), Some(presented)) = (known, cluster_issued_certificate(context)) else {
             return Err(Rejection::UnknownCertificate.into());
         };
@@ -36,11 +39,13 @@ impl Batch<'_> {
         if known.was_issued_for(context.command.request_id, &renew.certificate) {
             return Ok(self.repeat_enrolment(context, AuditAction::RenewExpired, &known));
         }
+
         let expired = ExpiredCertificate::of(&known, presented);
         if let Some(refusal) = expired_renewal_refusal_from(&self.txn, expired, now)? {
             return Err(refusal.into());
         }
         self.check_agent_ca(&renew.certificate)?;
+
         let days = now.as_millis().saturating_sub(known.certificate.not_after.as_millis()) / DAY_MS;
         let enrolment = Enrolment {
             certificate: renew.certificate.clone(),
@@ -50,6 +55,7 @@ impl Batch<'_> {
             ..known
         };
         self.put_enrolment(&enrolment)?;
+
         let details = issued(&renew.certificate)
             .with(Detail::PresentedCertificate, presented)
             .with(Detail::ExpiredDays, days);

@@ -38,6 +38,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
+
         let id = new.device;
         let known = self.device(id)?;
         if known.is_some() && new.only_adds_claims() {
@@ -49,6 +50,7 @@ impl Batch<'_> {
             known.as_deref().cloned().unwrap_or_else(|| Device::new(id, self.meta.time));
         let firmware = new.firmware_uuid.and_then(FirmwareUuid::unless_placeholder);
         let firmware = firmware.filter(|uuid| device.firmware_uuid != Some(*uuid));
+
         // Only a record that a restore has left incomplete can still get its firmware UUID.
         let is_fixed = device.firmware().is_some() || self.has_enrolled(id)?;
         let may_adopt = self.meta.restored.is_some() || is_unplaced(&self.txn, id)?;
@@ -59,8 +61,9 @@ impl Batch<'_> {
         {
             return Err(Rejection::NotRegistrable.into());
         }
-        let (mut certificate, mut changed) =
-            (new.certificate, known.is_none() || firmware.is_some());
+
+        let mut certificate = new.certificate;
+        let mut changed = known.is_none() || firmware.is_some();
         if let Some(named) = certificate
             && self.is_known_certificate(id, named)?
         {
@@ -70,6 +73,7 @@ impl Batch<'_> {
             changed |= self.check_addition(id, group)?;
         }
         changed |= certificate.is_some();
+
         self.claim_firmware(context, &mut device, firmware)?;
         self.put_device(device);
         match &new.group {
@@ -80,6 +84,7 @@ impl Batch<'_> {
         if let Some(certificate) = certificate {
             self.adopt(id, certificate)?;
         }
+
         changed |= self.register_claims(new)?;
         self.finish_change(context, changed)
     }
@@ -118,14 +123,17 @@ impl Batch<'_> {
         context: &Context<'_>,
         device: &Device,
     ) -> Result<bool, StoreError> {
-        let Some((restored, shown)) = self.meta.restored.zip(cluster_issued_certificate(context))
+        let Some((restored, presented)) =
+            self.meta.restored.zip(cluster_issued_certificate(context))
         else {
             return Ok(false);
         };
-        let (id, is_in_backup) = (device.id, device.first_seen < restored.state_time);
+
+        let id = device.id;
+        let is_in_backup = device.first_seen < restored.state_time;
         Ok(!id.is_assigned()
             && (is_in_backup || has_known_certificate(&self.txn, id)?)
-            && !self.is_known_certificate(id, shown)?)
+            && !self.is_known_certificate(id, presented)?)
     }
 
     /// Records the certificate of a device's command if the cluster issued it, and a restore or a
@@ -136,26 +144,29 @@ impl Batch<'_> {
         context: &Context<'_>,
         device: DeviceId,
     ) -> Result<(), StoreError> {
-        let Some(shown) = cluster_issued_certificate(context) else { return Ok(()) };
+        let Some(presented) = cluster_issued_certificate(context) else { return Ok(()) };
+
         // An import can create the record of a deleted device again before the device returns.
         let is_first_contact =
-            self.device(device)?.is_none_or(|one| one.last_contact.as_millis() == 0);
+            self.device(device)?.is_none_or(|known| known.last_contact.as_millis() == 0);
         let may_be_lost = self.meta.restored.is_some()
             || is_first_contact && !has_known_certificate(&self.txn, device)?;
-        if !may_be_lost || self.is_known_certificate(device, shown)? {
+        if !may_be_lost || self.is_known_certificate(device, presented)? {
             return Ok(());
         }
+
         let unknown = unknown_certificates_from(&self.txn, device)?;
-        if unknown.contains(&shown) {
+        if unknown.contains(&presented) {
             return Ok(());
         }
         if unknown.len() < MAX_UNKNOWN_CERTIFICATES {
             self.txn.put(
                 Table::MarkedDevices,
-                &keys::unknown_certificate(device, &shown),
+                &keys::unknown_certificate(device, &presented),
                 Bytes::new(),
             )?;
         }
+
         // An assigned id has one enrolment, so another certificate is a renewal. Under an id from
         // 0.1.0, it may be another machine's enrolment.
         if device.is_assigned() && has_known_certificate(&self.txn, device)? {
@@ -168,9 +179,11 @@ impl Batch<'_> {
         if is_unplaced(&self.txn, device)? {
             return Ok(());
         }
+
         let since = keys::sequence(context.position.index);
         self.txn.put(Table::MarkedDevices, &keys::unplaced_device(device), since)?;
         self.meta.unplaced = self.meta.unplaced.saturating_add(1);
+
         let details = self.meta.restored.map(|_| cause(AuditCode::Restore));
         let fields = (device, details.unwrap_or_default()).into();
         self.record(context, AuditAction::DeviceUnplaced, AuditOutcome::Ok, fields);
@@ -183,8 +196,8 @@ impl Batch<'_> {
         context: &Context<'_>,
         device: DeviceId,
     ) -> Result<bool, StoreError> {
-        let Some(shown) = cluster_issued_certificate(context) else { return Ok(false) };
-        Ok(adopted_certificate_from(&self.txn, device)? == Some(shown))
+        let Some(presented) = cluster_issued_certificate(context) else { return Ok(false) };
+        Ok(adopted_certificate_from(&self.txn, device)? == Some(presented))
     }
 
     /// Lets a device renew a certificate that the state does not list.
@@ -202,6 +215,7 @@ impl Batch<'_> {
         if !is_unplaced(&self.txn, device)? || has_known_certificate(&self.txn, device)? {
             return Ok(None);
         }
+
         let [only] = *unknown_certificates_from(&self.txn, device)? else { return Ok(None) };
         self.adopt(device, only)?;
         Ok(Some(only))

@@ -32,6 +32,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ImportKeys)? {
             return Ok(accepted);
         }
+
         // A device that is known only by its host name belongs to no group.
         if self.authorize(context, Right::ImportKeys)?.scope.is_limited() {
             return Err(Rejection::OutsideGroups.into());
@@ -41,15 +42,17 @@ impl Batch<'_> {
                 self.check_epoch(sealed)?;
             }
         }
-        let by = Grantee::of(&context.command.actor);
+
+        let importer = Grantee::of(&context.command.actor);
         let mut changed = false;
         for key in imported {
             let known = key_record(&self.txn, key.protector, KeyVersion::IMPORTED)?;
             if known.is_none() {
-                self.store_import(context, key, by.clone())?;
+                self.store_import(context, key, importer.clone())?;
                 changed = true;
             }
         }
+
         self.finish_change(context, changed)
     }
 
@@ -57,7 +60,7 @@ impl Batch<'_> {
         &mut self,
         context: &Context<'_>,
         imported: &ImportedKey,
-        by: Option<Grantee>,
+        importer: Option<Grantee>,
     ) -> RuleResult<()> {
         if let Some(derived) = imported.derived_id
             && let Some(mut first) = key_record(&self.txn, derived, KeyVersion::IMPORTED)?
@@ -65,9 +68,11 @@ impl Batch<'_> {
             first.other_id.get_or_insert(imported.protector);
             self.txn.put(Table::Keys, &keys::key(first.at), codec::encode(&first))?;
         }
+
         let device =
             self.device_for_import(imported.device, &imported.host_name, &imported.serial_number)?;
         self.retain_key(context, imported.device, AuditCode::KeyImported)?;
+
         let at = KeyRef { protector: imported.protector, version: KeyVersion::IMPORTED };
         let now = self.meta.time;
         let created = Some(imported.created).filter(|created| *created != Timestamp::default());
@@ -89,7 +94,7 @@ impl Batch<'_> {
             first_disclosed_at: None,
             disclosed_at: imported.disclosed.then_some(escrowed_at),
             previous: None,
-            imported_by: by,
+            imported_by: importer,
             sealed_for: Some(imported.device),
             corrected_to: None,
             former_devices: Default::default(),
@@ -103,6 +108,7 @@ impl Batch<'_> {
             host_name: imported.host_name.clone(),
             users: Vec::from_iter(imported.user.clone()),
         };
+
         self.supersede_older_imports(&mut key)?;
         if let Some(package) = &imported.package {
             self.txn.insert(Table::Packages, keys::key(at), codec::encode(package));
@@ -137,7 +143,7 @@ impl Batch<'_> {
         edit: impl FnOnce(&mut Device),
     ) -> RuleResult<()> {
         let known = self.device(key.imported_as().unwrap_or(key.device))?;
-        if let Some(known) = known.filter(|one| one.last_contact == Timestamp::default()) {
+        if let Some(known) = known.filter(|known| known.last_contact == Timestamp::default()) {
             let mut device = self.take_device(known);
             edit(&mut device);
             self.put_device(device);
@@ -167,15 +173,22 @@ impl Batch<'_> {
     /// Compares a new imported key with the imported keys of the same source volume, and marks the
     /// older of each pair as superseded. Keys may arrive in any order.
     fn supersede_older_imports(&mut self, new: &mut KeyRecord) -> Result<(), StoreError> {
-        if new.source_volume.is_none_or(|own| own.created.is_none()) {
+        if new.source_volume.is_none_or(|source| source.created.is_none()) {
             return Ok(());
         }
+
         for protector in imports_from(&self.txn, new.device, None, limits::MAX_COMPARED_IMPORTS)? {
             let at = KeyRef { protector, version: KeyVersion::IMPORTED };
             let mut key = referenced_key(&self.txn, at)?;
-            let (is_older, is_newer) = (key.supersedes_import(new), new.supersedes_import(&key));
-            new.source_volume.iter_mut().for_each(|own| own.superseded |= is_older);
-            if let Some(other) = key.source_volume.as_mut().filter(|it| is_newer && !it.superseded)
+            let is_older = key.supersedes_import(new);
+            let is_newer = new.supersedes_import(&key);
+
+            if let Some(source) = &mut new.source_volume {
+                source.superseded |= is_older;
+            }
+            if is_newer
+                && let Some(other) = &mut key.source_volume
+                && !other.superseded
             {
                 other.superseded = true;
                 self.txn.put(Table::Keys, &keys::key(at), codec::encode(&key))?;
@@ -197,8 +210,10 @@ impl Batch<'_> {
                 None => known,
             });
         }
+
         let new = Device::new(id, self.meta.time);
-        let (host_name, serial_number) = (host_name.clone(), serial_number.clone());
+        let host_name = host_name.clone();
+        let serial_number = serial_number.clone();
         let new = Device { host_name, serial_number, ..new };
         Ok(self.put_device(new))
     }
@@ -209,6 +224,7 @@ impl Batch<'_> {
         if key.disclosed_at.is_some() {
             device = self.note_disclosed_import(device);
         }
+
         if let Some(volume) = device.volume_with(key.at.protector) {
             key.move_to_volume(volume);
             if key.disclosed_at.is_some() {
@@ -270,10 +286,14 @@ impl Batch<'_> {
         automatic: bool,
     ) -> RuleResult<()> {
         let added = groups_from(&self.txn, imported)?;
-        self.edit_groups(device, |groups| match automatic {
-            true => groups.unconfirmed_merges.extend([imported]),
-            false => added.iter().for_each(|group| groups.add(group)),
+        self.edit_groups(device, |groups| {
+            if automatic {
+                groups.unconfirmed_merges.extend([imported]);
+            } else {
+                added.iter().for_each(|group| groups.add(group));
+            }
         })?;
+
         for protector in self.imports_of(imported)? {
             let key =
                 referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
@@ -282,15 +302,17 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Moves the keys that were imported under a host name from `device` back to that name's device.
+    /// Moves the keys that were imported under a host name from `device` back to that name's
+    /// device.
     pub(in crate::apply) fn return_imports(
         &mut self,
         imported: DeviceId,
         device: DeviceId,
     ) -> RuleResult<()> {
         self.edit_groups(device, |groups| {
-            groups.unconfirmed_merges.retain(|one| *one != imported)
+            groups.unconfirmed_merges.retain(|merged| *merged != imported)
         })?;
+
         for protector in self.imports_of(device)? {
             let key =
                 referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
@@ -306,20 +328,22 @@ impl Batch<'_> {
     fn move_import(&mut self, key: KeyRecord, to: DeviceId) -> RuleResult<()> {
         self.unassign_key(&key)?;
         let target = self.device(to)?.ok_or(Rejection::UnknownDevice)?;
+
         self.txn.remove(Table::Imports, &keys::import(key.device, key.at.protector))?;
         self.txn.put(Table::Imports, &keys::import(to, key.at.protector), Default::default())?;
+
         let mut key = KeyRecord { device: to, ..key };
         self.assign_to_volume(target, &mut key);
         Ok(self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?)
     }
 
     fn imports_of(&self, device: DeviceId) -> Result<Vec<ProtectorId>, StoreError> {
-        let mut found = Vec::new();
+        let mut protectors = Vec::new();
         loop {
-            let page = imports_from(&self.txn, device, found.last().copied(), SCAN_RECORDS)?;
-            found.extend(&page);
+            let page = imports_from(&self.txn, device, protectors.last().copied(), SCAN_RECORDS)?;
+            protectors.extend(&page);
             if page.len() < SCAN_RECORDS {
-                return Ok(found);
+                return Ok(protectors);
             }
         }
     }

@@ -32,24 +32,29 @@ impl Batch<'_> {
         if self.authorize(context, right)?.scope.is_limited() {
             return Err(Rejection::OutsideGroups.into());
         }
-        for package in amendments.iter().filter_map(|one| one.package.as_ref()) {
+
+        for package in amendments.iter().filter_map(|amendment| amendment.package.as_ref()) {
             self.check_epoch(package)?;
         }
+
         // Only the command's own record is marked as sensitive, because each mark causes a mail.
         let needs_two = std::mem::take(&mut self.auditing.needs_two);
         let mut touched = BTreeSet::new();
         for new in amendments {
             let key = key_record(&self.txn, new.protector, KeyVersion::IMPORTED)?;
             let Some(key) = key.filter(|key| key.device == new.holder) else { continue };
+
             let mut differences = differences_from(&self.txn, &key, new, self.meta.time)?;
-            differences.retain(|one| correct || one.is_fillable);
+            differences.retain(|difference| correct || difference.is_fillable);
             if !differences.is_empty() {
                 touched.extend([key.device, self.amend_import(context, key, new, &differences)?]);
             }
         }
+
         for device in &touched {
             self.update_amended_device(context, *device)?;
         }
+
         self.auditing.needs_two = needs_two;
         self.finish_change(context, !touched.is_empty())
     }
@@ -62,8 +67,10 @@ impl Batch<'_> {
         new: &ImportAmendment,
         differences: &[ImportDifference],
     ) -> RuleResult<DeviceId> {
-        let (old, mut time) = (key.clone(), key.source_time());
+        let old = key.clone();
+        let mut time = key.source_time();
         let mut volume = key.source_volume.map(|volume| volume.id);
+
         for difference in differences {
             match difference.field {
                 ImportField::Computer => {
@@ -77,21 +84,22 @@ impl Batch<'_> {
                 ImportField::HostName => {
                     key.host_name = new.host_name.clone();
                     // The importer chooses a key's name, so another name of the record stays.
-                    self.edit_imported_record(&key, |one| {
-                        let name = one.host_name.as_str();
+                    self.edit_imported_record(&key, |device| {
+                        let name = device.host_name.as_str();
                         if name.is_empty() || name.eq_ignore_ascii_case(old.host_name.as_str()) {
-                            one.host_name = new.host_name.clone();
+                            device.host_name = new.host_name.clone();
                         }
                     })?;
                 }
-                ImportField::Serial => self.edit_imported_record(&key, |one| {
-                    one.serial_number = new.serial_number.clone();
+                ImportField::Serial => self.edit_imported_record(&key, |device| {
+                    device.serial_number = new.serial_number.clone();
                 })?,
                 ImportField::Id => key.is_replaced = true,
                 ImportField::Kind => key.volume_kind = new.volume_kind,
                 ImportField::Volume => volume = new.source_volume,
                 ImportField::Time => {
-                    (time, key.escrowed_at) = (Some(new.created), new.created);
+                    time = Some(new.created);
+                    key.escrowed_at = new.created;
                     key.is_undated = false;
                 }
                 ImportField::User => key.users = Vec::from_iter(new.user.clone()),
@@ -122,6 +130,7 @@ impl Batch<'_> {
         self.index_origins(&key)?;
         self.withdraw_imported_users(&old)?;
         self.show_imported_users(&key)?;
+
         // The comparison of the next key reads the transaction, and not the cache.
         self.flush_devices()?;
         let fields = amendment_fields(&old, &key, differences);
@@ -147,14 +156,17 @@ impl Batch<'_> {
         let entry = |device| keys::import(device, new.protector);
         self.txn.remove(Table::Imports, &entry(key.device))?;
         self.txn.put(Table::Imports, &entry(target.id), Default::default())?;
+
         let stays = key.imported_as() == Some(new.device);
-        (key.device, key.corrected_to) = (target.id, Some(new.device));
+        key.device = target.id;
+        key.corrected_to = Some(new.device);
         key.host_name = new.host_name.clone();
+
         // A firmware UUID identifies one record under any name.
-        self.edit_imported_record(key, |one| {
-            if stays || one.host_name.is_empty() {
-                one.rename(&new.host_name);
-                one.serial_number = new.serial_number.clone();
+        self.edit_imported_record(key, |device| {
+            if stays || device.host_name.is_empty() {
+                device.rename(&new.host_name);
+                device.serial_number = new.serial_number.clone();
             }
         })
     }
@@ -170,7 +182,9 @@ impl Batch<'_> {
     fn withdraw_imported_users(&mut self, old: &KeyRecord) -> RuleResult<()> {
         for user in &old.users {
             if self.compared_imports(old.device)?.iter().all(|key| !key.users.contains(user)) {
-                self.edit_imported_record(old, |one| one.users.retain(|known| known != user))?;
+                self.edit_imported_record(old, |device| {
+                    device.users.retain(|known| known != user)
+                })?;
             }
         }
         Ok(())
@@ -179,16 +193,19 @@ impl Batch<'_> {
     /// Decides again which imported keys of a device are superseded. Deletes a record that an
     /// import has created, once it stores no key, holds no moved key and has no restriction.
     fn update_amended_device(&mut self, context: &Context<'_>, id: DeviceId) -> RuleResult<()> {
-        let all = self.compared_imports(id)?;
-        for key in &all {
-            let superseded = all.iter().any(|other| other.supersedes_import(key));
-            if let Some(volume) = key.source_volume.filter(|one| one.superseded != superseded) {
+        let imports = self.compared_imports(id)?;
+        for key in &imports {
+            let superseded = imports.iter().any(|other| other.supersedes_import(key));
+            if let Some(volume) = key.source_volume.filter(|source| source.superseded != superseded)
+            {
                 let source_volume = Some(SourceVolume { superseded, ..volume });
                 let key = KeyRecord { source_volume, ..key.clone() };
                 self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
             }
         }
-        if let Some(device) = self.device(id)?.filter(|_| all.is_empty() && id.is_name_derived())
+
+        if let Some(device) =
+            self.device(id)?.filter(|_| imports.is_empty() && id.is_name_derived())
             && device.last_contact == Timestamp::default()
             && device.volumes.is_empty()
             && device.merged_into.is_none()
@@ -212,12 +229,16 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
+
         let key = key_record(&self.txn, protector, KeyVersion::IMPORTED)?;
         let key = key.filter(|key| key.disclosed_at.is_some());
         let mut key = key.ok_or(Rejection::NoDisclosedImport)?;
         self.managed_device(context, key.device)?;
-        let changed = !std::mem::replace(&mut key.is_replaced, true);
+
+        let changed = !key.is_replaced;
+        key.is_replaced = true;
         self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
+
         let fields = self.audit_fields_for(&context.command.body)?;
         self.finish_change_with(context, changed, fields)
     }
@@ -232,14 +253,20 @@ fn remember_computer(key: &mut KeyRecord) {
     }
 }
 
-fn amendment_fields(old: &KeyRecord, new: &KeyRecord, all: &[ImportDifference]) -> AuditFields {
-    let code = match all.iter().all(|one| one.is_fillable) {
-        true => AuditCode::ImportFilledIn,
-        false => AuditCode::ImportCorrected,
+fn amendment_fields(
+    old: &KeyRecord,
+    new: &KeyRecord,
+    differences: &[ImportDifference],
+) -> AuditFields {
+    let code = if differences.iter().all(|difference| difference.is_fillable) {
+        AuditCode::ImportFilledIn
+    } else {
+        AuditCode::ImportCorrected
     };
     let details = event(code)
-        .with_all(Detail::Fields, all.iter().map(|one| one.field.as_str()))
+        .with_all(Detail::Fields, differences.iter().map(|difference| difference.field.as_str()))
         .with_all(Detail::OtherDevice, Some(old.device).filter(|id| *id != new.device));
+
     AuditFields {
         volume: Some(new.volume),
         protector: Some(new.at.protector),

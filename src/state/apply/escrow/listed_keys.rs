@@ -28,8 +28,9 @@ impl Batch<'_> {
         sender: &Device,
         report: &ReportCompliance,
     ) -> Result<ListedKeys, StoreError> {
-        let (mut listed, mut keys, mut other_systems) =
-            (ListedKeys::default(), Vec::new(), Vec::new());
+        let mut listed = ListedKeys::default();
+        let mut keys = Vec::new();
+        let mut other_systems = Vec::new();
         for volume in report.volumes.iter().filter(|volume| volume.verified_key.is_none()) {
             for id in &volume.recovery_keys {
                 let Some(key) = key_record(&self.txn, *id, KeyVersion::NONE)? else {
@@ -39,6 +40,7 @@ impl Batch<'_> {
                 if key.volume != volume.volume || key.is_imported() {
                     continue;
                 }
+
                 let system = VolumeKind::OperatingSystem;
                 if key.volume_kind == system && volume.kind != system {
                     other_systems.push(key.device);
@@ -46,6 +48,7 @@ impl Batch<'_> {
                 keys.push(key);
             }
         }
+
         for key in keys {
             if key.device == sender.id || self.has_ended(key.device, sender, &other_systems)? {
                 listed.replaceable.push(key.at.protector);
@@ -68,6 +71,7 @@ impl Batch<'_> {
         let Some(owner) = self.device(owner)?.filter(|owner| !owner.is_shared) else {
             return Ok(false);
         };
+
         let is_reinstalled = owner.firmware().is_some()
             && owner.firmware() == sender.firmware()
             && owner.last_contact <= sender.first_seen

@@ -19,15 +19,18 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::OrderRotations)? {
             return Ok(accepted);
         }
+
         let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
         let is_complete = !self.may_lack_reports(&known);
         if is_complete && volume.is_some_and(|id| known.volume(id).is_none()) {
             return Err(Rejection::UnknownVolume.into());
         }
-        let mut selected = known.volumes.iter().filter(|one| volume.is_none_or(|id| id == one.id));
-        if is_complete && selected.all(|one| one.key.is_none()) {
+        let mut selected =
+            known.volumes.iter().filter(|candidate| volume.is_none_or(|id| id == candidate.id));
+        if is_complete && selected.all(|candidate| candidate.key.is_none()) {
             return Err(Rejection::NoRecoveryKey.into());
         }
+
         let mut ordered = Device::clone(&known);
         let changed = self.set_rotation_due(context, &mut ordered, volume);
         self.put_device(ordered);
@@ -45,10 +48,11 @@ impl Batch<'_> {
         if self.meta.restored.is_some() {
             device.rotation_order_index = context.position.index;
         }
+
         let mut changed = false;
-        for one in &mut device.volumes {
-            if volume.is_none_or(|id| id == one.id) && one.key.is_some() {
-                changed |= one.set_rotation_due(true);
+        for candidate in &mut device.volumes {
+            if volume.is_none_or(|id| id == candidate.id) && candidate.key.is_some() {
+                changed |= candidate.set_rotation_due(true);
             }
         }
         changed
@@ -70,6 +74,7 @@ impl Batch<'_> {
         {
             return Ok(false);
         }
+
         let current = keyring_from(&self.txn)?.and_then(|mut keyring| keyring.epochs.pop());
         Ok(self.meta.needs_epoch
             || current.is_some_and(|current| escrow.key.epoch < current.epoch)

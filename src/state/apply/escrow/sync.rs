@@ -23,18 +23,21 @@ impl Batch<'_> {
             let actor = context.command.actor.clone();
             return Err(Rejection::NotGranted { actor, action: AuditAction::Import }.into());
         };
-        let (mut statuses, now) = (syncs_from(&self.txn)?, self.meta.time);
+
+        let mut statuses = syncs_from(&self.txn)?;
+        let now = self.meta.time;
         let wanted = (report.source.as_str(), service.as_str());
-        let found = statuses.binary_search_by(|status| {
+        let search = statuses.binary_search_by(|status| {
             (status.report.source.as_str(), status.service.as_str()).cmp(&wanted)
         });
-        let (at, earlier) = match found {
-            Ok(at) => (at, Some(statuses.remove(at))),
+        let (index, earlier) = match search {
+            Ok(index) => (index, Some(statuses.remove(index))),
             Err(_) if statuses.len() >= limits::MAX_SYNC_STATUSES => {
                 return Err(Rejection::TooManySyncs(statuses.len()).into());
             }
-            Err(at) => (at, None),
+            Err(index) => (index, None),
         };
+
         let succeeded_at = (report.outcome == SyncOutcome::Succeeded).then_some(now);
         let status = SyncStatus {
             service: service.clone(),
@@ -42,7 +45,8 @@ impl Batch<'_> {
             first_reported_at: earlier.as_ref().map_or(now, |earlier| earlier.first_reported_at),
             succeeded_at: succeeded_at.or(earlier.and_then(|earlier| earlier.succeeded_at)),
         };
-        statuses.insert(at, status);
+
+        statuses.insert(index, status);
         self.txn.put(Table::Controls, &keys::SYNCS.into(), codec::encode(&Syncs { statuses }))?;
         Ok(Accepted::Done { changed: true })
     }
@@ -56,11 +60,13 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCluster)? {
             return Ok(accepted);
         }
+
         let (forgotten, statuses): (Vec<_>, _) =
             syncs_from(&self.txn)?.into_iter().partition(|status| status.report.source == *source);
         if forgotten.is_empty() {
             return Err(Rejection::UnknownSyncSource.into());
         }
+
         self.txn.put(Table::Controls, &keys::SYNCS.into(), codec::encode(&Syncs { statuses }))?;
         self.finish_change(context, true)
     }

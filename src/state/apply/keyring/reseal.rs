@@ -22,12 +22,14 @@ impl Batch<'_> {
         if !matches!(recalled, Ok(Some(_))) {
             self.authorize(context, Right::ChangeKeyring)?;
         }
+
         if let Some(request) = recalled? {
             let RememberedResponse::Resealed(count) = request.answer else {
                 return Err(Rejection::RequestIdReused.into());
             };
             return Ok(Accepted::Resealed { count });
         }
+
         for key in &reseal.keys {
             for sealed in [Some(&key.sealed), key.package.as_ref()].into_iter().flatten() {
                 if sealed.epoch != reseal.epoch {
@@ -36,10 +38,12 @@ impl Batch<'_> {
                 self.check_epoch(sealed)?;
             }
         }
+
         let mut count = 0;
         for key in &reseal.keys {
             count += u32::from(self.replace_ciphertext(key)?);
         }
+
         let body = &context.command.body;
         self.record(context, body.audit_action(), AuditOutcome::Ok, body.audit_fields());
         self.remember(context, RememberedResponse::Resealed(count))?;
@@ -52,19 +56,23 @@ impl Batch<'_> {
         if new.at.version == KeyVersion::NONE {
             return Ok(false);
         }
-        let found = key_record(&self.txn, new.at.protector, new.at.version)?;
-        let Some(mut key) = found else { return Ok(false) };
-        let at = keys::key(new.at);
-        let package = if key.has_package { self.txn.record(Table::Packages, &at)? } else { None };
+
+        let stored = key_record(&self.txn, new.at.protector, new.at.version)?;
+        let Some(mut key) = stored else { return Ok(false) };
+
+        let record_key = keys::key(new.at);
+        let package =
+            if key.has_package { self.txn.record(Table::Packages, &record_key)? } else { None };
         if sealed_digest(&key.sealed, package.as_ref()) != new.replaces
             || package.is_some() != new.package.is_some()
         {
             return Ok(false);
         }
+
         key.sealed = new.sealed.clone();
-        self.txn.put(Table::Keys, &at, codec::encode(&key))?;
+        self.txn.put(Table::Keys, &record_key, codec::encode(&key))?;
         if let Some(package) = &new.package {
-            self.txn.put(Table::Packages, &at, codec::encode(package))?;
+            self.txn.put(Table::Packages, &record_key, codec::encode(package))?;
         }
         Ok(true)
     }

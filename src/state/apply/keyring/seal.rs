@@ -19,6 +19,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeKeyring)? {
             return Ok(accepted);
         }
+
         let changed = self.put_seal(context, reason)?;
         self.finish_change(context, changed)
     }
@@ -38,6 +39,7 @@ impl Batch<'_> {
             };
             self.txn.put(Table::Keyring, &keys::SEAL.into(), codec::encode(&seal))?;
         }
+
         self.meta.sealed = true;
         self.meta.seals += 1;
         Ok(changed)
@@ -57,20 +59,24 @@ impl Batch<'_> {
                 return self.unseal_by_peer(context, unseal.seals, node, giver);
             }
         };
+
         if let Some(accepted) = self.replay_or_authorize(context, right)? {
             return Ok(accepted);
         }
+
         if unseal.seals != self.meta.seals {
             return Err(Rejection::SealedAgain.into());
         }
         if let Some(restored) = self.meta.unconfirmed_restore() {
             return Err(Rejection::RestoreUnconfirmed(restored.state_time).into());
         }
+
         let changed = self.meta.sealed;
         if changed {
             self.txn.remove(Table::Keyring, &keys::SEAL.into())?;
             self.meta.sealed = false;
         }
+
         self.finish_change(context, changed)
     }
 
@@ -86,20 +92,22 @@ impl Batch<'_> {
     ) -> RuleResult<Accepted> {
         let actor = &context.command.actor;
         let members = &self.meta.members;
-        let both = members.contains(&node) && members.contains(&giver) && node != giver;
-        if *actor != Actor::Node(node) || !both {
+        let are_two_members = members.contains(&node) && members.contains(&giver) && node != giver;
+        if *actor != Actor::Node(node) || !are_two_members {
             let action = AuditAction::Unseal;
             return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
         }
         if self.is_denied(&Actor::Node(giver))? {
             return Err(Rejection::CertificateDenied(Actor::Node(giver)).into());
         }
+
         if self.meta.sealed {
             return Err(Rejection::Sealed.into());
         }
         if seals != self.meta.seals {
             return Err(Rejection::SealedAgain.into());
         }
+
         if self.earlier_request(context)?.is_some() {
             return Ok(Accepted::Done { changed: false });
         }

@@ -43,6 +43,7 @@ impl Batch<'_> {
         let permitted = self.authorize(context, Right::DiscloseKeys)?;
         let user = disclose.user.as_ref();
         check_user_named(&permitted, user)?;
+
         // Checked here and not only on the nodes: no node decrypts a key for an entry that follows
         // a seal in the log, not even a node that has not yet learnt of the seal.
         if self.meta.sealed {
@@ -51,15 +52,19 @@ impl Batch<'_> {
         if let Some(request) = self.earlier_request(context)? {
             return self.repeat_disclosure(context, disclose, &request, &permitted);
         }
-        let at = KeyRef { protector: disclose.protector, version: disclose.version };
-        let (key, device) = self.disclosable_key(&permitted, user, at)?;
-        let approval = disclose.approval.map(|id| self.use_approval(context, id, key.at, disclose));
-        let approval = approval.transpose()?;
+
+        let requested = KeyRef { protector: disclose.protector, version: disclose.version };
+        let (key, device) = self.disclosable_key(&permitted, user, requested)?;
+        let approval = match disclose.approval {
+            Some(id) => Some(self.use_approval(context, id, key.at, disclose)?),
+            None => None,
+        };
         let others = match &approval {
             Some(approval) => approval.other_keys.clone(),
             None => BootLayout::of(&key, &device).other_keys(&self.txn)?,
         };
         let keys = self.with_disclosable_keys(&permitted, user, key, &others)?;
+
         let clearance = self.clearance(context, approval, &keys)?;
         let approver = match &clearance {
             Clearance::Approval(used) => used.decision.as_ref().map(|decision| &decision.by),
@@ -73,6 +78,7 @@ impl Batch<'_> {
                 *details = std::mem::take(details).with_flag(Detail::SelfApproved, true);
             }
         }
+
         match clearance {
             Clearance::Approval(used) => self.put_approval(&used)?,
             Clearance::MassRecovery => {}
@@ -98,11 +104,14 @@ impl Batch<'_> {
             self.record(context, AuditAction::Disclose, outcome, audit_fields);
             disclosed.push(key);
         }
+
         if !repeated {
             let versions = disclosed.iter().map(|key| key.at).collect();
             self.remember(context, RememberedResponse::Keys(versions))?;
         }
-        let (mut keys, mut omitted) = (Vec::new(), Vec::new());
+
+        let mut keys = Vec::new();
+        let mut omitted = Vec::new();
         for key in &disclosed {
             let device = self.device_of(key)?;
             if keys.is_empty() {
@@ -119,8 +128,10 @@ impl Batch<'_> {
         // The audit records of a key's disclosures are found by these times.
         key.first_disclosed_at.get_or_insert(self.meta.audit_time());
         key.disclosed_at = Some(self.meta.audit_time());
+
         // A key that is needed again may still be on its volume.
         key.is_replaced = false;
+
         let (device, volume) = if key.sealed_for.is_some() || key.at.version.is_foreign() {
             let volume = device.volume_with(key.at.protector);
             (self.note_disclosed_import(device), volume)
@@ -128,6 +139,7 @@ impl Batch<'_> {
             let volume = key.is_newest(&device).then_some(key.volume);
             (device, volume)
         };
+
         // The previous key still unlocks the volume while a rotation is incomplete.
         let is_current = key.status(&device, device.volume(key.volume)).is_current();
         if let Some(volume) = volume.or(is_current.then_some(key.volume)) {
@@ -148,6 +160,7 @@ impl Batch<'_> {
             let at = KeyRef { protector, ..key.at };
             self.rotate_on_holders(&KeyRecord { at, ..key.clone() }, None)?;
         }
+
         Ok(self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&*key))?)
     }
 
@@ -183,6 +196,7 @@ impl Batch<'_> {
             let action = AuditAction::Disclose;
             return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
         }
+
         if self.earlier_request(context)?.is_none() {
             let audit_fields = self.audit_fields_for(&context.command.body)?;
             self.record_failure(context, failed, audit_fields);
@@ -203,11 +217,13 @@ impl Batch<'_> {
         if let Some(used) = approval {
             return Ok(Clearance::Approval(Box::new(used)));
         }
+
         for key in keys {
             if needs_approval(&self.txn, &restrictions(&self.txn, key)?)? {
                 return Err(Rejection::ApprovalRequired.into());
             }
         }
+
         match self.active_mass_recovery().filter(|_| context.command.actor.is_operator()) {
             Some(_) => Ok(Clearance::MassRecovery),
             None => self.charge(context).map(Clearance::Quota),
@@ -249,16 +265,18 @@ impl Batch<'_> {
         request: &RequestRecord,
         permitted: &Authorization,
     ) -> RuleResult<Accepted> {
-        let (at, others) = self.previously_disclosed_keys(request)?;
+        let (requested, others) = self.previously_disclosed_keys(request)?;
         let user = disclose.user.as_ref();
-        let (key, _) = self.disclosable_key(permitted, user, at)?;
+        let (key, _) = self.disclosable_key(permitted, user, requested)?;
         let keys = self.with_disclosable_keys(permitted, user, key, &others)?;
+
         // A retry must not deliver the keys of a device that has been marked as lost since.
         if latest_lost_mark(&self.txn, keys.iter().map(|key| key.at))?.is_some() {
             let id = disclose.approval.ok_or(Rejection::ApprovalRequired)?;
             let approval = approval_from(&self.txn, id)?.ok_or(Rejection::UnknownApproval(id))?;
             self.check_loss_known(&approval)?;
         }
+
         let keys = self.with_audit_fields(context, keys, disclose, None);
         self.commit_disclosure(context, keys, true)
     }
@@ -273,6 +291,7 @@ impl Batch<'_> {
         if age > limits::DISCLOSURE_RETRY_WINDOW_MS {
             return Err(Rejection::RepeatTooLate.into());
         }
+
         if let RememberedResponse::Keys(keys) = &request.answer
             && let Some((requested, others)) = keys.split_first()
         {
@@ -316,10 +335,12 @@ impl Batch<'_> {
             {
                 return Err(Rejection::KeyDeleted(deleted.audit_sequence).into());
             }
-            let limited = permitted.scope.is_limited();
-            let why = if limited { Rejection::OutsideGroups } else { Rejection::UnknownKey };
-            return Err(why.into());
+            let is_limited = permitted.scope.is_limited();
+            let rejection =
+                if is_limited { Rejection::OutsideGroups } else { Rejection::UnknownKey };
+            return Err(rejection.into());
         };
+
         self.check_key_scope(permitted, &key)?;
         self.check_user(permitted, user, &key)?;
         let device = self.device_of(&key)?;

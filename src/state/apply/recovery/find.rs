@@ -21,6 +21,7 @@ impl Batch<'_> {
     ) -> RuleResult<Accepted> {
         let permitted = self.authorize(context, Right::FindKeys)?;
         let repeated = self.earlier_request(context)?.is_some();
+
         let records = self.searched_records(&permitted, query)?;
         // Every node finds the devices, because the audit record names a single match.
         let (matches, more_devices) = match query {
@@ -30,17 +31,18 @@ impl Batch<'_> {
             | FindQuery::Device(_)
             | FindQuery::Volume(..) => Default::default(),
         };
+
         // The keys do not affect the state and may require disk reads, so skip the search if no
         // caller is waiting.
-        let (mut keys, mut truncated) = match self.is_awaited {
-            true => self.search(&permitted, query, &records)?,
-            false => Default::default(),
-        };
+        let mut keys = Vec::new();
+        let mut truncated = false;
         if self.is_awaited {
+            (keys, truncated) = self.search(&permitted, query, &records)?;
             truncated |= self.add_keys_of_matches(&mut keys, &matches, &permitted.scope)?;
             truncated |= more_devices;
         }
         let devices: Vec<_> = matches.iter().map(DeviceMatch::of).collect();
+
         let outcome = if repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
         let mut audit_fields = self.audit_fields_for(&context.command.body)?;
         if let [only] = devices.as_slice() {
@@ -50,6 +52,7 @@ impl Batch<'_> {
         if !repeated {
             self.remember(context, RememberedResponse::Body)?;
         }
+
         Ok(Accepted::Found { keys, devices, truncated })
     }
 
@@ -63,9 +66,11 @@ impl Batch<'_> {
         let (FindQuery::Device(id) | FindQuery::Volume(id, _)) = query else {
             return Ok(Vec::new());
         };
+
         self.check_device_scope(permitted, *id)?;
         let device = self.device(*id)?.ok_or(Rejection::UnknownDevice)?;
         let records = with_merged(&self.txn, Device::clone(&device))?;
+
         let FindQuery::Volume(_, volume) = query else { return Ok(records) };
         for record in &records {
             if volume_from(&self.txn, record, *volume)?.is_some() {
@@ -86,6 +91,7 @@ impl Batch<'_> {
         let of_device = |volume: Option<VolumeId>| {
             summaries_of_records(&self.txn, records, volume, MAX_REPLY_KEYS, &permitted.scope)
         };
+
         match query {
             FindQuery::Prefix(prefix) => by_prefix(&prefix.as_bytes()[..]),
             FindQuery::Protector(protector) => by_prefix(&protector.as_bytes()[..]),

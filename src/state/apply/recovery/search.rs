@@ -22,10 +22,12 @@ pub(in crate::apply) fn update_search_index(
     if old.as_ref().zip(new).is_some_and(|(old, new)| old.search_texts().eq(new.search_texts())) {
         return Ok(());
     }
+
     let [before, after] = [old.as_deref(), new].map(|device| -> BTreeSet<Claim> {
         let texts = device.into_iter().flat_map(Device::search_texts);
         texts.map(|text| Claim::search(text.as_str())).collect()
     });
+
     for claim in before.difference(&after) {
         txn.remove(Table::Claims, &keys::claim(*claim, id))?;
     }
@@ -60,20 +62,24 @@ impl Batch<'_> {
         scope: &DeviceScope,
     ) -> Result<bool, StoreError> {
         let share = MAX_REPLY_KEYS / (matches.len() + usize::from(!keys.is_empty())).max(1);
-        let (mut added, mut truncated) = (Vec::new(), false);
-        for one in matches {
-            let records = merge_family(&self.txn, one.device.id)?;
-            let (mut found, more) =
-                summaries_of_records(&self.txn, &records, one.volume, share, scope)?;
-            found.retain(|key| !added.contains(key));
+        let mut added = Vec::new();
+        let mut truncated = false;
+
+        for matched in matches {
+            let records = merge_family(&self.txn, matched.device.id)?;
+            let (mut summaries, more) =
+                summaries_of_records(&self.txn, &records, matched.volume, share, scope)?;
+            summaries.retain(|key| !added.contains(key));
             // A re-imaged device also has the keys of its wiped disks. The likeliest key is first.
-            found.sort_by_key(|key| (key.volume_gone, !key.status.is_current()));
-            added.extend(found);
+            summaries.sort_by_key(|key| (key.volume_gone, !key.status.is_current()));
+            added.extend(summaries);
             truncated |= more;
         }
+
         let room = MAX_REPLY_KEYS.saturating_sub(added.len());
         truncated |= keys.len() > room;
         keys.truncate(room);
+
         added.retain(|key| !keys.contains(key));
         keys.extend(added);
         Ok(truncated)

@@ -14,7 +14,7 @@ impl Batch<'_> {
     pub(in crate::apply) fn disclose_own(
         &mut self,
         context: &Context<'_>,
-        own: &DiscloseOwn,
+        disclose: &DiscloseOwn,
     ) -> RuleResult<Accepted> {
         let person = &context.command.actor;
         if !matches!(person, Actor::Oidc(_)) {
@@ -24,35 +24,41 @@ impl Batch<'_> {
         if self.meta.sealed {
             return Err(Rejection::Sealed.into());
         }
+
         let repeated = match self.earlier_request(context)? {
             Some(request) => Some(self.previously_disclosed_keys(&request)?),
             None => None,
         };
         let user = SelfServiceUser {
-            accounts: &own.accounts,
-            excluded_groups: &own.without,
-            domains: &trusted_user_domains_from(&self.txn, &own.domains)?,
+            accounts: &disclose.accounts,
+            excluded_groups: &disclose.without,
+            domains: &trusted_user_domains_from(&self.txn, &disclose.domains)?,
             now: self.meta.time,
         };
+
         let key = match &repeated {
-            Some((at, _)) => key_record(&self.txn, own.protector, at.version)?,
-            None => user.requested_key(&self.txn, own.protector)?,
+            Some((at, _)) => key_record(&self.txn, disclose.protector, at.version)?,
+            None => user.requested_key(&self.txn, disclose.protector)?,
         };
         let key = key.ok_or(Rejection::UnknownKey)?;
-        let (device, is_repeated) = (self.device_of(&key)?, repeated.is_some());
+        let device = self.device_of(&key)?;
+        let is_repeated = repeated.is_some();
         let others = match repeated {
             Some((_, others)) => others,
             None => BootLayout::of(&key, &device).other_keys(&self.txn)?,
         };
+
         let mut keys = Vec::new();
         for (key, account) in user.obtainable(&self.txn, &key, &others)? {
-            let (reason, user) = (Some(own.reason.clone()), Some(account.clone()));
+            let reason = Some(disclose.reason.clone());
+            let user = Some(account.clone());
             let audit_fields = AuditFields { reason, user, ..AuditFields::default() }.for_key(&key);
             keys.push((key, audit_fields));
         }
         if keys.is_empty() {
             return Err(Rejection::UnknownKey.into());
         }
+
         if !is_repeated && self.active_mass_recovery().is_none() {
             let charge = self.charge_self_service(context)?;
             self.write_charge(&charge)?;

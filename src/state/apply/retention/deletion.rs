@@ -26,6 +26,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
+
         if let Some(blocker) = deletion_blocker(&self.txn, device)? {
             return Err(blocker.into());
         }
@@ -40,11 +41,12 @@ impl Batch<'_> {
             self.meta.waiting_day_began = self.meta.time;
         }
         self.meta.deletions += 1;
+
         let administrators = [&context.command.actor].into_iter().chain(context.approver);
         let deletion = Deletion {
             device,
             administrators: administrators.cloned().collect(),
-            certificate: context.command.certificate.map(|shown| shown.fingerprint),
+            certificate: context.command.certificate.map(|certificate| certificate.fingerprint),
             reason: reason.clone(),
             scheduled_at: self.meta.time,
             due_day: self.meta.waiting_days + u64::from(limits::DELETION_WAIT_DAYS),
@@ -56,6 +58,7 @@ impl Batch<'_> {
             .with_reason(reason);
         let audit_fields = (device, details).into();
         self.record(context, AuditAction::DeletionSchedule, AuditOutcome::Ok, audit_fields);
+
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
@@ -68,6 +71,7 @@ impl Batch<'_> {
             self.meta.waiting_days += 1;
             self.meta.waiting_day_began = self.meta.time;
         }
+
         has_passed
     }
 
@@ -80,6 +84,7 @@ impl Batch<'_> {
     ) -> RuleResult<bool> {
         let Some(deletion) = deletion_from(&self.txn, device)? else { return Ok(false) };
         let now = context.command.time;
+
         if let Some(cause) = cancellation_cause_from(&self.txn, &deletion)? {
             self.cancel(context, device, cause)?;
         } else if !deletion.is_due(&self.meta, now) {
@@ -87,6 +92,7 @@ impl Batch<'_> {
         } else if self.delete_next_records(context, device)? {
             self.unschedule(device)?;
         }
+
         Ok(true)
     }
 
@@ -99,6 +105,7 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
+
         deletion_from(&self.txn, device)?.ok_or(Rejection::NoDeletion)?;
         self.cancel(context, device, cause(AuditCode::Cancelled))?;
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
@@ -117,19 +124,21 @@ impl Batch<'_> {
                 self.retain_key(context, key.device, AuditCode::KeyDisclosed)?;
             }
         }
+
         if self.meta.deletions == 0 {
             return Ok(());
         }
+
         let body = &context.command.body;
-        let named = || body.audit_fields().device.into_iter().collect();
+        let named_devices = || body.audit_fields().device.into_iter().collect();
         let (devices, code): (Vec<DeviceId>, _) = match (body, accepted) {
             (_, Accepted::Held(_)) => return Ok(()),
             (_, Accepted::Disclosed { keys, .. }) => {
                 (keys.iter().map(|key| key.device).collect(), AuditCode::KeyDisclosed)
             }
-            (_, Accepted::Escrowed(_)) => (named(), AuditCode::KeyEscrowed),
+            (_, Accepted::Escrowed(_)) => (named_devices(), AuditCode::KeyEscrowed),
             (_, Accepted::Reported { .. } | Accepted::Enrolled(_)) => {
-                (named(), AuditCode::CheckedIn)
+                (named_devices(), AuditCode::CheckedIn)
             }
             (CommandBody::ImportKeys(keys), _) => {
                 (keys.iter().map(|key| key.device).collect(), AuditCode::KeyImported)
@@ -137,12 +146,13 @@ impl Batch<'_> {
             (CommandBody::AmendImports { keys, .. }, _) => {
                 (crate::ImportAmendment::devices(keys), AuditCode::KeyImported)
             }
-            (CommandBody::ChangeDeviceState(_), _) => (named(), AuditCode::StateChanged),
+            (CommandBody::ChangeDeviceState(_), _) => (named_devices(), AuditCode::StateChanged),
             (CommandBody::MergeDevice { old, new, .. }, _) => {
                 (vec![*old, *new], AuditCode::DeviceMerged)
             }
             _ => return Ok(()),
         };
+
         for id in devices {
             for record in self.with_merge_targets(id)? {
                 if deletion_from(&self.txn, record.id)?.is_some() {
@@ -150,6 +160,7 @@ impl Batch<'_> {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -172,13 +183,15 @@ impl Batch<'_> {
     /// Returns a device and the records into which it is merged. They are read from the cache,
     /// because the transaction may lack an earlier change of the same batch.
     fn with_merge_targets(&mut self, id: DeviceId) -> Result<Vec<Arc<Device>>, StoreError> {
-        let (mut found, mut next) = (Vec::new(), Some(id));
-        while let Some(id) = next.filter(|_| found.len() < limits::MAX_MERGED_DEVICES) {
+        let mut records = Vec::new();
+        let mut next = Some(id);
+        while let Some(id) = next.filter(|_| records.len() < limits::MAX_MERGED_DEVICES) {
             let Some(record) = self.device(id)? else { break };
             next = record.merged_into;
-            found.push(record);
+            records.push(record);
         }
-        Ok(found)
+
+        Ok(records)
     }
 
     /// Discards the proposal to delete a device whose keys have changed. Its approval would
@@ -189,11 +202,10 @@ impl Batch<'_> {
         id: DeviceId,
         code: AuditCode,
     ) -> Result<(), StoreError> {
-        self.void_changes(
-            context,
-            code,
-            |old| matches!(old.body, CommandBody::DeleteDevice { device, .. } if device == id),
-        )?;
+        self.void_changes(context, code, |change| {
+            let body = &change.body;
+            matches!(body, CommandBody::DeleteDevice { device, .. } if *device == id)
+        })?;
         Ok(())
     }
 
@@ -203,8 +215,8 @@ impl Batch<'_> {
         code: AuditCode,
     ) -> Result<(), StoreError> {
         let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
-        let all = deletions_from(&self.txn, None, limit)?;
-        all.iter().try_for_each(|one| self.cancel(context, one.device, cause(code)))
+        let deletions = deletions_from(&self.txn, None, limit)?;
+        deletions.iter().try_for_each(|deletion| self.cancel(context, deletion.device, cause(code)))
     }
 
     fn cancel(

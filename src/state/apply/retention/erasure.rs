@@ -30,31 +30,39 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::EraseUsers)? {
             return Ok(accepted);
         }
+
         if erase.person.user.domain().is_empty()
             && user_domains_from(&self.txn)?.is_bare_name_ambiguous()
         {
             return Err(Rejection::AmbiguousUser.into());
         }
+
         // An erasure is for people who have left. It must not hide what current staff have done.
         let requester = credentials_from(&self.txn, &context.command.actor)?;
-        let own = erase.person.logins.iter().find(|login| requester.contains(login));
-        if let Some(login) = own.or(credential_with_role(&self.txn, &erase.person)?) {
+        let own_login = erase.person.logins.iter().find(|login| requester.contains(login));
+        if let Some(login) = own_login.or(credential_with_role(&self.txn, &erase.person)?) {
             return Err(Rejection::LoginInUse(login.clone()).into());
         }
+
         let stored = erasures_from(&self.txn)?;
         // Pending erasures count too, so that none is discarded for lack of room after its wait.
         let mut pending = self.pending_changes()?;
-        pending.retain(|one| matches!(&one.command.body, CommandBody::EraseUser(other) if other.person != erase.person));
-        let open =
-            pending.len() + stored.iter().filter(|one| one.stage != ErasureStage::Finished).count();
+        pending.retain(|change| {
+            let body = &change.command.body;
+            matches!(body, CommandBody::EraseUser(other) if other.person != erase.person)
+        });
+        let unfinished = stored.iter().filter(|erasure| erasure.stage != ErasureStage::Finished);
+        let open = pending.len() + unfinished.count();
         if open >= limits::MAX_ERASURES {
             return Err(Rejection::TooManyErasures(open).into());
         }
+
         // Erasures finish in order, so the oldest of a full list has finished.
         let displaced = stored.first().filter(|_| stored.len() >= limits::MAX_ERASURES);
         if let Some(approver) = context.approver {
             self.check_not_subject(approver, &erase.person)?;
         }
+
         if let Some(oldest) = displaced {
             self.txn.remove(Table::Controls, &keys::erasure(oldest.number))?;
         }
@@ -69,6 +77,7 @@ impl Batch<'_> {
             begun_at: self.meta.time,
             finished_at: Timestamp::default(),
         })?;
+
         self.finish_change(context, true)
     }
 
@@ -80,6 +89,7 @@ impl Batch<'_> {
             name.parse()
                 .is_ok_and(|user: User| user.name().eq_ignore_ascii_case(person.user.name()))
         };
+
         for credential in credentials_from(&self.txn, approver)? {
             let login = known_login_from(&self.txn, &credential)?.unwrap_or_default();
             if person.logins.contains(&credential)
@@ -90,9 +100,10 @@ impl Batch<'_> {
                 return Err(Rejection::ErasureOfApprover.into());
             }
         }
+
         // Whether a login holds a certificate of the subject follows from that certificate's link,
         // which a person who has left may never have had. Only the approver's link is required.
-        let mut logins = person.logins.iter().filter(|one| matches!(one, Actor::Oidc(_)));
+        let mut logins = person.logins.iter().filter(|login| matches!(login, Actor::Oidc(_)));
         logins.try_for_each(|login| self.check_two_people(approver, login))
     }
 
@@ -104,11 +115,14 @@ impl Batch<'_> {
         feeds: &BTreeSet<Destination>,
     ) -> RuleResult<Accepted> {
         require_node(context)?;
+
         let due = due_erasure_from(&self.txn, feeds)?;
-        let Some((person, mut erasure)) = due.and_then(|one| Some((one.person.clone()?, one)))
+        let Some((person, mut erasure)) =
+            due.and_then(|erasure| Some((erasure.person.clone()?, erasure)))
         else {
             return Ok(Accepted::Done { changed: false });
         };
+
         match erasure.stage {
             ErasureStage::Devices => {
                 if self.erase_user_outside_audit_log(&person.user)? {
@@ -120,6 +134,7 @@ impl Batch<'_> {
                 self.erase_audit_records(context, &mut erasure, &person)?;
             }
         }
+
         self.put_erasure(&erasure)?;
         Ok(Accepted::Done { changed: true })
     }
@@ -137,14 +152,17 @@ impl Batch<'_> {
             self.txn.remove(Table::Tallies, &keys::login_attempts(login))?;
             self.end_sessions_of(login)?;
         }
+
         let domains = user_domains_from(&self.txn)?;
         for change in self.pending_changes()? {
             let AuditFields { user, details, .. } = change.command.body.audit_fields();
-            let mut all = vec![details];
+            let mut all_details = vec![details];
             if let CommandBody::EditSettings(edits) = &change.command.body {
                 // The audit fields of the command have the settings' names, but not their values.
-                all.extend(Settings::default().describe_changes(&Settings::default().with(edits)));
+                all_details
+                    .extend(Settings::default().describe_changes(&Settings::default().with(edits)));
             }
+
             let mut users = vec![user.as_ref()];
             if let CommandBody::AmendImports { keys, .. } = &change.command.body {
                 users.extend(keys.iter().map(|key| key.user.as_ref()));
@@ -152,11 +170,15 @@ impl Batch<'_> {
             if let CommandBody::AssignKeys(rows) = &change.command.body {
                 users.extend(rows.iter().map(|row| Some(&row.user)));
             }
-            let is_named = |user| all.iter().any(|one| person.is_named_by(user, one, &domains));
+
+            let is_named = |user| {
+                all_details.iter().any(|details| person.is_named_by(user, details, &domains))
+            };
             if users.into_iter().any(is_named) {
                 self.void_change(context, &change, AuditCode::UserErased)?;
             }
         }
+
         Ok(())
     }
 
@@ -169,16 +191,20 @@ impl Batch<'_> {
         person: &DataSubject,
     ) -> Result<(), StoreError> {
         let rules = ErasureRules::read(&self.txn, &self.meta, person)?;
-        let by = self.meta.audit.sequence + 1;
-        let (mut parts, mut matched) = (ErasedParts::default(), 0);
+        let erased_by = self.meta.audit.sequence + 1;
+        let mut parts = ErasedParts::default();
+        let mut matched = 0;
+
         let page = self.next_page(erasure)?;
         if page.is_empty() {
             erasure.read = erasure.number;
         }
+
         for mut record in page {
             if matched == limits::MAX_RECORDS_ERASED_PER_STEP {
                 break;
             }
+
             erasure.read = record.sequence;
             let Some(effect) = rules.decide(&self.txn, &record)? else { continue };
             matched += 1;
@@ -187,17 +213,19 @@ impl Batch<'_> {
             if !effect.erases_caller && !effect.erases_subject {
                 continue;
             }
+
             if effect.erases_caller {
-                record.erase(PersonalPart::Caller, by);
+                record.erase(PersonalPart::Caller, erased_by);
                 parts.callers.push(record.sequence);
             }
             if effect.erases_subject {
-                record.erase(PersonalPart::Subject, by);
+                record.erase(PersonalPart::Subject, erased_by);
                 parts.subjects.push(record.sequence);
             }
             self.txn.put(Table::Audit, &keys::sequence(record.sequence), codec::encode(&record))?;
             erasure.erased = erasure.erased.saturating_add(1);
         }
+
         let details = if erasure.read >= erasure.number {
             self.finish_erasure(erasure, person)?
         } else if parts == ErasedParts::default() {
@@ -205,6 +233,7 @@ impl Batch<'_> {
         } else {
             AuditDetails::of(Detail::Erasure, erasure.number)
         };
+
         let fields = AuditFields { details, erased: parts, ..AuditFields::default() };
         self.record(context, AuditAction::Erasure, AuditOutcome::Ok, fields);
         Ok(())
@@ -229,10 +258,14 @@ impl Batch<'_> {
                 }
             }
         }
+
         erasure.person = None;
-        (erasure.stage, erasure.finished_at) = (ErasureStage::Finished, self.meta.time);
+        erasure.stage = ErasureStage::Finished;
+        erasure.finished_at = self.meta.time;
+
         let (table, key) = Table::PURGE_MARKER;
         self.txn.put(table, &Bytes::from_static(key), keys::sequence(erasure.number))?;
+
         let Erasure { number, erased, held, privileged, .. } = *erasure;
         Ok(AuditDetails::of(Detail::Erasure, number)
             .with(Detail::ErasedRecords, erased)

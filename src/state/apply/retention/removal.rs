@@ -28,26 +28,31 @@ impl Batch<'_> {
     ) -> Result<bool, StoreError> {
         // This comes first, because the heirs of an archived volume are unknown without it.
         self.bequeath_user_restrictions(id)?;
+
         let Some(device) = device_from(&self.txn, id)? else { return Ok(true) };
         let mut records = with_merged(&self.txn, device)?;
         let mut deleted = BTreeSet::new();
         for record in &mut records {
             self.delete_keys(context, record, &mut deleted)?;
         }
+
         for approval in all_approvals(&self.txn)? {
             if approval.keys().any(|key| deleted.contains(&key)) {
                 self.txn.remove(Table::Approvals, &keys::approval(approval.id))?;
                 self.meta.approvals_kept = self.meta.approvals_kept.saturating_sub(1);
             }
         }
+
         // A step that has used its whole budget may have left something.
         if deleted.len() == limits::MAX_DELETED_RECORDS {
             records.into_iter().for_each(|record| drop(self.put_device(record)));
             return Ok(false);
         }
+
         for record in &records {
             self.delete_device_record(context, record)?;
         }
+
         let (table, marker) = Table::PURGE_MARKER;
         self.txn.put(table, &marker.into(), keys::sequence(self.meta.audit.sequence))?;
         Ok(true)
@@ -60,17 +65,22 @@ impl Batch<'_> {
         device: &mut Device,
         deleted: &mut BTreeSet<KeyRef>,
     ) -> Result<(), StoreError> {
-        let left = |deleted: &BTreeSet<KeyRef>| limits::MAX_DELETED_RECORDS - deleted.len();
-        for protector in imports_from(&self.txn, device.id, None, left(deleted))? {
-            let at = KeyRef { protector, version: KeyVersion::IMPORTED };
-            let key = self.delete_key(context, at)?;
+        let remaining = |deleted: &BTreeSet<KeyRef>| limits::MAX_DELETED_RECORDS - deleted.len();
+        for protector in imports_from(&self.txn, device.id, None, remaining(deleted))? {
+            let key_ref = KeyRef { protector, version: KeyVersion::IMPORTED };
+            let key = self.delete_key(context, key_ref)?;
             self.unassign_key(&key)?;
             self.txn.remove(Table::Imports, &keys::import(device.id, protector))?;
-            deleted.insert(at);
+            deleted.insert(key_ref);
         }
+
         self.delete_key_list(context, &mut device.foreign_key, deleted)?;
-        let archived =
-            self.txn.range(Table::ArchivedVolumes, device.id.as_bytes(), &[], left(deleted))?;
+        let archived = self.txn.range(
+            Table::ArchivedVolumes,
+            device.id.as_bytes(),
+            &[],
+            remaining(deleted),
+        )?;
         for mut volume in decode_records::<Volume>(Table::ArchivedVolumes, &archived)? {
             self.delete_key_list(context, &mut volume.key, deleted)?;
             let key = keys::archived_volume(device.id, volume.id);
@@ -81,6 +91,7 @@ impl Batch<'_> {
                 self.release_volume(device, volume.id)?;
             }
         }
+
         device
             .volumes
             .iter_mut()
@@ -94,34 +105,40 @@ impl Batch<'_> {
         newest: &mut Option<KeyRef>,
         deleted: &mut BTreeSet<KeyRef>,
     ) -> Result<(), StoreError> {
-        while let Some(at) = newest.filter(|_| deleted.len() < limits::MAX_DELETED_RECORDS) {
-            *newest = self.delete_key(context, at)?.previous;
-            deleted.insert(at);
+        while let Some(key_ref) = newest.filter(|_| deleted.len() < limits::MAX_DELETED_RECORDS) {
+            *newest = self.delete_key(context, key_ref)?.previous;
+            deleted.insert(key_ref);
         }
         Ok(())
     }
 
     /// Replaces one key version with an audit record and a tombstone, and returns the key's record.
-    fn delete_key(&mut self, context: &Context<'_>, at: KeyRef) -> Result<KeyRecord, StoreError> {
-        let key = referenced_key(&self.txn, at)?;
+    fn delete_key(
+        &mut self,
+        context: &Context<'_>,
+        key_ref: KeyRef,
+    ) -> Result<KeyRecord, StoreError> {
+        let key = referenced_key(&self.txn, key_ref)?;
         let audit_fields = AuditFields {
             device: Some(key.device),
             volume: Some(key.volume),
-            protector: Some(at.protector),
-            version: at.version,
+            protector: Some(key_ref.protector),
+            version: key_ref.version,
             ..AuditFields::default()
         };
         self.record(context, AuditAction::KeyDelete, AuditOutcome::Ok, audit_fields);
+
         let tombstone = DeletedKey {
-            protector: at.protector,
+            protector: key_ref.protector,
             deleted_at: self.meta.time,
             audit_sequence: self.meta.audit.sequence,
             groups: key_scope(&self.txn, &key)?,
         };
-        let id = keys::deleted_key(at.protector);
+        let id = keys::deleted_key(key_ref.protector);
         self.txn.put(Table::DeletedKeys, &id, codec::encode(&tombstone))?;
-        self.txn.remove(Table::Keys, &keys::key(at))?;
-        self.txn.remove(Table::Packages, &keys::key(at))?;
+
+        self.txn.remove(Table::Keys, &keys::key(key_ref))?;
+        self.txn.remove(Table::Packages, &keys::key(key_ref))?;
         self.meta.keys_deleted += 1;
         Ok(key)
     }
@@ -133,9 +150,11 @@ impl Batch<'_> {
         context: &Context<'_>,
         device: &Device,
     ) -> Result<(), StoreError> {
-        let (id, key) = (device.id, keys::device(device.id));
+        let id = device.id;
+        let key = keys::device(device.id);
         let audit_fields = AuditFields { device: Some(id), ..AuditFields::default() };
         self.record(context, AuditAction::DeviceDelete, AuditOutcome::Ok, audit_fields);
+
         self.release_volume_keys(device)?;
         for volume in &device.volumes {
             self.release_volume(device, volume.id)?;
@@ -150,10 +169,12 @@ impl Batch<'_> {
         if device.lost.is_some() {
             self.txn.remove(Table::MarkedDevices, &keys::marked_device(MarkKind::Lost, id))?;
         }
+
         self.delete_inheritances(device)?;
         self.delete_placement(id)?;
         update_search_index(&mut self.txn, id, None)?;
         self.devices.remove(&id);
+
         [
             Table::Bindings,
             Table::Enrolments,

@@ -25,7 +25,11 @@ impl Batch<'_> {
     pub(super) fn erase_user_outside_audit_log(&mut self, user: &User) -> Result<bool, StoreError> {
         let cursor_key = Bytes::from_static(keys::USER_ERASURE_CURSOR);
         let cursor = self.txn.get(Table::Controls, &cursor_key)?.unwrap_or_default();
-        let (tag, mut from) = cursor.split_first().map_or((None, &[][..]), |(a, b)| (Some(*a), b));
+        let (tag, mut from) = match cursor.split_first() {
+            Some((tag, key)) => (Some(*tag), key),
+            None => (None, &[][..]),
+        };
+
         let domains = user_domains_from(&self.txn)?;
         let mut budget = SCAN_RECORDS;
         let is_done = |table: &Table| tag.is_some_and(|tag| tag != table.tag());
@@ -37,6 +41,7 @@ impl Batch<'_> {
                     self.erase_from_record(table, record, user, &domains)?;
                 }
             }
+
             budget = budget.saturating_sub(records.len());
             if let Some((last, _)) = records.last().filter(|_| budget == 0) {
                 let cursor = [&[table.tag()][..], &key_successor(last)].concat();
@@ -44,6 +49,7 @@ impl Batch<'_> {
                 return Ok(false);
             }
         }
+
         self.txn.remove(Table::Controls, &cursor_key)?;
         Ok(true)
     }
@@ -63,7 +69,7 @@ impl Batch<'_> {
             Table::Devices => {
                 let mut device: Device = decode(table, record)?;
                 if !self.is_held(device.id)? {
-                    let main = device.main_users().iter().filter(|one| is_other(one)).count();
+                    let main = device.main_users().iter().filter(|name| is_other(name)).count();
                     device.users.retain(is_other);
                     let occasional = device.users.len().saturating_sub(main);
                     device.occasional_users = u32::try_from(occasional).unwrap_or(u32::MAX);
@@ -80,7 +86,11 @@ impl Batch<'_> {
             Table::RemovedUsers => self.erase_from_removed_users(record, is_other)?,
             Table::Exemptions => {
                 let exemption: ExemptionRecord = decode(table, record)?;
-                if exemption.device.map(|id| self.is_held(id)).transpose()? != Some(true) {
+                let is_held = match exemption.device {
+                    Some(device) => self.is_held(device)?,
+                    None => false,
+                };
+                if !is_held {
                     self.remove_exemption(&exemption)?;
                 }
             }
@@ -101,13 +111,15 @@ impl Batch<'_> {
         if self.is_held(device)? {
             return Ok(());
         }
-        let mut new: DeviceClaims = decode(Table::DeviceClaims, record)?;
-        new.users.erase(user, domains, self.meta.time);
+
+        let mut claims: DeviceClaims = decode(Table::DeviceClaims, record)?;
+        claims.users.erase(user, domains, self.meta.time);
         // A retired device sends no more reports, so its hashes would never expire.
         if self.device(device)?.is_none_or(|device| device.retired.is_some() || device.is_shared) {
-            new.users.erased_names.clear();
+            claims.users.erased_names.clear();
         }
-        self.put_claims(device, &new)?;
+
+        self.put_claims(device, &claims)?;
         self.refresh_shown_users(device)
     }
 
@@ -121,8 +133,9 @@ impl Batch<'_> {
         if self.is_held(device)? {
             return Ok(());
         }
+
         let mut removed: RemovedUsers = decode(table, record)?;
-        removed.entries.retain(|one| is_other(&one.user));
+        removed.entries.retain(|entry| is_other(&entry.user));
         self.txn.put(table, &record.0, codec::encode(&removed))
     }
 
@@ -131,7 +144,9 @@ impl Batch<'_> {
         if self.is_held(approval.device)? {
             return Ok(());
         }
-        (approval.user, approval.ticket) = (None, Text::default());
+
+        approval.user = None;
+        approval.ticket = Text::default();
         approval.reason = approval.reason.with_erased_text();
         if let Some(decision) = &mut approval.decision {
             decision.reason = Text::default();

@@ -22,18 +22,18 @@ pub fn has_two_administrators(store: &impl Store) -> Result<bool, StoreError> {
 pub(crate) fn administrator_certificates(
     source: &impl Source,
 ) -> Result<BTreeSet<Actor>, StoreError> {
-    let mut found = BTreeSet::new();
+    let mut certificates = BTreeSet::new();
     for grant in grants_from(source, &[])? {
         if grant.role == Role::Administrator
             && let Some(grantee) = grant.grantee.credential()
             && denied_by(source, &grantee, None)?.is_none()
         {
-            found.extend(credentials_from(source, &grantee)?);
+            certificates.extend(credentials_from(source, &grantee)?);
         }
     }
 
-    found.retain(|credential| matches!(credential, Actor::Operator(_)));
-    Ok(found)
+    certificates.retain(|credential| matches!(credential, Actor::Operator(_)));
+    Ok(certificates)
 }
 
 /// The valid tokens whose creator is denied or is no longer an administrator, ordered by id.
@@ -55,24 +55,26 @@ pub fn orphaned_tokens(store: &impl Store, now: Timestamp) -> Result<OrphanedTok
         if let Some(verdict) = verdicts.get(&credential) {
             return Ok(*verdict);
         }
+
         let verdict = has_lost_access(store, creator, certificate)?;
         verdicts.insert(credential, verdict);
         Ok(verdict)
     };
 
-    let mut found = OrphanedTokens::default();
+    let mut orphaned = OrphanedTokens::default();
     for token in service_tokens(store)? {
         if now < token.expires_at && is_orphaned(&token.issued_by, token.certificate)? {
-            found.service.push(token);
+            orphaned.service.push(token);
         }
     }
 
     for token in all_tokens(store)? {
         if token.admits(now).is_ok() && is_orphaned(&token.issued_by, token.certificate)? {
-            found.enrolment.push(token);
+            orphaned.enrolment.push(token);
         }
     }
-    Ok(found)
+
+    Ok(orphaned)
 }
 
 /// Returns whether the certificate that created a token is denied, or whether its creator can no
@@ -92,5 +94,6 @@ fn has_lost_access(
             return Ok(false);
         }
     }
+
     Ok(true)
 }

@@ -56,28 +56,31 @@ pub fn credentials(
     after: Option<&Actor>,
     limit: usize,
 ) -> Result<Vec<CredentialStatus>, StoreError> {
-    let mut found = configured_credentials(store)?;
+    let mut selected = configured_credentials(store)?;
     match filter {
         CredentialFilter::Staff => {
             let groups = granted_groups(store)?;
             for member in group_members(store)? {
                 let login = known_login_from(store, &member)?.unwrap_or_default();
-                found.extend((!login.groups.is_disjoint(&groups)).then_some(member));
+                if !login.groups.is_disjoint(&groups) {
+                    selected.insert(member);
+                }
             }
         }
         CredentialFilter::Containing(text) => {
             let text = text.to_lowercase();
             let has_text = |name: &str| name.to_lowercase().contains(&text);
-            found.retain(|actor| has_text(&actor.to_string()));
-            found.extend(select_logins(store, |actor, login| {
+            selected.retain(|actor| has_text(&actor.to_string()));
+            selected.extend(select_logins(store, |actor, login| {
                 has_text(login.display_name.as_str()) || has_text(&actor.to_string())
             })?);
         }
-        CredentialFilter::Only(listed) => found.clone_from(listed),
-        CredentialFilter::WithoutRole => found = newest_logins_without_role(store)?,
+        CredentialFilter::Only(listed) => selected.clone_from(listed),
+        CredentialFilter::WithoutRole => selected = newest_logins_without_role(store)?,
     }
+
     let needs_links = StateMeta::load(store)?.mode.is_two_person() && has_login(store)?;
-    let page = found.into_iter().filter(|actor| Some(actor) > after).take(limit);
+    let page = selected.into_iter().filter(|actor| Some(actor) > after).take(limit);
     page.map(|identity| {
         let is_certificate = matches!(identity, Actor::Operator(_));
         Ok(CredentialStatus {
@@ -93,7 +96,9 @@ pub fn credentials(
 }
 
 fn newest_logins_without_role(store: &impl Store) -> Result<BTreeSet<Actor>, StoreError> {
-    let (configured, groups) = (configured_credentials(store)?, granted_groups(store)?);
+    let configured = configured_credentials(store)?;
+    let groups = granted_groups(store)?;
+
     let mut newest = BTreeSet::new();
     visit_logins(store, |actor, login| {
         let is_staff = configured.contains(&actor) || !login.groups.is_disjoint(&groups);
@@ -105,6 +110,7 @@ fn newest_logins_without_role(store: &impl Store) -> Result<BTreeSet<Actor>, Sto
         }
         Ok(())
     })?;
+
     Ok(newest.into_iter().map(|(_, actor)| actor).collect())
 }
 
@@ -115,13 +121,16 @@ pub(super) fn is_listed_as_denied(store: &impl Store, actor: &Actor) -> Result<b
 /// Returns the credentials that have a grant of their own or a link.
 pub(super) fn configured_credentials(store: &impl Store) -> Result<BTreeSet<Actor>, StoreError> {
     let grants = grants_from(store, &[])?;
-    let mut found: BTreeSet<_> = grants.iter().filter_map(|one| one.grantee.credential()).collect();
+    let mut credentials: BTreeSet<_> =
+        grants.iter().filter_map(|grant| grant.grantee.credential()).collect();
+
     let mut from = Vec::new();
     loop {
         let records = store.scan(Table::Controls, keys::PERSON_PREFIX, &from, SCAN_RECORDS)?;
-        let Some((last, _)) = records.last() else { return Ok(found) };
+        let Some((last, _)) = records.last() else { return Ok(credentials) };
         from = key_successor(last);
+
         let people: Vec<Person> = decode_records(Table::Controls, &records)?;
-        found.extend(people.into_iter().flat_map(|person| person.credentials));
+        credentials.extend(people.into_iter().flat_map(|person| person.credentials));
     }
 }

@@ -28,10 +28,12 @@ pub(crate) fn denied_by(
             return Ok(Some(DenialSubject::Identity(credential)));
         }
     }
+
     let Some(PresentedCertificate { fingerprint, agent_ca }) = certificate else { return Ok(None) };
     if source.value(Table::Denials, &keys::denied_certificate(&fingerprint))?.is_some() {
         return Ok(Some(DenialSubject::Certificate(fingerprint)));
     }
+
     let Some(agent_ca) = agent_ca else { return Ok(None) };
     Ok(agent_ca_withdrawn(source, agent_ca)?.then_some(DenialSubject::AgentCa(agent_ca)))
 }

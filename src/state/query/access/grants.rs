@@ -46,8 +46,8 @@ pub fn login_name(store: &impl Store, actor: &Actor) -> Result<Text, StoreError>
     }
 
     let grants = applicable_grants(store, actor, &LoginClaims::default())?.into_iter();
-    let own = grants.filter(|grant| grant.grantee.credential().as_ref() == Some(actor));
-    Ok(own.map(|grant| grant.name).max().unwrap_or_default())
+    let own_grants = grants.filter(|grant| grant.grantee.credential().as_ref() == Some(actor));
+    Ok(own_grants.map(|grant| grant.name).max().unwrap_or_default())
 }
 
 /// Returns the grants from which a caller has their roles.
@@ -66,15 +66,18 @@ pub(crate) fn applicable_grants(
     {
         return Ok(Vec::new());
     }
+
     let is_login = matches!(actor, Actor::Oidc(_));
     let credentials = credentials_from(source, actor)?;
     let groups = claims.groups.iter().filter(|_| is_login).cloned().map(Grantee::Group);
-    let mut found = Vec::new();
+
+    let mut grants = Vec::new();
     for grantee in credentials.iter().filter_map(Grantee::of).chain(groups) {
-        found.extend(grants_from(source, &keys::grants_of(&grantee))?);
+        grants.extend(grants_from(source, &keys::grants_of(&grantee))?);
     }
-    found.retain(|grant| !(is_login && grant.role == Role::DataMigration));
-    Ok(found)
+
+    grants.retain(|grant| !(is_login && grant.role == Role::DataMigration));
+    Ok(grants)
 }
 
 /// Returns the grants of a credential that is not the caller. A login has the groups with which it
@@ -103,6 +106,7 @@ pub fn granted_groups(store: &impl Store) -> Result<BTreeSet<ProviderGroup>, Sto
         Grantee::Group(group) => Some(group),
         Grantee::Operator(_) | Grantee::Login(_) | Grantee::Service(_) => None,
     };
+
     let grants = grants_from(store, Grantee::GROUP_PREFIX.as_bytes())?;
     Ok(grants.into_iter().filter_map(group).collect())
 }
@@ -121,14 +125,14 @@ pub fn grants(
 
 /// Returns all grants whose record keys start with `prefix`.
 pub(crate) fn grants_from(source: &impl Source, prefix: &[u8]) -> Result<Vec<Grant>, StoreError> {
-    let mut found = Vec::new();
+    let mut grants = Vec::new();
     let mut from = Vec::new();
     loop {
         let records = source.range(Table::Grants, prefix, &from, SCAN_RECORDS)?;
-        found.extend(decode_records::<Grant>(Table::Grants, &records)?);
+        grants.extend(decode_records::<Grant>(Table::Grants, &records)?);
         match records.last() {
             Some((key, _)) if records.len() == SCAN_RECORDS => from = key_successor(key),
-            _ => return Ok(found),
+            _ => return Ok(grants),
         }
     }
 }

@@ -43,7 +43,8 @@ pub(crate) fn is_linked_from(
 ) -> Result<bool, StoreError> {
     let Some(person) = person_from(source, certificate)? else { return Ok(false) };
     let settings = settings_from(source, &[SettingGroup::Login])?;
-    let is_current = |one| is_current_login(&settings, one);
+
+    let is_current = |credential| is_current_login(&settings, credential);
     let logins: Vec<bool> = person.credentials.iter().filter_map(is_current).collect();
     Ok(person.provider == settings.provider_digest()
         && (logins.is_empty() || logins.contains(&true)))
@@ -72,6 +73,7 @@ pub(crate) fn has_two_people(
             }
         }
     }
+
     Ok(false)
 }
 
@@ -86,11 +88,13 @@ pub(crate) fn two_people_refusal(
     if credentials_from(source, first)?.contains(second) {
         return Ok(Some(Rejection::SecondPersonRequired));
     }
+
     let certificate = match (first, second) {
         (Actor::Operator(_), Actor::Oidc(_)) => first,
         (Actor::Oidc(_), Actor::Operator(_)) => second,
         _ => return Ok(None),
     };
+
     let is_linked = is_linked_from(source, certificate)?;
     Ok((!is_linked).then(|| Rejection::CertificateNotLinked(certificate.clone())))
 }
@@ -118,12 +122,14 @@ pub(in crate::query) fn select_logins(
     store: &impl Store,
     is_selected: impl Fn(&Actor, &KnownLogin) -> bool,
 ) -> Result<BTreeSet<Actor>, StoreError> {
-    let mut found = BTreeSet::new();
+    let mut selected = BTreeSet::new();
     visit_logins(store, |actor, login| {
-        found.extend(is_selected(&actor, &login).then_some(actor));
+        if is_selected(&actor, &login) {
+            selected.insert(actor);
+        }
         Ok(())
     })?;
-    Ok(found)
+    Ok(selected)
 }
 
 /// Calls `visit` with each login that was ever used.
@@ -136,6 +142,7 @@ pub(super) fn visit_logins(
         let records = store.scan(Table::Logins, &[], &from, SCAN_RECORDS)?;
         let Some((last, _)) = records.last() else { return Ok(()) };
         from = key_successor(last);
+
         for (key, value) in &records {
             let actor = keys::parse_login(key).ok_or(CodecError::Missing("login"));
             let actor = actor.map_err(corruption_error(Table::Logins))?;

@@ -32,36 +32,42 @@ pub fn look_up_person(store: &impl Store, text: &str) -> Result<PersonLookup, St
         Ok(_) => return Ok(PersonLookup::Candidates(BTreeSet::new())),
         Err(_) => {}
     }
+
     let settings = settings_from(store, &[SettingGroup::Login])?;
     let name = text.strip_prefix(Grantee::LOGIN_PREFIX).unwrap_or(text);
     let domains: Vec<_> = settings.table("self_service.claims").into_keys().collect();
     let mut proven = select_logins(store, |actor, login| {
-        has_trusted_name(&settings, &domains, (actor, login), name)
+        has_trusted_name(&settings, &domains, actor, login, name)
     })?;
+
     // A chosen name cannot obstruct a login's trusted name. It does conflict with a certificate's,
     // because the holder may have an unlinked login, which a denial would miss.
-    let mut found = match proven.is_empty() {
+    let mut candidates = match proven.is_empty() {
         true => select_logins(store, |_, login| !name.is_empty() && login.is_named(name))?,
         false => proven.clone(),
     };
+
     // While nobody can log in, any name is that of a certificate, which may be issued later.
     if let Ok(certificate) = text.parse().map(Actor::Operator)
-        && (!settings.has_login() && found.is_empty() || is_known(store, &certificate)?)
+        && (!settings.has_login() && candidates.is_empty() || is_known(store, &certificate)?)
     {
         proven.insert(certificate.clone());
-        found.insert(certificate);
+        candidates.insert(certificate);
     }
-    let Some(first) = proven.pop_first() else { return Ok(PersonLookup::Candidates(found)) };
+
+    let Some(first) = proven.pop_first() else { return Ok(PersonLookup::Candidates(candidates)) };
     let person = credentials_from(store, &first)?;
-    if !found.is_subset(&person) {
-        return Ok(PersonLookup::Candidates(found));
+    if !candidates.is_subset(&person) {
+        return Ok(PersonLookup::Candidates(candidates));
     }
+
     // A denial is lifted under the identity that it names.
-    for credential in found {
+    for credential in candidates {
         if is_listed_as_denied(store, &credential)? {
             return Ok(PersonLookup::Selected(credential));
         }
     }
+
     Ok(PersonLookup::Selected(first))
 }
 
@@ -77,19 +83,25 @@ fn is_known(store: &impl Store, certificate: &Actor) -> Result<bool, StoreError>
 fn has_trusted_name(
     settings: &Settings,
     domains: &[String],
-    (actor, login): (&Actor, &KnownLogin),
+    actor: &Actor,
+    login: &KnownLogin,
     name: &str,
 ) -> bool {
     let Actor::Oidc(identity) = actor else { return false };
+
     let is_account = |wanted: User| {
         let domain = match (wanted.domain(), domains) {
             ("", [only]) => Some(only),
-            (named, _) => domains.iter().find(|one| one.eq_ignore_ascii_case(named)),
+            (named, _) => {
+                domains.iter().find(|domain_name| domain_name.eq_ignore_ascii_case(named))
+            }
         };
-        let is_in_domain = |own: &&User| domain.is_some_and(|one| one == own.domain());
+        let is_in_domain =
+            |account: &&User| domain.is_some_and(|domain_name| domain_name == account.domain());
         let newest = login.accounts.iter().find(is_in_domain);
-        newest.is_some_and(|own| own.name().eq_ignore_ascii_case(wanted.name()))
+        newest.is_some_and(|account| account.name().eq_ignore_ascii_case(wanted.name()))
     };
+
     let is_of_directory = identity.issuer().is_none();
     is_current_login(settings, actor) == Some(true)
         && (identity.subject() == name

@@ -21,16 +21,15 @@ pub fn removed_grantee(record: &AuditRecord) -> Option<Grantee> {
     if !is_removal || record.outcome != AuditOutcome::Ok {
         return None;
     }
+
     if let Some(group) = details.get(Detail::GranteeGroup) {
         return group.parse().ok().map(Grantee::Group);
     }
-    let named = [Detail::Grantee, Detail::GranteeLogin, Detail::Identity];
-    named
-        .into_iter()
-        .find_map(|detail| details.get(detail))?
-        .parse()
-        .ok()
-        .filter(|grantee| !matches!(grantee, Grantee::Service(_)))
+
+    let naming_details = [Detail::Grantee, Detail::GranteeLogin, Detail::Identity];
+    let name = naming_details.into_iter().find_map(|detail| details.get(detail))?;
+    let grantee: Grantee = name.parse().ok()?;
+    (!matches!(grantee, Grantee::Service(_))).then_some(grantee)
 }
 
 /// Returns the credentials whose role or access an audit record has ended. The members of a group
@@ -38,13 +37,17 @@ pub fn removed_grantee(record: &AuditRecord) -> Option<Grantee> {
 pub fn removed_people(store: &impl Store, record: &AuditRecord) -> Result<Vec<Actor>, StoreError> {
     let grantee = removed_grantee(record);
     let Some(Grantee::Group(group)) = &grantee else {
-        return Ok(grantee.and_then(|one| one.credential()).into_iter().collect());
+        return Ok(grantee.and_then(|grantee| grantee.credential()).into_iter().collect());
     };
+
     let mut members = Vec::new();
     for member in group_members(store)? {
         let login = known_login_from(store, &member)?.unwrap_or_default();
-        members.extend(login.groups.contains(group).then_some(member));
+        if login.groups.contains(group) {
+            members.push(member);
+        }
     }
+
     Ok(members)
 }
 
@@ -56,26 +59,32 @@ pub fn recent_administrators(
 ) -> Result<Vec<Actor>, StoreError> {
     let since = Timestamp::from_millis(last.time.as_millis().saturating_sub(RECENT_REMOVAL_MS));
     let span = audit_span(store, since..Timestamp::from_millis(u64::MAX), last.sequence)?;
-    let (mut found, role) = (administrators(store)?, Role::Administrator);
+
+    let mut people = administrators(store)?;
+    let role = Role::Administrator;
     for from in span.step_by(SCAN_RECORDS) {
         for record in audit_records(store, from, last.sequence, SCAN_RECORDS)? {
             // A login that is refused after the revocation loses its groups, so a former member of
             // the administrators' group is known only by their earlier logins.
             let roles = record.details.all(Detail::Roles);
-            if record.action == AuditAction::Login && roles.iter().any(|one| one == role.as_str()) {
-                found.extend(record.actor.clone());
+            if record.action == AuditAction::Login && roles.iter().any(|name| name == role.as_str())
+            {
+                people.extend(record.actor.clone());
             }
+
             for person in removed_people(store, &record)? {
                 // A denial keeps the grants.
                 if record.details.get(Detail::Role) == Some(role.as_str())
                     || last_known_grants(store, &person)?.iter().any(|grant| grant.role == role)
                 {
-                    found.push(person);
+                    people.push(person);
                 }
             }
         }
-        found.sort();
-        found.dedup();
+
+        people.sort();
+        people.dedup();
     }
-    Ok(found)
+
+    Ok(people)
 }

@@ -29,11 +29,15 @@ pub fn login_link(
         let records = store.scan(Table::Sessions, &[], &keys::sequence(from), SCAN_RECORDS)?;
         let sessions: Vec<Session> = decode_records(Table::Sessions, &records)?;
         from = sessions.last().map_or(before, |last| last.number.saturating_add(1));
-        let link = sessions.into_iter().find(|one| one.is_unused_link && one.digest == *digest);
+
+        let link = sessions
+            .into_iter()
+            .find(|session| session.is_unused_link && session.digest == *digest);
         if link.is_some() {
             return Ok(link);
         }
     }
+
     Ok(None)
 }
 

@@ -33,6 +33,7 @@ pub fn changes_since_restore(
 ) -> Result<Vec<AuditRecord>, StoreError> {
     let meta = StateMeta::load(store)?;
     let Some(restore) = meta.unconfirmed_restore() else { return Ok(Vec::new()) };
+
     let last = meta.audit.sequence;
     let first = match restore.first_record {
         0 => audit_span(store, restore.state_time..Timestamp::from_millis(u64::MAX), last)?.start,
@@ -49,6 +50,7 @@ pub fn changes_since_restore(
             page.into_iter().filter(|record| record.sequence == first || is_user_change(record)),
         );
     }
+
     changes.truncate(limit);
     Ok(changes)
 }

@@ -38,16 +38,20 @@ pub fn keys_after_backup(
             || key.position.term > order.backup_term
             || key.escrowed_at > order.backup_time
     };
-    let (mut found, mut from) = (Vec::new(), Vec::new());
+
+    let mut newer_keys = Vec::new();
+    let mut from = Vec::new();
     loop {
         let records = store.scan(Table::Keys, &[], &from, SCAN_RECORDS)?;
         let Some((last, _)) = records.last() else { break };
         from = key_successor(last);
+
         for key in decode_records(Table::Keys, &records)?.into_iter().filter(is_newer) {
             let KeyRecord { at, device, host_name, escrowed_at, .. } = key;
-            found.push(NewerKey { at, device, host_name, escrowed_at });
+            newer_keys.push(NewerKey { at, device, host_name, escrowed_at });
         }
     }
-    found.sort_by_key(|key| key.escrowed_at);
-    Ok(found)
+
+    newer_keys.sort_by_key(|key| key.escrowed_at);
+    Ok(newer_keys)
 }

@@ -89,6 +89,7 @@ pub fn feeds(store: &impl Store) -> Result<BTreeSet<Destination>, StoreError> {
             feeds.insert(destination);
         }
     }
+
     Ok(feeds)
 }
 

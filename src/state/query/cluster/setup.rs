@@ -49,20 +49,23 @@ pub struct SetupProgress {
 /// never have been issued, and its group may be misspelt or empty. Only a backup at the location
 /// with the id `location` counts.
 pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress, StoreError> {
-    let (settings, meta) = (settings_from(store, &SettingGroup::ALL)?, StateMeta::load(store)?);
+    let settings = settings_from(store, &SettingGroup::ALL)?;
+    let meta = StateMeta::load(store)?;
+
     let mut active = Vec::new();
     let mut administrators = BTreeSet::new();
-    for one in credentials(store, &CredentialFilter::Staff, None, usize::MAX)? {
-        if !can_authenticate(&settings, &one.identity)
-            || denied_by(store, &one.identity, None)?.is_some()
+    for credential in credentials(store, &CredentialFilter::Staff, None, usize::MAX)? {
+        if !can_authenticate(&settings, &credential.identity)
+            || denied_by(store, &credential.identity, None)?.is_some()
         {
             continue;
         }
-        if one.grants.iter().any(|grant| grant.role == Role::Administrator) {
-            administrators.insert(one.identity.clone());
+
+        if credential.grants.iter().any(|grant| grant.role == Role::Administrator) {
+            administrators.insert(credential.identity.clone());
         }
-        if one.login.is_some() && !one.grants.is_empty() {
-            active.push(one);
+        if credential.login.is_some() && !credential.grants.is_empty() {
+            active.push(credential);
         }
     }
 
@@ -73,6 +76,7 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
             && matches!(grant.grantee, Grantee::Login(_) | Grantee::Group(_))
     };
     let is_scheduled = settings.get("backup.to").is_some();
+
     Ok(SetupProgress {
         certificate: SetupStep {
             is_configured: settings.get("portal.certificate").is_some(),
@@ -80,11 +84,11 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
         },
         login: SetupStep {
             is_configured: settings.has_login(),
-            is_done: active.iter().any(|one| matches!(one.identity, Actor::Oidc(_))),
+            is_done: active.iter().any(|credential| matches!(credential.identity, Actor::Oidc(_))),
         },
         auditor: SetupStep {
             is_configured: has_auditor(&grants),
-            is_done: active.iter().any(|one| has_auditor(&one.grants)),
+            is_done: active.iter().any(|credential| has_auditor(&credential.grants)),
         },
         help_desk: SetupStep {
             is_configured: grants.iter().any(is_help_desk),
@@ -97,8 +101,9 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
         backups: SetupStep {
             is_configured: is_scheduled,
             is_done: is_scheduled
-                && backups_from(store)?
-                    .is_some_and(|all| all.stored.iter().any(|file| file.location == location)),
+                && backups_from(store)?.is_some_and(|backups| {
+                    backups.stored.iter().any(|file| file.location == location)
+                }),
         },
         mail: SetupStep {
             is_configured: settings.get("mail.server").is_some(),
@@ -112,7 +117,8 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
 
 /// Counts the stored keys. This reads all of them, so it is not for the state machine.
 pub fn count_keys(store: &impl Store) -> Result<u64, StoreError> {
-    let (mut count, mut from) = (0, Vec::new());
+    let mut count = 0;
+    let mut from = Vec::new();
     loop {
         let records = store.scan(Table::Keys, &[], &from, SCAN_RECORDS)?;
         let Some((last, _)) = records.last() else { return Ok(count) };

@@ -27,8 +27,8 @@ impl DeviceExemptions {
         record.map(|record| record.grants(now)).unwrap_or_default()
     }
 
-    /// Returns the codes of which an exemption covers all of a volume's `findings` at `now`, because
-    /// it was given after they had appeared.
+    /// Returns the codes of which an exemption covers all of a volume's `findings` at `now`,
+    /// because it was given after they had appeared.
     pub fn covered(
         &self,
         volume: VolumeId,
@@ -36,15 +36,19 @@ impl DeviceExemptions {
         now: Timestamp,
     ) -> ReasonCodes {
         let covers = |record: &ExemptionRecord, code: u32| {
-            let mut open = findings.iter().filter(|it| it.code == code && !it.is_dismissed);
+            let mut open =
+                findings.iter().filter(|finding| finding.code == code && !finding.is_dismissed);
+
             // Missing evidence needs an exemption of the volume itself.
-            record
-                .subject
-                .volume()
-                .map_or(code != ReasonCodes::METHOD_UNEXAMINED, |id| id == volume)
+            let is_in_scope = match record.subject.volume() {
+                Some(id) => id == volume,
+                None => code != ReasonCodes::METHOD_UNEXAMINED,
+            };
+            is_in_scope
                 && record.grants(now) != Exemption::None
                 && open.all(|finding| finding.since < record.sequence)
         };
+
         let codes = ReasonCodes::FINDINGS.iter();
         codes.filter(|code| self.0.iter().any(|record| covers(record, *code))).collect()
     }

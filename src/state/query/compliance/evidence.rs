@@ -65,8 +65,10 @@ fn last_verdict(
 ) -> Result<DeviceEvaluation, StoreError> {
     device.lost = None;
     device.volumes.iter_mut().for_each(|volume| volume.moved_to = None);
+
     let mut policy = CompliancePolicy::built_in().for_groups(&BTreeSet::new());
     policy.rules.accept_unexamined = Some(accepted);
+
     let exemptions = (Default::default(), &Default::default());
     DeviceEvaluation::of(store, &device, &policy, exemptions, device.last_report())
 }
@@ -74,9 +76,11 @@ fn last_verdict(
 /// Returns [`DeviceEvidence::accepted`]; empty if that version of the policy is no longer stored.
 fn accepted_methods(store: &impl Store, device: &Device) -> Result<BTreeSet<String>, StoreError> {
     let versions = crate::query::compliance_policies(store, None, usize::MAX)?;
-    let Some(version) = versions.iter().find(|it| it.set_at <= device.last_report()) else {
+    let Some(version) = versions.iter().find(|version| version.set_at <= device.last_report())
+    else {
         return Ok(BTreeSet::new());
     };
+
     let policy = crate::query::parsed_policy(version)?
         .for_groups(&crate::query::groups_of(store, device.id)?);
     Ok(policy.rules.accept_unexamined.unwrap_or_default())
@@ -123,6 +127,7 @@ pub fn device_evidence(
         let Some(at) = volume.key else { continue };
         newest_keys.insert(volume.id, summary_of(store, &referenced_key(store, at)?, &device)?);
     }
+
     let mut listed_keys = BTreeMap::new();
     for listed in device.listed_key_ids() {
         let copy = foreign_copies(store, listed)?.into_iter().find(|key| key.device == id);
@@ -136,6 +141,7 @@ pub fn device_evidence(
     let (mut similar, truncated) = similar_records(store, &device)?;
     let has_more_similar = truncated || similar.len() > limits::MAX_REPLY_DEVICES;
     similar.truncate(limits::MAX_REPLY_DEVICES);
+
     Ok(Some(DeviceEvidence {
         network_unlock: unlock_overview(store, &meta, &device)?
             .filter(UnlockOverview::has_bindings),
@@ -164,18 +170,21 @@ fn disclosures_of(
     key: &KeyRecord,
     last: u64,
 ) -> Result<Vec<AuditRecord>, StoreError> {
-    let mut found = Vec::new();
+    let mut disclosures = Vec::new();
     let Some((first, newest)) = key.first_disclosed_at.zip(key.disclosed_at) else {
-        return Ok(found);
+        return Ok(disclosures);
     };
+
     let end = newest.max(first).as_millis().saturating_add(limits::DISCLOSURE_RETRY_WINDOW_MS + 1);
     let span = audit_span(store, first.min(newest)..Timestamp::from_millis(end), last)?;
-    let (mut next, end) = (span.start, span.end);
+
+    let mut next = span.start;
+    let end = span.end;
     loop {
         let page = audit_records(store, next, end.saturating_sub(1), SCAN_RECORDS)?;
-        let Some(newest) = page.last() else { return Ok(found) };
+        let Some(newest) = page.last() else { return Ok(disclosures) };
         next = newest.sequence.saturating_add(1);
-        found.extend(page.into_iter().filter(|record| {
+        disclosures.extend(page.into_iter().filter(|record| {
             record.action == AuditAction::Disclose
                 && !matches!(record.outcome, AuditOutcome::Refused(_))
                 && (record.protector, record.version) == (Some(key.at.protector), key.at.version)

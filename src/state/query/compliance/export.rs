@@ -91,6 +91,7 @@ pub fn exported(
             | Table::Claims => return Ok(None),
         }))
     };
+
     read().map_err(corruption_error(table))
 }
 

@@ -28,9 +28,10 @@ pub struct ReportedDrives {
 /// Returns the inputs of the verdict about a device's volumes. The store is read only for encrypted
 /// volumes on which the device has not recently verified a key of its own.
 pub fn reported_drives(store: &impl Store, device: &Device) -> Result<ReportedDrives, StoreError> {
-    let mut found = ReportedDrives::default();
+    let mut reported = ReportedDrives::default();
     for volume in device.reported() {
         let Some((report, reported_at)) = &volume.compliance else { continue };
+
         let is_encrypted =
             !matches!(report.encryption, EncryptionState::NotEncrypted | EncryptionState::Unknown);
         let key = if !is_encrypted {
@@ -38,7 +39,7 @@ pub fn reported_drives(store: &impl Store, device: &Device) -> Result<ReportedDr
         } else if verified_key(volume, *reported_at).is_some() {
             KeyEvidence::Verified
         } else {
-            let listed = listed_keys(store, device.id, volume, &mut found.depends_on)?;
+            let listed = listed_keys(store, device.id, volume, &mut reported.depends_on)?;
             if listed == KeyEvidence::Verified {
                 listed
             } else if volume.has_lost_its_key() {
@@ -51,13 +52,16 @@ pub fn reported_drives(store: &impl Store, device: &Device) -> Result<ReportedDr
                 listed
             }
         };
-        let (posture, index) = (VolumePosture::new(report, key), found.drives.len());
+
+        let posture = VolumePosture::new(report, key);
+        let index = reported.drives.len();
         let (unlocks, notes) =
             volume.assess_findings(volume.unlock_methods().into_iter().collect());
-        found.drives.push(VolumePosture { unlocks, ..posture });
-        found.notes.extend(notes.into_iter().map(|note| (index, note)));
+        reported.drives.push(VolumePosture { unlocks, ..posture });
+        reported.notes.extend(notes.into_iter().map(|note| (index, note)));
     }
-    Ok(found)
+
+    Ok(reported)
 }
 
 /// Returns the key that a volume's device has verified on it, if that was at most
@@ -74,9 +78,11 @@ fn may_have_newest_key(store: &impl Store, volume: &Volume) -> Result<bool, Stor
     let (Some(newest), Some((_, reported_at))) = (volume.key, &volume.compliance) else {
         return Ok(false);
     };
+
     if volume.lists(newest.protector) != Some(false) {
         return Ok(true);
     }
+
     let key = key_record(store, newest.protector, newest.version)?;
     Ok(key.is_some_and(|key| !key.is_reportable() || key.escrowed_at >= *reported_at))
 }
@@ -90,6 +96,7 @@ fn listed_keys(
     owners: &mut BTreeSet<DeviceId>,
 ) -> Result<KeyEvidence, StoreError> {
     let Some((report, reported_at)) = &volume.compliance else { return Ok(KeyEvidence::None) };
+
     let mut best = KeyEvidence::None;
     for id in &report.recovery_keys {
         let Some(key) = key_record(store, *id, KeyVersion::NONE)? else { continue };
@@ -97,6 +104,7 @@ fn listed_keys(
         if key.volume == volume.id || key.device == reporter || key.is_imported() {
             best = best.max(KeyEvidence::Unverified);
         }
+
         if key.device != reporter && key.volume == volume.id {
             owners.insert(key.device);
             if is_verified_by_owner(store, &key, *reported_at)? {
@@ -104,6 +112,7 @@ fn listed_keys(
             }
         }
     }
+
     Ok(best)
 }
 
@@ -118,11 +127,13 @@ fn is_verified_by_owner(
     let Some(owner) = owner.filter(|owner| !owner.is_shared && !seen.is_imported()) else {
         return Ok(false);
     };
+
     let verified = owner.volume(seen.volume).and_then(|volume| verified_key(volume, seen_at));
     let Some(verified) = verified else { return Ok(false) };
     if verified == seen.at {
         return Ok(true);
     }
+
     // Two systems on one machine never run at the same time, so one of them replaces its key while
     // the other cannot report. A key that is seen after its replacement is on a copy of the disk.
     let successor = key_record(store, verified.protector, verified.version)?;

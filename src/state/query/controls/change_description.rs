@@ -51,9 +51,17 @@ pub fn describe_change(
     let mut writer = Writer { store, notes: Vec::new() };
     let body = &change.command.body;
     let title = writer.title(body)?.unwrap_or_else(|| body.audit_action().to_string());
+
     let mut seen = BTreeSet::new();
     writer.notes.retain(|note| seen.insert(note.clone()));
     Ok(ChangeDescription { title, notes: writer.notes })
+}
+
+/// The devices to which a user is assigned.
+struct AssignedDevices {
+    count: usize,
+    /// The device with the lowest id, which the review names.
+    first: DeviceId,
 }
 
 /// A renderer of names that collects the notes about the named people and devices.
@@ -82,7 +90,8 @@ impl<S: Store> Writer<'_, S> {
                 format!("Create a token for {}", self.credential(&account)?)
             }
             CommandBody::LinkCredentials { credentials } => {
-                let has_login = credentials.iter().any(|one| matches!(one, Actor::Oidc(_)));
+                let has_login =
+                    credentials.iter().any(|credential| matches!(credential, Actor::Oidc(_)));
                 let names = self.people(credentials, "No longer the same person")?;
                 self.note_roles("Each of them gains", credentials)?;
                 format!(
@@ -132,15 +141,18 @@ impl<S: Store> Writer<'_, S> {
                 format!("Start a mass recovery of {} minutes", start.duration_ms / 60_000)
             }
             CommandBody::AcceptClock => {
-                let (by, direction) = match StateMeta::load(self.store)?.clock_status() {
+                let (offset, direction) = match StateMeta::load(self.store)?.clock_status() {
                     ClockStatus::Trusted => {
                         return Ok(Some("Accept the servers' clocks".to_owned()));
                     }
-                    ClockStatus::Ahead(by) => (by, "ahead of"),
-                    ClockStatus::Behind(by) => (by, "behind"),
+                    ClockStatus::Ahead(offset) => (offset, "ahead of"),
+                    ClockStatus::Behind(offset) => (offset, "behind"),
                 };
-                let minutes = by.as_secs() / 60;
-                let (days, hours, minutes) = (minutes / 1440, minutes / 60 % 24, minutes % 60);
+
+                let minutes = offset.as_secs() / 60;
+                let days = minutes / 1440;
+                let hours = minutes / 60 % 24;
+                let minutes = minutes % 60;
                 format!(
                     "Accept the servers' clocks, which are {days}d {hours}h {minutes}m {direction} \
                      the counted time"
@@ -160,8 +172,9 @@ impl<S: Store> Writer<'_, S> {
                 if groups.contains(&SettingGroup::NetworkUnlock) {
                     self.note_unlock_tokens()?;
                 }
+
                 let names: Vec<_> =
-                    groups.iter().map(|one| one.as_str().replace('-', " ")).collect();
+                    groups.iter().map(|group| group.as_str().replace('-', " ")).collect();
                 format!("Change the {} settings", names.join(" and "))
             }
             _ => return self.device_title(body),
@@ -173,34 +186,38 @@ impl<S: Store> Writer<'_, S> {
         Ok(Some(match body {
             CommandBody::ChangeDeviceState(change) => {
                 self.notes.push(format!("Reason: {}", change.reason));
-                let is_hold = change.transition == Transition::LiftHold;
-                let (what, gain) = match is_hold {
-                    true => (
+
+                let (action, effect) = if change.transition == Transition::LiftHold {
+                    (
                         "Lift the legal hold",
                         "The hold no longer prevents self-service, deletion and erasure.",
-                    ),
-                    false => (
+                    )
+                } else {
+                    (
                         "Remove the lost mark",
                         "The mark no longer makes the help desk and the users ask for an approval.",
-                    ),
+                    )
                 };
-                self.notes.push(gain.to_owned());
-                format!("{what} of {}", self.device(change.device)?)
+                self.notes.push(effect.to_owned());
+                format!("{action} of {}", self.device(change.device)?)
             }
-            CommandBody::RegisterDevice(new) => {
-                self.notes.extend(new.certificate.map(|hash| {
+            CommandBody::RegisterDevice(registration) => {
+                self.notes.extend(registration.certificate.map(|hash| {
                     format!("The holder of the certificate {hash} counts as this device.")
                 }));
-                self.notes.extend(new.firmware_uuid.map(|uuid| format!("Firmware UUID: {uuid}")));
-                new.group.iter().try_for_each(|group| self.note_new_group(group))?;
-                format!("Register {}", self.device(new.device)?)
+                self.notes.extend(
+                    registration.firmware_uuid.map(|uuid| format!("Firmware UUID: {uuid}")),
+                );
+                registration.group.iter().try_for_each(|group| self.note_new_group(group))?;
+                format!("Register {}", self.device(registration.device)?)
             }
             CommandBody::AddToGroup { device, group } => {
                 self.note_new_group(group)?;
                 format!("Add {} to the group {group}", self.device(*device)?)
             }
             CommandBody::IssueToken(issue) => {
-                let (count, group) = (issue.binding.count, &issue.binding.group);
+                let count = issue.binding.count;
+                let group = &issue.binding.group;
                 self.note_new_group(group)?;
                 self.note_token_lifetime(issue.ttl_ms);
                 format!("Create a token that enrols {count} devices into the group {group}")
@@ -216,10 +233,12 @@ impl<S: Store> Writer<'_, S> {
                     for group in groups_from(self.store, *old)? {
                         self.note_network_unlock(&group)?;
                     }
-                    self.note_key_readers(
-                        &(&groups_from(self.store, *old)? ^ &groups_from(self.store, *new)?),
-                    )?;
+
+                    let old_groups = groups_from(self.store, *old)?;
+                    let new_groups = groups_from(self.store, *new)?;
+                    self.note_key_readers(&(&old_groups ^ &new_groups))?;
                 }
+
                 format!("Merge {} into {}", self.device(*old)?, self.device(*new)?)
             }
             _ => return self.record_title(body),
@@ -234,7 +253,9 @@ impl<S: Store> Writer<'_, S> {
                 format!("Correct {} of the imported keys", keys.len())
             }
             CommandBody::UnmergeDevice { old } => {
-                if let Some(new) = device_from(self.store, *old)?.and_then(|one| one.merged_into) {
+                if let Some(new) =
+                    device_from(self.store, *old)?.and_then(|record| record.merged_into)
+                {
                     let new = self.device(new)?;
                     self.notes
                         .push(format!("The record and {new} lose each other's restrictions."));
@@ -247,14 +268,18 @@ impl<S: Store> Writer<'_, S> {
                 let claimant = self.device(*claimant)?;
                 let owner = device.map(|id| self.device(id)).transpose()?;
                 let owner = owner.as_deref().unwrap_or("all other devices");
+
                 self.notes.push(format!(
-                    "Keys that lose the restrictions of {claimant}, even if they open its disks: {count}."
+                    "Keys that lose the restrictions of {claimant}, even if they open its disks: \
+                     {count}."
                 ));
+
                 let records: BTreeSet<_> = claimed.iter().flat_map(KeyRecord::records).collect();
                 for id in records.into_iter().take(MAX_RELATED_DEVICES) {
                     let record = self.device(id)?;
                     self.notes.push(format!("One of them is or was stored under {record}."));
                 }
+
                 format!("End the claim of {claimant} to the keys of {owner}")
             }
             CommandBody::EndInheritance { volume, device } => {
@@ -264,6 +289,7 @@ impl<S: Store> Writer<'_, S> {
                     let holder = self.device(holder)?;
                     self.notes.push(format!("{holder} has reported {volume}."));
                 }
+
                 let name = name.as_deref().unwrap_or("any device, now or later,");
                 format!("End the restrictions that {name} has from drive {:.8}", volume.to_string())
             }
@@ -304,7 +330,8 @@ impl<S: Store> Writer<'_, S> {
         let remark = if has_other_keys { " The record has other imported keys too." } else { "" };
 
         let KeyAssignment { device, user, keys } = row;
-        let name = device_from(self.store, *device)?.map(|one| one.host_name).unwrap_or_default();
+        let name =
+            device_from(self.store, *device)?.map(|record| record.host_name).unwrap_or_default();
         let keys = Vec::from_iter(keys.iter().map(ToString::to_string)).join(", ");
         self.notes.push(format!("{user} gains the key {keys} of {name} (ID {device}).{remark}"));
         Ok(())
@@ -332,34 +359,42 @@ impl<S: Store> Writer<'_, S> {
             let days = time.map(|time| now_ms.saturating_sub(time.as_millis()) / DAY_MS);
             self.notes.extend(days.map(|days| format!("Days since {event}: {days}")));
         }
+
         Ok(())
     }
 
     /// Notes each value that a correction changes, and who gains access to the keys that it moves.
-    fn note_corrections(&mut self, all: &[ImportAmendment]) -> Result<(), StoreError> {
-        let (now, mut groups) = (StateMeta::load(self.store)?.time, BTreeSet::new());
+    fn note_corrections(&mut self, amendments: &[ImportAmendment]) -> Result<(), StoreError> {
+        let now = StateMeta::load(self.store)?.time;
+        let mut groups = BTreeSet::new();
         let mut devices = BTreeSet::new();
-        for new in all {
-            let key = key_record(self.store, new.protector, KeyVersion::IMPORTED)?;
-            let Some(key) = key.filter(|key| key.device == new.holder) else { continue };
+
+        for amendment in amendments {
+            let key = key_record(self.store, amendment.protector, KeyVersion::IMPORTED)?;
+            let Some(key) = key.filter(|key| key.device == amendment.holder) else { continue };
             devices.insert(key.device);
-            for one in differences_from(self.store, &key, new, now)? {
-                let (id, field) = (new.protector.prefix(), one.field.as_str());
+
+            for difference in differences_from(self.store, &key, amendment, now)? {
+                let id = amendment.protector.prefix();
+                let field = difference.field.as_str();
                 self.notes.push(format!(
                     "Key {id}: {field} from \"{}\" to \"{}\"",
-                    one.stored, one.imported
+                    difference.stored, difference.imported
                 ));
-                if one.field == ImportField::Computer
-                    && let Some(named) = device_from(self.store, new.device)?
+
+                if difference.field == ImportField::Computer
+                    && let Some(named) = device_from(self.store, amendment.device)?
                 {
                     let into = named.merged_into.filter(|into| moves_imports(named.id, *into));
-                    let (device, corrected_to) = (into.unwrap_or(named.id), Some(named.id));
+                    let device = into.unwrap_or(named.id);
+                    let corrected_to = Some(named.id);
                     let moved = KeyRecord { device, corrected_to, ..key.clone() };
                     groups.extend(&key_scope(self.store, &moved)? - &key_scope(self.store, &key)?);
                     devices.insert(device);
                 }
             }
         }
+
         devices.into_iter().try_for_each(|id| self.device(id).map(drop))?;
         self.notes.push("A key that moves keeps its restrictions.".to_owned());
         self.note_key_readers(&groups)
@@ -375,60 +410,75 @@ impl<S: Store> Writer<'_, S> {
             };
             self.notes.push(format!("Role of {name}: {}", scoped(grant.role, &grant.reach)));
         }
-        for (label, value) in policy_from(self.store)?.iter().flat_map(|one| limits(&one.policy)) {
+
+        for (label, value) in
+            policy_from(self.store)?.iter().flat_map(|record| limits(&record.policy))
+        {
             self.notes.push(format!("{label}: {value}"));
         }
+
         let has_login = has_login(self.store)?;
-        for one in credentials(self.store, &CredentialFilter::Staff, None, usize::MAX)? {
-            let name = self.credential(&one.identity)?;
-            let is_certificate = matches!(one.identity, Actor::Operator(_));
-            let is_linked = is_linked_from(self.store, &one.identity)?;
-            if one.person.len() > 1 {
-                let names = self.people(&one.person, SAME_PERSON)?;
+        for status in credentials(self.store, &CredentialFilter::Staff, None, usize::MAX)? {
+            let name = self.credential(&status.identity)?;
+            let is_certificate = matches!(status.identity, Actor::Operator(_));
+            let is_linked = is_linked_from(self.store, &status.identity)?;
+
+            if status.person.len() > 1 {
+                let names = self.people(&status.person, SAME_PERSON)?;
                 self.notes.push(format!("One person: {names}"));
             } else if is_certificate && is_linked {
                 self.notes.push(format!("One person without a login: {name}"));
             }
+
             if is_certificate && has_login && !is_linked {
                 self.notes.push(format!("Not linked, so no second person for a login: {name}"));
             }
-            for group in one.login.iter().flat_map(|login| &login.groups) {
+            for group in status.login.iter().flat_map(|login| &login.groups) {
                 self.notes.push(format!("Member of {group} at the last login: {name}"));
             }
-            self.notes.extend(one.is_denied.then(|| format!("Denied: {name}")));
+            self.notes.extend(status.is_denied.then(|| format!("Denied: {name}")));
         }
+
         self.note_unlock_tokens()?;
         self.note_assigned_users()
     }
 
     /// Notes the assigned users, beginning with those who have the most devices.
     fn note_assigned_users(&mut self) -> Result<(), StoreError> {
-        let (table, mut from) = (Table::DeviceClaims, Vec::new());
-        let mut assigned = BTreeMap::<String, (Reverse<usize>, DeviceId)>::new();
+        let table = Table::DeviceClaims;
+        let mut from = Vec::new();
+        let mut assigned = BTreeMap::<String, AssignedDevices>::new();
         loop {
             let page = self.store.scan(table, &[], &from, SCAN_RECORDS)?;
             let Some((last, _)) = page.last() else { break };
             from = key_successor(last);
+
             let stored = page.iter().zip(decode_records::<DeviceClaims>(table, &page)?);
             for ((key, _), _) in stored.filter(|(_, claims)| claims.users.assignments() > 0) {
                 let id = DeviceId::from_slice(key).map_err(malformed_key(table))?;
                 let users = users_and_removals(self.store, id)?.0.users.entries;
-                for one in
-                    users.iter().filter(|one| one.is_assigned() || !one.assigned_keys.is_empty())
-                {
-                    let name = one.user.to_string().to_lowercase();
-                    let (Reverse(count), _) = assigned.entry(name).or_insert((Reverse(0), id));
-                    *count += 1;
+                for entry in &users {
+                    if entry.is_assigned() || !entry.assigned_keys.is_empty() {
+                        let name = entry.user.to_string().to_lowercase();
+                        assigned
+                            .entry(name)
+                            .or_insert(AssignedDevices { count: 0, first: id })
+                            .count += 1;
+                    }
                 }
             }
         }
+
         let mut assigned = Vec::from_iter(assigned);
-        assigned.sort_by_key(|(_, (count, _))| *count);
-        for (user, (Reverse(count), id)) in assigned.iter().take(MAX_REVIEWED_USERS) {
-            let name = device_from(self.store, *id)?.map(|one| one.host_name).unwrap_or_default();
+        assigned.sort_by_key(|(_, devices)| Reverse(devices.count));
+        for (user, AssignedDevices { count, first: id }) in assigned.iter().take(MAX_REVIEWED_USERS)
+        {
+            let name =
+                device_from(self.store, *id)?.map(|record| record.host_name).unwrap_or_default();
             let more = if *count > 1 { format!(" and {} more", count - 1) } else { String::new() };
             self.notes.push(format!("Assigned user {user}: device {name} ({id}){more}"));
         }
+
         if assigned.len() > MAX_REVIEWED_USERS {
             let more = assigned.len() - MAX_REVIEWED_USERS;
             self.notes.push(format!("Other assigned users, none with more devices: {more}"));
@@ -455,7 +505,8 @@ impl<S: Store> Writer<'_, S> {
     }
 
     fn note_token_lifetime(&mut self, ttl_ms: u64) {
-        let (days, minutes) = (ttl_ms / DAY_MS, ttl_ms / 60_000);
+        let days = ttl_ms / DAY_MS;
+        let minutes = ttl_ms / 60_000;
         self.notes.push(match days {
             0 | 1 => format!("The token is valid for {minutes} minutes."),
             _ => format!("The token is valid for {days} days."),
@@ -472,13 +523,15 @@ impl<S: Store> Writer<'_, S> {
     /// Notes the usable tokens of groups with network unlock, because their holders add devices
     /// without a further approval.
     fn note_unlock_tokens(&mut self) -> Result<(), StoreError> {
-        let (now, mut unused) = (StateMeta::load(self.store)?.time, BTreeMap::<_, u64>::new());
+        let now = StateMeta::load(self.store)?.time;
+        let mut unused = BTreeMap::<_, u64>::new();
         for token in tokens_from(self.store, None, usize::MAX)? {
             if token.admits(now).is_ok() {
                 let count = u64::from(token.binding.count - token.used);
                 *unused.entry(token.binding.group).or_default() += count;
             }
         }
+
         for (group, count) in unused {
             if is_unlock_group(self.store, &group)? {
                 self.notes.push(format!(
@@ -492,7 +545,9 @@ impl<S: Store> Writer<'_, S> {
 
     fn note_new_group(&mut self, group: &GroupName) -> Result<(), StoreError> {
         self.note_network_unlock(group)?;
-        if !policy_from(self.store)?.is_some_and(|one| one.policy.requires_dual_control(group)) {
+        if !policy_from(self.store)?
+            .is_some_and(|record| record.policy.requires_dual_control(group))
+        {
             self.notes.push(format!("The group {group} is not under dual control."));
         }
         self.note_key_readers(&[group.clone()].into())
@@ -503,6 +558,7 @@ impl<S: Store> Writer<'_, S> {
         for group in groups {
             self.notes.push(format!("The help desk of {group} gains access to the keys."));
         }
+
         for grant in grants_from(self.store, &[])? {
             let discloses = Right::DiscloseKeys.roles().contains(&grant.role);
             if discloses && grant.reach.is_limited() && grant.reach.covers(groups) {
@@ -510,6 +566,7 @@ impl<S: Store> Writer<'_, S> {
                 self.notes.push(format!("That includes {name}."));
             }
         }
+
         Ok(())
     }
 
@@ -545,10 +602,11 @@ impl<S: Store> Writer<'_, S> {
             Some(device) if !device.host_name.is_empty() => device.host_name.to_string(),
             Some(_) | None => format!("unnamed device {:.8}", id.to_string()),
         };
+
         // A device chooses its own name.
         self.notes.push(format!("{name} has the ID {id}."));
         for kind in restriction_kinds(self.store, id)? {
-            let what = match kind {
+            let restriction = match kind {
                 RestrictionKind::Lost if is_lost => "is marked as lost",
                 RestrictionKind::Lost => "is linked to a device that is marked as lost",
                 RestrictionKind::DualControl => "is under dual control",
@@ -559,22 +617,26 @@ impl<S: Store> Writer<'_, S> {
                 RestrictionKind::NoSelfService => "is excluded from self-service",
                 RestrictionKind::Unknown => "has too many keys to rule out a restriction",
             };
-            self.notes.push(format!("{name} {what}."));
+            self.notes.push(format!("{name} {restriction}."));
         }
+
         Ok(name)
     }
 
     /// Returns the names of credentials, and notes those that are linked to them under `label`.
     fn people(&mut self, named: &BTreeSet<Actor>, label: &str) -> Result<String, StoreError> {
-        let (mut names, mut linked) = (Vec::new(), BTreeSet::new());
+        let mut names = Vec::new();
+        let mut linked = BTreeSet::new();
         for actor in named {
             names.push(self.credential(actor)?);
             linked.extend(credentials_from(self.store, actor)?);
         }
+
         for other in linked.difference(named) {
             let name = self.credential(other)?;
             self.notes.push(format!("{label}: {name}"));
         }
+
         Ok(names.join(" and "))
     }
 
@@ -587,10 +649,13 @@ impl<S: Store> Writer<'_, S> {
                 // The creator of a token has seen it, and so has every role of the account.
                 for token in service_tokens(self.store)? {
                     if token.account == *name && token.issued_by.is_operator() {
-                        let (id, by) = (token.id(), self.credential(&token.issued_by)?);
-                        self.notes.push(format!("Token {id} of {name} was created with {by}."));
+                        let id = token.id();
+                        let creator = self.credential(&token.issued_by)?;
+                        self.notes
+                            .push(format!("Token {id} of {name} was created with {creator}."));
                     }
                 }
+
                 format!("the service account {name}")
             }
             Actor::Oidc(login) => {
@@ -598,6 +663,7 @@ impl<S: Store> Writer<'_, S> {
                 let Some(known) = known_login_from(self.store, actor)? else {
                     return Ok(format!("the unused login {id}"));
                 };
+
                 // People may be able to choose all their names, but not their ID.
                 match known.display_name.as_str() {
                     name if name.is_empty() || name == id => format!("the login of {id}"),
@@ -614,12 +680,15 @@ const SKIPPED_ROWS: &str = "A row is skipped if its user has been removed, its k
 /// The label of a credential that is linked to one that a change names.
 const SAME_PERSON: &str = "The same person";
 
-const SWITCH_ENDS: &str = "The switch ends all approvals, a mass recovery, the other pending changes and the scheduled deletions. A switch to two-person mode also ends the sessions that did not start with a certificate.";
+const SWITCH_ENDS: &str = "The switch ends all approvals, a mass recovery, the other pending \
+     changes and the scheduled deletions. A switch to two-person mode also ends the sessions that \
+     did not start with a certificate.";
 const STANDARD_MODE: &str =
     "Each administrator can then change everything and obtain every key alone.";
 const KEY_HOLDERS: &str =
     "Two-person mode does not bind the holders of the root key or of the CA keys.";
-const REVIEW: &str = "One administrator may have set up all of the following. Check that nobody controls two of these people, the login provider or a destination.";
+const REVIEW: &str = "One administrator may have set up all of the following. Check that nobody \
+     controls two of these people, the login provider or a destination.";
 
 fn scoped(role: Role, scope: &DeviceScope) -> String {
     format!("{} for {scope}", role.as_str().replace('-', " "))

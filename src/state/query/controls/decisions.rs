@@ -34,6 +34,7 @@ impl RequestKind {
             (AuditAction::ChangePropose, Self::Change),
         ];
         let (_, kind) = kinds.into_iter().find(|(action, _)| *action == record.action)?;
+
         // A proposal of settings has a further record for each value.
         (record.outcome == AuditOutcome::Ok && !record.details.has(Detail::Setting)).then_some(kind)
     }
@@ -88,10 +89,11 @@ impl Decider {
             |groups: &BTreeSet<GroupName>| has_right(&self.grants, request.kind.right(), groups);
         let is_own = credentials_from(store, &request.requester)?.contains(&self.actor);
         let refusal = || {
-            let (mode, is_administrator) =
-                (StateMeta::load(store)?.mode, self.has_role_for(RequestKind::Change));
+            let mode = StateMeta::load(store)?.mode;
+            let is_administrator = self.has_role_for(RequestKind::Change);
             approval_refusal(store, mode, &request.requester, &self.actor, is_administrator)
         };
+
         Ok(match request.kind {
             // Discarding a proposal needs no link, and a refused approval names the missing one.
             RequestKind::Exemption | RequestKind::Change => {
@@ -100,8 +102,8 @@ impl Decider {
             RequestKind::Key if refusal()?.is_some() => false,
             RequestKind::Key if has_right(&BTreeSet::new()) => true,
             RequestKind::Key => {
-                for at in &request.keys {
-                    match key_record(store, at.protector, at.version)? {
+                for key_ref in &request.keys {
+                    match key_record(store, key_ref.protector, key_ref.version)? {
                         Some(key) if has_right(&key_scope(store, &key)?) => {}
                         Some(_) | None => return Ok(false),
                     }
@@ -115,22 +117,24 @@ impl Decider {
 /// Returns the key requests and the proposals that wait at `now`. It reads at most
 /// [`limits::MAX_APPROVALS`] approvals and [`limits::MAX_PENDING_CHANGES`] changes.
 pub fn numbered_requests(store: &impl Store, now: Timestamp) -> Result<Vec<Request>, StoreError> {
-    let mut found = Vec::new();
-    for one in all_approvals(store)? {
-        if one.state == ApprovalState::Pending && one.is_open(now) {
-            let keys = one.keys().collect();
-            found.push(Request {
+    let mut requests = Vec::new();
+    for approval in all_approvals(store)? {
+        if approval.state == ApprovalState::Pending && approval.is_open(now) {
+            let keys = approval.keys().collect();
+            requests.push(Request {
                 keys,
-                ..Request::new(RequestKind::Key, one.id.get(), one.requester)
+                ..Request::new(RequestKind::Key, approval.id.get(), approval.requester)
             });
         }
     }
-    for one in pending_changes_from(store, 0, limits::MAX_PENDING_CHANGES)? {
-        if one.needs_approval() {
-            found.push(Request::new(RequestKind::Change, one.id, one.command.actor));
+
+    for change in pending_changes_from(store, 0, limits::MAX_PENDING_CHANGES)? {
+        if change.needs_approval() {
+            requests.push(Request::new(RequestKind::Change, change.id, change.command.actor));
         }
     }
-    Ok(found)
+
+    Ok(requests)
 }
 
 /// Returns the request that an audit record has created, if it still waits at `now`. Of several
@@ -146,11 +150,12 @@ pub fn request_of_record(
         RequestKind::Change => Detail::Change,
         RequestKind::Exemption => return exemption_of_record(store, record, now),
     });
+
     let key = record.protector.map(|protector| KeyRef { protector, version: record.version });
-    let is_it = |one: &Request| {
-        (one.kind, Some(one.number), one.keys.first()) == (kind, number, key.as_ref())
+    let is_recorded = |request: &Request| {
+        (request.kind, Some(request.number), request.keys.first()) == (kind, number, key.as_ref())
     };
-    Ok(numbered_requests(store, now)?.into_iter().find(is_it))
+    Ok(numbered_requests(store, now)?.into_iter().find(is_recorded))
 }
 
 fn exemption_of_record(
@@ -163,15 +168,18 @@ fn exemption_of_record(
         (None, Some(volume)) => (ExemptionSubject::Volume(volume), None),
         (None, None) => (ExemptionSubject::Device, None),
     };
+
     for scope in record.device.map(Some).into_iter().chain(other_scope) {
         let key = keys::scoped_exemption(scope, &subject);
-        let found: Option<ExemptionRecord> = read_record(store, Table::Exemptions, &key)?;
-        if let Some(one) =
-            found.filter(|one| one.sequence == record.sequence && one.is_waiting(now))
+        let stored: Option<ExemptionRecord> = read_record(store, Table::Exemptions, &key)?;
+        if let Some(exemption) = stored
+            && exemption.sequence == record.sequence
+            && exemption.is_waiting(now)
         {
-            return Ok(Some(Request::new(RequestKind::Exemption, 0, one.by)));
+            return Ok(Some(Request::new(RequestKind::Exemption, 0, exemption.by)));
         }
     }
+
     Ok(None)
 }
 
@@ -186,7 +194,7 @@ pub fn deciders(store: &impl Store, request: Option<&Request>) -> Result<Vec<Act
 
 /// Returns one credential of each administrator who is not denied.
 pub fn administrators(store: &impl Store) -> Result<Vec<Actor>, StoreError> {
-    staff(store, |one| Ok(one.grants.iter().any(|grant| grant.role == Role::Administrator)))
+    staff(store, |decider| Ok(decider.grants.iter().any(|grant| grant.role == Role::Administrator)))
 }
 
 fn staff(
@@ -194,15 +202,16 @@ fn staff(
     is_wanted: impl Fn(&Decider) -> Result<bool, StoreError>,
 ) -> Result<Vec<Actor>, StoreError> {
     let mut people = BTreeMap::new();
-    for one in credentials(store, &CredentialFilter::Staff, None, usize::MAX)? {
-        let decider = Decider { actor: one.identity, grants: one.grants };
+    for credential in credentials(store, &CredentialFilter::Staff, None, usize::MAX)? {
+        let decider = Decider { actor: credential.identity, grants: credential.grants };
         if decider.actor.is_operator()
             && is_wanted(&decider)?
             && denied_by(store, &decider.actor, None)?.is_none()
         {
-            people.insert(one.person, decider.actor);
+            people.insert(credential.person, decider.actor);
         }
     }
+
     Ok(people.into_values().collect())
 }
 

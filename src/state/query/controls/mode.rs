@@ -45,7 +45,7 @@ pub(crate) fn restriction_kinds(
     id: DeviceId,
 ) -> Result<BTreeSet<RestrictionKind>, StoreError> {
     let source = &DeviceCache::new(source);
-    let mut all = vec![device_restrictions(source, id)?];
+    let mut all_restrictions = vec![device_restrictions(source, id)?];
     let mut kinds = BTreeSet::new();
 
     for device in merge_family(source, id)? {
@@ -54,33 +54,38 @@ pub(crate) fn restriction_kinds(
             kinds.insert(RestrictionKind::Unknown);
         }
         for key in &stored {
-            all.push(restrictions(source, key)?);
+            all_restrictions.push(restrictions(source, key)?);
         }
     }
 
-    kinds.extend(kinds_of(source, all)?);
+    kinds.extend(kinds_of(source, all_restrictions)?);
     Ok(kinds)
 }
 
 /// Returns the reasons for which any of these restrictions takes effect.
 pub(crate) fn kinds_of(
     source: &impl Source,
-    all: impl IntoIterator<Item = Restrictions>,
+    all_restrictions: impl IntoIterator<Item = Restrictions>,
 ) -> Result<BTreeSet<RestrictionKind>, StoreError> {
     let mut kinds = BTreeSet::new();
     let policy = policy_from(source)?.map(|record| record.policy).unwrap_or_default();
     let excluded = groups_without_self_service(source)?;
-    for one in all {
-        let has_dual_control = one.groups.iter().any(|group| policy.requires_dual_control(group));
+
+    for restrictions in all_restrictions {
+        let has_dual_control =
+            restrictions.groups.iter().any(|group| policy.requires_dual_control(group));
         for (kind, applies) in [
-            (RestrictionKind::Lost, one.lost.is_some()),
+            (RestrictionKind::Lost, restrictions.lost.is_some()),
             (RestrictionKind::DualControl, has_dual_control),
-            (RestrictionKind::Unplaced, one.unplaced),
-            (RestrictionKind::Hold, one.hold.is_some()),
-            (RestrictionKind::NoSelfService, one.excludes_self_service(&excluded)),
+            (RestrictionKind::Unplaced, restrictions.unplaced),
+            (RestrictionKind::Hold, restrictions.hold.is_some()),
+            (RestrictionKind::NoSelfService, restrictions.excludes_self_service(&excluded)),
         ] {
-            kinds.extend(applies.then_some(kind));
+            if applies {
+                kinds.insert(kind);
+            }
         }
     }
+
     Ok(kinds)
 }

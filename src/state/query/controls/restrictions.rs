@@ -115,8 +115,8 @@ pub(crate) fn latest_lost_mark(
     versions: impl IntoIterator<Item = KeyRef>,
 ) -> Result<Option<Mark>, StoreError> {
     let mut marks = Vec::new();
-    for at in versions {
-        marks.extend(restrictions(source, &referenced_key(source, at)?)?.lost);
+    for key_ref in versions {
+        marks.extend(restrictions(source, &referenced_key(source, key_ref)?)?.lost);
     }
     Ok(marks.into_iter().max_by_key(|mark| mark.at))
 }
@@ -143,17 +143,20 @@ fn combine(
     related: Related,
     escrowed: Option<&KeyRecord>,
 ) -> Result<Restrictions, StoreError> {
-    let mut all = Restrictions { truncated: related.truncated, ..Restrictions::default() };
+    let mut combined = Restrictions { truncated: related.truncated, ..Restrictions::default() };
     // A link is only the first step to a device, so it cannot show that all steps are merges.
     let mut merged = BTreeSet::<DeviceId>::new();
     for device in related.devices {
-        all.groups.extend(restricting_groups(source, device.id)?);
+        combined.groups.extend(restricting_groups(source, device.id)?);
+
         // A group that a restore has lost does not restrict the keys that were in the backup.
-        let own = escrowed.filter(|key| key.device == device.id);
-        all.unplaced |= unplaced_since(source, device.id)?
-            .is_some_and(|since| own.is_none_or(|key| since <= key.position.index));
+        let own_key = escrowed.filter(|key| key.device == device.id);
+        combined.unplaced |= unplaced_since(source, device.id)?
+            .is_some_and(|since| own_key.is_none_or(|key| since <= key.position.index));
+
         let Some(record) = device.record else { continue };
-        let (mut lost, hold) = (record.lost.clone(), record.hold.clone());
+        let mut lost = record.lost.clone();
+        let hold = record.hold.clone();
         if device.link.is_none() || merged.contains(&device.id) {
             merged.extend(record.merged_into.iter().chain(&record.merged_from));
         } else if matches!(device.link, Some(Link::Key { .. })) {
@@ -161,18 +164,22 @@ fn combine(
         } else {
             lost = lost.map(|mark| withheld(&mark, INHERITED_REASON)).transpose()?;
         }
-        (all.lost, all.hold) = (all.lost.or(lost), all.hold.or(hold));
+
+        combined.lost = combined.lost.or(lost);
+        combined.hold = combined.hold.or(hold);
     }
-    if all.truncated {
+
+    if combined.truncated {
         if let Some(record) = policy_from(source)? {
-            all.groups.extend(record.policy.parts().dual_control.iter().cloned());
+            combined.groups.extend(record.policy.parts().dual_control.iter().cloned());
         }
-        all.unplaced |=
+        combined.unplaced |=
             !source.range(Table::MarkedDevices, keys::UNPLACED_PREFIX, &[], 1)?.is_empty();
-        all.lost = all.lost.or(assumed_mark(source, MarkKind::Lost)?);
-        all.hold = all.hold.or(assumed_mark(source, MarkKind::Hold)?);
+        combined.lost = combined.lost.or(assumed_mark(source, MarkKind::Lost)?);
+        combined.hold = combined.hold.or(assumed_mark(source, MarkKind::Hold)?);
     }
-    Ok(all)
+
+    Ok(combined)
 }
 
 /// Returns a mark with only the date of `mark`, whose device may be outside the reader's scope.
@@ -187,18 +194,21 @@ fn withheld(mark: &Mark, reason: &str) -> Result<Mark, StoreError> {
 fn assumed_mark(source: &impl Source, kind: MarkKind) -> Result<Option<Mark>, StoreError> {
     let first = source.range(Table::MarkedDevices, &[kind as u8], &[], 1)?.pop();
     let Some((key, _)) = first else { return Ok(None) };
+
     let malformed = malformed_key(Table::MarkedDevices);
     let id = DeviceId::from_slice(key.get(1..).unwrap_or_default()).map_err(malformed)?;
     let mark = device_from(source, id)?.and_then(|device| match kind {
         MarkKind::Lost => device.lost,
         MarkKind::Hold => device.hold,
     });
+
     // A query is not a transaction, so the mark may have been removed since the index was read.
     if mark.is_none() && source.value(Table::MarkedDevices, &key)?.is_none() {
         return assumed_mark(source, kind);
     }
-    let what = format!("device {id} does not have the mark that the index lists");
-    let mark = mark.ok_or(StoreError::Corrupt { table: Table::MarkedDevices, what })?;
+
+    let problem = format!("device {id} does not have the mark that the index lists");
+    let mark = mark.ok_or(StoreError::Corrupt { table: Table::MarkedDevices, what: problem })?;
     withheld(&mark, ASSUMED_REASON).map(Some)
 }
 
@@ -218,7 +228,8 @@ pub struct RestrictionSource {
 /// The origins of the restrictions that a device has from other devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestrictionSources {
-    /// At most [`limits::MAX_RELATED_DEVICES`] linked devices: restricted ones first, then the nearest.
+    /// At most [`limits::MAX_RELATED_DEVICES`] linked devices: restricted ones first, then the
+    /// nearest.
     pub devices: Vec<RestrictionSource>,
     /// Whether too many devices are linked, so that every restriction in use applies.
     pub truncated: bool,
@@ -289,6 +300,7 @@ mod tests {
         let id = DeviceId::from_slice(&[7; 16]).unwrap();
         let key = crate::records::keys::marked_device(MarkKind::Lost, id);
         let source = Overtaken(Cell::new(Some((key, Bytes::new()))));
+
         assert_eq!(assumed_mark(&source, MarkKind::Lost).unwrap(), None);
     }
 }

@@ -25,30 +25,32 @@ pub(crate) struct Dependants {
     pub(crate) is_incomplete: bool,
 }
 
-/// Returns why other records prevent the deletion of `records`, whose restrictions are `own` and
-/// `removals`.
+/// Returns why other records prevent the deletion of `records`, which have these `restrictions`
+/// and `removals`.
 pub(in crate::query) fn dependant_blocker(
     source: &impl Source,
     records: &[Device],
-    own: &Restrictions,
+    restrictions: &Restrictions,
     removals: &RemovedUsers,
 ) -> Result<Option<Rejection>, StoreError> {
     // Only a record's own groups and marks count, because a device can withdraw a claim later.
     let would_lose = |other: &Device, groups: &BTreeSet<GroupName>| {
         Ok::<_, StoreError>(
             !groups.is_subset(&groups_from(source, other.id)?)
-                || own.lost.is_some() && other.lost.is_none()
-                || own.unplaced && !is_unplaced(source, other.id)?,
+                || restrictions.lost.is_some() && other.lost.is_none()
+                || restrictions.unplaced && !is_unplaced(source, other.id)?,
         )
     };
+
     let policy = policy_from(source)?.map(|record| record.policy).unwrap_or_default();
-    let mut groups = own.groups.clone();
+    let mut groups = restrictions.groups.clone();
     groups.retain(|group| policy.requires_dual_control(group));
+
     let Dependants { devices, mut is_incomplete } = heirs(source, records, &Extent::ALL)?;
     for heir in devices {
         let Some(record) = device_from(source, heir)? else { continue };
         // The keys may open the disk that is now under the hold.
-        if merge_family(source, heir)?.iter().any(|one| one.hold.is_some()) {
+        if merge_family(source, heir)?.iter().any(|member| member.hold.is_some()) {
             return Ok(Some(Rejection::DeletionHeld));
         }
         if would_lose(&record, &groups)? {
@@ -58,8 +60,12 @@ pub(in crate::query) fn dependant_blocker(
 
     // The deletion copies removals and an exclusion from self-service only to heirs.
     let excluded = groups_without_self_service(source)?;
-    groups.extend(excluded.into_iter().filter(|group| own.groups.contains(group)));
-    if !groups.is_empty() || own.lost.is_some() || own.unplaced || !removals.entries.is_empty() {
+    groups.extend(excluded.into_iter().filter(|group| restrictions.groups.contains(group)));
+    if !groups.is_empty()
+        || restrictions.lost.is_some()
+        || restrictions.unplaced
+        || !removals.entries.is_empty()
+    {
         let held = held_keys(source, records, MAX_HELD_KEYS)?;
         is_incomplete |= held.is_incomplete;
         for owner in BTreeSet::from_iter(held.keys.iter().map(|key| key.device)) {
@@ -69,6 +75,7 @@ pub(in crate::query) fn dependant_blocker(
             }
         }
     }
+
     Ok(is_incomplete.then_some(Rejection::DeletionTooManyLinks))
 }
 
@@ -79,30 +86,35 @@ pub(crate) fn heirs(
     records: &[Device],
     extents: &[Extent],
 ) -> Result<Dependants, StoreError> {
-    let (mut found, mut left) = (Dependants::default(), MAX_EXAMINED_LINKS);
+    let mut dependants = Dependants::default();
+    let mut remaining = MAX_EXAMINED_LINKS;
     for record in records {
         for volume in claimed_volumes(source, record)? {
             if is_cloned(source, volume)? {
                 continue;
             }
-            let mut others = volume_holders(source, volume.as_bytes(), left + records.len() + 1)?;
-            others.retain(|(_, other)| records.iter().all(|own| own.id != *other));
-            found.is_incomplete |= others.len() > left;
-            others.truncate(left);
-            left -= others.len();
+
+            let mut others =
+                volume_holders(source, volume.as_bytes(), remaining + records.len() + 1)?;
+            others.retain(|(_, other)| records.iter().all(|record| record.id != *other));
+            dependants.is_incomplete |= others.len() > remaining;
+            others.truncate(remaining);
+            remaining -= others.len();
+
             for (_, other) in others {
                 for extent in extents.iter().copied() {
                     let key = keys::inheritance(other, extent, volume);
                     let inherited: Option<Inheritance> =
                         read_record(source, Table::Inheritances, &key)?;
                     if inherited.is_some_and(|inherited| inherited.holders.contains(&record.id)) {
-                        found.devices.insert(other);
+                        dependants.devices.insert(other);
                     }
                 }
             }
         }
     }
-    Ok(found)
+
+    Ok(dependants)
 }
 
 /// Returns the ids of a record's firmware and of its volumes, including archived ones.
@@ -126,5 +138,5 @@ fn has_user_among(
     restricted.mark_removed(removals, &setting_from(source, "user.domains")?);
 
     let mut users = claims.users.entries.iter().zip(&restricted.entries);
-    Ok(users.any(|(own, restricted)| restricted.is_removed && !own.is_removed))
+    Ok(users.any(|(entry, restricted)| restricted.is_removed && !entry.is_removed))
 }

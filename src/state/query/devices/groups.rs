@@ -65,18 +65,25 @@ pub fn devices_in(
 ) -> Result<(Vec<DeviceWithGroups>, Option<DeviceId>), StoreError> {
     // All index entries are read, so that no number of devices can hide another from a search.
     let search = search.map(|term| Candidates::read(store, term, usize::MAX)).transpose()?;
-    let (mut found, mut scanned, mut last) = (Vec::new(), 0_usize, after_device);
+
+    let mut devices = Vec::new();
+    let mut scanned = 0_usize;
+    let mut last = after_device;
     loop {
-        let more = max_scanned.saturating_sub(scanned).min(SCAN_RECORDS);
+        let page_size = max_scanned.saturating_sub(scanned).min(SCAN_RECORDS);
         let candidates = match &search {
-            Some(search) => search.records(store, last, more)?,
+            Some(search) => search.records(store, last, page_size)?,
             None => {
                 let start = last.map(|id| key_successor(id.as_bytes())).unwrap_or_default();
-                decode_records(Table::Devices, &store.scan(Table::Devices, &[], &start, more)?)?
+                decode_records(
+                    Table::Devices,
+                    &store.scan(Table::Devices, &[], &start, page_size)?,
+                )?
             }
         };
-        let is_last_page = candidates.is_empty() || candidates.len() < more;
+        let is_last_page = candidates.is_empty() || candidates.len() < page_size;
         scanned = scanned.saturating_add(candidates.len());
+
         for device in candidates {
             last = Some(device.id);
             let is_listed = match &search {
@@ -93,19 +100,21 @@ pub fn devices_in(
             if !is_listed || !is_in_state || device.id == DeviceId::SETUP_CHECK {
                 continue;
             }
+
             let groups = groups_of(store, device.id)?;
             if matches_groups(&groups) {
-                found.push((device, groups));
+                devices.push((device, groups));
             }
-            if found.len() >= limit {
-                return Ok((found, None));
+            if devices.len() >= limit {
+                return Ok((devices, None));
             }
         }
+
         if is_last_page {
-            return Ok((found, None));
+            return Ok((devices, None));
         }
         if scanned >= max_scanned {
-            return Ok((found, last));
+            return Ok((devices, last));
         }
     }
 }

@@ -110,6 +110,7 @@ pub fn plan_key_assignment(
     let assignment =
         KeyAssignment { device, user: row.user.clone(), keys: keys.iter().copied().collect() };
     let mut problem = assignment_problem(source, &assignment)?;
+
     let mut is_assigned = !keys.is_empty();
     for id in &keys {
         let users = match imported_key_of(source, device, *id)? {
@@ -124,6 +125,7 @@ pub fn plan_key_assignment(
     } else if is_proposal && problem.is_none() {
         problem = assignment_doubt(source, &assignment)?;
     }
+
     Ok(PlannedAssignment { device: Some(device), keys, is_assigned, problem })
 }
 
@@ -151,6 +153,7 @@ pub(crate) fn assignment_problem(
         let Some(key) = imported_key_of(source, row.device, *id)? else {
             return Ok(Some(AssignmentProblem::UnknownKey));
         };
+
         let (_, removals) = users_under(source, row.device, &Related::of_key(source, &key)?)?;
         if removals.index_of(&row.user, &domains).is_some() {
             return Ok(Some(AssignmentProblem::RemovedUser));
@@ -191,6 +194,7 @@ pub(in crate::query) fn assignment_doubt(
             return Ok(Some(AssignmentProblem::OtherUser));
         }
     }
+
     Ok(None)
 }
 
@@ -203,6 +207,7 @@ pub(crate) fn assigned_users(
     if key.at.version != KeyVersion::IMPORTED {
         return Ok(Vec::new());
     }
+
     // Most keys are not assigned, and need no search for their holders.
     if claims_from(source, key.device)?.users.with_key(key.at.protector).next().is_none() {
         return Ok(Vec::new());

@@ -44,6 +44,7 @@ pub(crate) fn volume_holders(
         let (volume, device) = key.split_at_checked(16).unwrap_or_default();
         Ok((VolumeId::from_slice(volume)?, DeviceId::from_slice(device)?))
     };
+
     let records = source.range(Table::VolumeHolders, prefix, &[], limit)?;
     records.iter().map(|(key, _)| parse(key).map_err(malformed_key(Table::VolumeHolders))).collect()
 }
@@ -56,13 +57,14 @@ pub(crate) fn is_cloned(source: &impl Source, volume: VolumeId) -> Result<bool, 
 /// Returns a device followed by all records that were merged into it, directly or indirectly.
 pub(crate) fn with_merged(source: &impl Source, device: Device) -> Result<Vec<Device>, StoreError> {
     let mut next: VecDeque<_> = device.merged_from.iter().copied().collect();
-    let mut found = vec![device];
-    while let Some(id) = next.pop_front().filter(|_| found.len() < MAX_MERGED_DEVICES) {
+    let mut records = vec![device];
+    while let Some(id) = next.pop_front().filter(|_| records.len() < MAX_MERGED_DEVICES) {
         let Some(merged) = device_from(source, id)? else { continue };
         next.extend(&merged.merged_from);
-        found.push(merged);
+        records.push(merged);
     }
-    Ok(found)
+
+    Ok(records)
 }
 
 /// Returns all records of the machine that a record belongs to, beginning with the one into which
@@ -82,13 +84,15 @@ pub(crate) fn merge_targets_from(
     source: &impl Source,
     device: &Device,
 ) -> Result<Vec<Device>, StoreError> {
-    let (mut found, mut next) = (Vec::new(), device.merged_into);
-    while let Some(id) = next.filter(|_| found.len() < MAX_MERGED_DEVICES) {
+    let mut targets = Vec::new();
+    let mut next = device.merged_into;
+    while let Some(id) = next.filter(|_| targets.len() < MAX_MERGED_DEVICES) {
         let Some(target) = device_from(source, id)? else { break };
         next = target.merged_into;
-        found.push(target);
+        targets.push(target);
     }
-    Ok(found)
+
+    Ok(targets)
 }
 
 /// A device whose restrictions apply to the subject of a [`Related`] search.
@@ -136,6 +140,7 @@ impl Related {
         for holder in holders.devices {
             related.add(holder, Some(Link::Key { id: key.at.protector, holder }));
         }
+
         // Too many holders have already truncated the search, so the cause is the volume.
         if holders.is_incomplete {
             related.truncate(Some(Link::Disk(key.volume)));
@@ -153,12 +158,13 @@ impl Related {
         if self.seen.len() > MAX_RELATED_DEVICES {
             return self.truncate(link);
         }
+
         self.seen.insert(id);
         self.queue.push_back((id, link));
     }
 
-    /// Also visits the devices that had the removable volume of a key before the device of any of its
-    /// copies had it.
+    /// Also visits the devices that had the removable volume of a key before the device of any of
+    /// its copies had it.
     pub(in crate::query) fn with_removable(
         mut self,
         source: &impl Source,
@@ -196,23 +202,28 @@ impl Related {
                     self.add(*merged, link.or(Some(Link::Merge)));
                 }
             }
+
             let prefix = keys::inheritances_of(id, Extent::Device);
             let disks = source.range(Table::Inheritances, &prefix, &[], MAX_RELATED_DEVICES + 1)?;
             if disks.len() > MAX_RELATED_DEVICES {
                 self.truncate(link);
             }
+
             for (key, value) in &disks {
                 let volume = VolumeId::from_slice(key.get(prefix.len()..).unwrap_or_default());
                 let volume = volume.map_err(malformed_key(Table::Inheritances))?;
                 if !is_cloned(source, volume)? {
                     let inheritance = codec::decode(key, value);
                     let inheritance = inheritance.map_err(corruption_error(Table::Inheritances))?;
+
                     let firmware = record.as_ref().and_then(|device| device.firmware_uuid);
                     let is_firmware = firmware.is_some_and(|uuid| uuid.as_volume() == volume);
-                    let own = if is_firmware { Link::Firmware(volume) } else { Link::Disk(volume) };
-                    self.add_holders(inheritance, link.unwrap_or(own));
+                    let direct_link =
+                        if is_firmware { Link::Firmware(volume) } else { Link::Disk(volume) };
+                    self.add_holders(inheritance, link.unwrap_or(direct_link));
                 }
             }
+
             self.devices.push(RelatedDevice { id, link, record });
         }
         Ok(())

@@ -28,15 +28,26 @@ pub fn key_history(
 ) -> Result<Vec<KeySummary>, StoreError> {
     let Some(device) = device_from(store, device)? else { return Ok(Vec::new()) };
     let first = match after_key {
-        Some(at) => key_record(store, at.protector, at.version)?.map(|key| key.device),
+        Some(key_ref) => {
+            key_record(store, key_ref.protector, key_ref.version)?.map(|key| key.device)
+        }
         None => Some(device.id),
     };
-    let mut found = Vec::new();
-    for record in with_merged(store, device)?.iter().skip_while(|one| Some(one.id) != first) {
-        let left = limit.saturating_sub(found.len());
-        found.extend(own_key_history(store, record.id, volume, after_key.take(), left, scope)?);
+
+    let mut history = Vec::new();
+    for record in with_merged(store, device)?.iter().skip_while(|record| Some(record.id) != first) {
+        let remaining = limit.saturating_sub(history.len());
+        history.extend(own_key_history(
+            store,
+            record.id,
+            volume,
+            after_key.take(),
+            remaining,
+            scope,
+        )?);
     }
-    Ok(found)
+
+    Ok(history)
 }
 
 /// Returns at most `limit` key versions of the selected volumes of merged records, and whether
@@ -48,14 +59,16 @@ pub(crate) fn summaries_of_records(
     limit: usize,
     scope: &DeviceScope,
 ) -> Result<(Vec<KeySummary>, bool), StoreError> {
-    let (mut found, mut truncated) = (Vec::new(), false);
+    let mut summaries = Vec::new();
+    let mut truncated = false;
     for record in records {
-        let left = limit.saturating_sub(found.len());
-        let (keys, more) = summaries_of_volumes(source, record, volume, left, scope)?;
-        found.extend(keys);
+        let remaining = limit.saturating_sub(summaries.len());
+        let (keys, more) = summaries_of_volumes(source, record, volume, remaining, scope)?;
+        summaries.extend(keys);
         truncated |= more;
     }
-    Ok((found, truncated))
+
+    Ok((summaries, truncated))
 }
 
 /// Returns the devices that have or had the host name `name` or whose id it is, and the records
@@ -66,14 +79,17 @@ pub fn devices_named(
 ) -> Result<[BTreeSet<DeviceId>; 2], StoreError> {
     let candidates = Candidates::read(store, name, SCAN_RECORDS)?;
     let mut devices = candidates.records(store, None, SCAN_RECORDS)?;
-    devices.retain(|device| device.host_names().any(|own| name.matches_host_name(own)));
+    devices.retain(|device| device.host_names().any(|host_name| name.matches_host_name(host_name)));
     if let Ok(id) = name.as_str().parse::<DeviceId>() {
         devices.extend(device_from(store, id)?);
     }
-    let (mut named, mut merged) = (BTreeSet::new(), BTreeSet::new());
+
+    let mut named = BTreeSet::new();
+    let mut merged = BTreeSet::new();
     for device in devices {
         named.insert(device.id);
         merged.extend(with_merged(store, device)?.iter().skip(1).map(|record| record.id));
     }
+
     Ok([named, merged])
 }

@@ -21,7 +21,7 @@ impl CommandBody {
                 [group.clone()].into()
             }
             Self::IssueToken(issue) => [issue.binding.group.clone()].into(),
-            Self::RegisterDevice(new) => new.group.iter().cloned().collect(),
+            Self::RegisterDevice(registration) => registration.group.iter().cloned().collect(),
             Self::Grant { reach, .. } => reach.groups().cloned().collect(),
             Self::SetDisclosurePolicy(set) => set.policy.parts().dual_control,
             Self::SetCompliancePolicy(set) => set.groups.clone(),
@@ -57,8 +57,9 @@ pub fn groups_of_rules(store: &impl Store) -> Result<BTreeSet<GroupName>, StoreE
     let mut used = of_settings(&settings_from(store, &SettingGroup::ALL)?);
     let policy = policy_version_from(store, meta.compliance_policy)?;
     used.extend(policy.iter().flat_map(|policy| of_policy(&policy.text)));
-    used.extend(policy_from(store)?.iter().flat_map(|one| one.policy.parts().dual_control));
-    used.extend(grants_from(store, &[])?.iter().flat_map(|one| one.reach.groups()).cloned());
+    used.extend(policy_from(store)?.iter().flat_map(|record| record.policy.parts().dual_control));
+    used.extend(grants_from(store, &[])?.iter().flat_map(|grant| grant.reach.groups()).cloned());
+
     for token in tokens_from(store, None, usize::MAX)? {
         if !token.revoked && meta.time < token.expires_at {
             used.insert(token.binding.group);
@@ -67,5 +68,6 @@ pub fn groups_of_rules(store: &impl Store) -> Result<BTreeSet<GroupName>, StoreE
     for change in pending_changes_from(store, 0, usize::MAX)? {
         used.extend(change.command.body.named_groups());
     }
+
     Ok(used)
 }

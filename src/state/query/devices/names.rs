@@ -45,10 +45,11 @@ pub fn resolve_device(
     let (matches, truncated) = match purpose {
         NamePurpose::Unmerge => merged_records(store, name, scope)?,
         NamePurpose::Change | NamePurpose::Read => {
-            let (found, truncated) = matching_devices(store, name, scope)?;
-            (found.into_iter().map(|one| one.device).collect(), truncated)
+            let (devices, truncated) = matching_devices(store, name, scope)?;
+            (devices.into_iter().map(|matched| matched.device).collect(), truncated)
         }
     };
+
     let is_current = |device: &Device| {
         device.matched_by(name) != MatchKind::FormerHostName && !device.is_replaced_by_merge()
     };
@@ -57,6 +58,7 @@ pub fn resolve_device(
         prefer(&mut fitting, is_current);
     }
     prefer(&mut fitting, |device| device.retired.is_none());
+
     let selected = match fitting.as_slice() {
         [only] if purpose != NamePurpose::Change || is_current(only) => Some(only.id),
         _ => None,
@@ -78,17 +80,19 @@ fn merged_records(
     name: &SearchTerm,
     scope: &DeviceScope,
 ) -> Result<(Vec<Device>, bool), StoreError> {
-    let (candidates, mut found) = (Candidates::read(store, name, SCAN_RECORDS)?, Vec::new());
+    let candidates = Candidates::read(store, name, SCAN_RECORDS)?;
+    let mut records = Vec::new();
     for device in candidates.records(store, None, SCAN_RECORDS)? {
         if device.merged_into.is_some()
             && candidates.matches(&device)
             && scope.covers(&groups_from(store, device.id)?)
         {
-            found.push(device);
+            records.push(device);
         }
     }
-    found.sort_by_key(|device| std::cmp::Reverse(device.first_seen));
-    Ok((found, candidates.is_incomplete))
+
+    records.sort_by_key(|device| std::cmp::Reverse(device.first_seen));
+    Ok((records, candidates.is_incomplete))
 }
 
 /// Another record that has an identifier of a device.
@@ -103,16 +107,19 @@ pub struct SimilarRecord {
 impl Device {
     /// Returns the identifiers that this record shares with another.
     fn shared_identifiers(&self, other: &Self) -> Vec<MatchKind> {
-        let is_same = |one: &Text, other: &Text| {
-            !one.is_empty() && host_name_matches(one.as_str(), other.as_str())
+        let is_same = |first: &Text, second: &Text| {
+            !first.is_empty() && host_name_matches(first.as_str(), second.as_str())
         };
         let has_same_name = is_same(&self.host_name, &other.host_name);
-        let had_same_name =
-            self.host_names().any(|own| other.host_names().any(|name| is_same(own, name)));
+        let had_same_name = self
+            .host_names()
+            .any(|own_name| other.host_names().any(|name| is_same(own_name, name)));
+
         let serial = self.serial_number.as_str();
         let has_same_serial =
             !serial.is_empty() && serial.eq_ignore_ascii_case(other.serial_number.as_str());
         let has_same_firmware = self.firmware().is_some() && self.firmware() == other.firmware();
+
         let kinds = [
             (MatchKind::FirmwareUuid, has_same_firmware),
             (MatchKind::SerialNumber, has_same_serial),
@@ -144,19 +151,23 @@ pub(in crate::query) fn similar_records(
         lists.push(holders.into_iter().map(|(_, id)| id).collect());
         lists.push(vec![DeviceId::new(firmware.uuid())]);
     }
+
     let truncated = lists.iter().any(|ids| ids.len() >= SCAN_RECORDS);
     let ids: BTreeSet<_> = lists.into_iter().flatten().filter(|id| *id != device.id).collect();
-    let mut found = Vec::new();
+    let mut similar = Vec::new();
     for id in ids {
         if let Some(other) = device_from(store, id)? {
-            found.push(SimilarRecord { shared: device.shared_identifiers(&other), device: other });
+            similar
+                .push(SimilarRecord { shared: device.shared_identifiers(&other), device: other });
         }
     }
-    found.retain(|one| !one.shared.is_empty());
-    found.sort_by_key(|one| {
-        let best = one.shared.first().copied();
+
+    similar.retain(|record| !record.shared.is_empty());
+    similar.sort_by_key(|record| {
+        let best = record.shared.first().copied();
         let is = |kind| best == Some(kind);
-        (is(MatchKind::FormerHostName), is(MatchKind::HostName), one.device.first_seen)
+        (is(MatchKind::FormerHostName), is(MatchKind::HostName), record.device.first_seen)
     });
-    Ok((found, truncated))
+
+    Ok((similar, truncated))
 }

@@ -81,23 +81,27 @@ pub fn device_users(
     now: Timestamp,
 ) -> Result<Option<Vec<UserSummary>>, StoreError> {
     let Some(record) = device_from(store, device)? else { return Ok(None) };
-    let who = setting_from(store, "self_service.users")?;
+
+    let selection = setting_from(store, "self_service.users")?;
     let trusted = trusted_user_domains_from(store, claim_domains)?;
     let today = StateMeta::load(store)?.verified_ms() / DAY_MS;
     let is_blocked = record.is_shared
         || device_restrictions(store, device)?.blocks_self_service(store, excluded_groups)?;
+
     let mut users = users_and_removals(store, device)?.0.users;
+
     // A removal also applies to a user whom the device has yet to report.
     let domains: UserDomains = setting_from(store, "user.domains")?;
     for removal in removed_users_from(store, device)?.entries {
-        if !users.entries.iter().any(|one| domains.may_be_same_person(&removal.user, &one.user)) {
+        if !users.entries.iter().any(|entry| domains.may_be_same_person(&removal.user, &entry.user))
+        {
             users.entries.push(DeviceUser { is_removed: true, ..DeviceUser::new(removal.user) });
         }
     }
 
     // The users of a device get only the keys that its agent escrows.
     let has_agent = record.last_contact != Timestamp::default();
-    let entitled: Vec<_> = users.with_self_service(who, now).collect();
+    let entitled: Vec<_> = users.with_self_service(selection, now).collect();
 
     let mut summaries = Vec::new();
     for entry in &users.entries {
@@ -121,6 +125,7 @@ pub fn device_users(
             is_ambiguous,
         });
     }
+
     Ok(Some(summaries))
 }
 
@@ -141,7 +146,9 @@ pub fn primary_user_change(
     store: &impl Store,
     device: DeviceId,
 ) -> Result<Option<PrimaryUserChange>, StoreError> {
-    let (meta, users) = (StateMeta::load(store)?, users_and_removals(store, device)?.0.users);
+    let meta = StateMeta::load(store)?;
+
+    let users = users_and_removals(store, device)?.0.users;
     Ok(users.announced().map(|(user, due_ms)| {
         let left_ms = due_ms.saturating_sub(meta.verified_ms());
         PrimaryUserChange {
@@ -152,8 +159,8 @@ pub fn primary_user_change(
     }))
 }
 
-/// The users to notify when a key is disclosed. Removed users are included, because an administrator
-/// could otherwise silence a user before taking their key.
+/// The users to notify when a key is disclosed. Removed users are included, because an
+/// administrator could otherwise silence a user before taking their key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UsersToNotify {
     /// The users of the key's own record, and those known when the key was stored.
@@ -183,25 +190,26 @@ pub fn users_to_notify(
     let unconfirmed = device_groups_from(store, key.device)?.unconfirmed_merges;
     let owner = key.imported_as().filter(|id| unconfirmed.contains(id)).unwrap_or(key.device);
 
-    // A device chooses the ids that it escrows, so the requester may have meant another record's copy.
+    // A device chooses the ids that it escrows, so the requester may have meant another record's
+    // copy.
     let holders = key_holders(store, &key, limits::MAX_RELATED_DEVICES)?.devices;
     let copies = keys_with_id(store, protector, limits::MAX_RELATED_DEVICES)?;
     let is_contested = !key.is_imported()
         && copies.iter().any(|copy| copy.device != key.device && holders.contains(&copy.device));
 
-    let own =
+    let own_users =
         if is_contested { Vec::new() } else { [all_users(store, owner)?, key.users].concat() };
 
     let mut others = Vec::new();
     for id in holders {
         if let Some(holder) = device_from(store, id)?.filter(|_| id != owner || is_contested) {
             let mut users = [all_users(store, id)?, holder.users].concat();
-            users.retain(|user| own.iter().all(|notified| !notified.is_same(user)));
+            users.retain(|user| own_users.iter().all(|notified| !notified.is_same(user)));
             others.push(OtherHolder { host_name: holder.host_name, users });
         }
     }
 
-    Ok(UsersToNotify { own, others })
+    Ok(UsersToNotify { own: own_users, others })
 }
 
 /// Returns all users of a device, including removed ones, as for [`users_to_notify`].
@@ -230,18 +238,23 @@ pub(crate) fn names_user(
     domains: &UserDomains,
 ) -> Result<bool, StoreError> {
     let users = match table {
-        Table::DeviceClaims => codec::decode(key, value)
-            .map(|one: DeviceClaims| one.users.entries.into_iter().map(|one| one.user).collect()),
-        Table::RemovedUsers => codec::decode(key, value)
-            .map(|all: RemovedUsers| all.entries.into_iter().map(|one| one.user).collect()),
-        Table::Devices => codec::decode(key, value).map(|one: Device| one.users),
-        Table::Keys => codec::decode(key, value).map(|one: KeyRecord| one.users),
+        Table::DeviceClaims => codec::decode(key, value).map(|claims: DeviceClaims| {
+            claims.users.entries.into_iter().map(|entry| entry.user).collect()
+        }),
+        Table::RemovedUsers => codec::decode(key, value).map(|removed: RemovedUsers| {
+            removed.entries.into_iter().map(|removal| removal.user).collect()
+        }),
+        Table::Devices => codec::decode(key, value).map(|device: Device| device.users),
+        Table::Keys => codec::decode(key, value).map(|record: KeyRecord| record.users),
         Table::Exemptions => codec::decode(key, value)
-            .map(|one: ExemptionRecord| Vec::from_iter(one.subject.user().cloned())),
-        Table::Approvals => codec::decode(key, value).map(|one: Approval| Vec::from_iter(one.user)),
-        Table::Sessions => codec::decode(key, value).map(|one: Session| one.accounts),
+            .map(|exemption: ExemptionRecord| Vec::from_iter(exemption.subject.user().cloned())),
+        Table::Approvals => {
+            codec::decode(key, value).map(|approval: Approval| Vec::from_iter(approval.user))
+        }
+        Table::Sessions => codec::decode(key, value).map(|session: Session| session.accounts),
         _ => Ok(Vec::new()),
     };
+
     let users: Vec<User> = users.map_err(corruption_error(table))?;
     Ok(users.iter().any(|other| domains.is_same_person(user, other)))
 }
@@ -259,6 +272,7 @@ pub(crate) fn has_user_outside_audit_log(
             let records = store.scan(table, &[], &from, SCAN_RECORDS)?;
             let Some((last, _)) = records.last() else { break };
             from = key_successor(last);
+
             for record in &records {
                 if names_user(table, record, user, &domains)? {
                     return Ok(true);
@@ -266,5 +280,6 @@ pub(crate) fn has_user_outside_audit_log(
             }
         }
     }
+
     Ok(false)
 }

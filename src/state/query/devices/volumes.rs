@@ -23,6 +23,7 @@ pub(crate) fn volume_from<'a>(
     if let Some(volume) = device.volume(id) {
         return Ok(Some(Cow::Borrowed(volume)));
     }
+
     let key = keys::archived_volume(device.id, id);
     Ok(read_record(source, Table::ArchivedVolumes, &key)?.map(Cow::Owned))
 }
@@ -36,17 +37,19 @@ pub(crate) fn all_keys_of(
     let imports = imports_from(source, device.id, None, limit)?.into_iter();
     let mut unread: Vec<_> =
         imports.map(|protector| KeyRef { protector, version: KeyVersion::IMPORTED }).collect();
+
     // Only a volume in the record itself can lack a key.
     let volumes =
         volumes_of_device(source, device, None, limit.saturating_add(device.volumes.len()))?;
-    unread.extend(volumes.iter().filter_map(|one| one.key).chain(device.foreign_key));
-    let mut found = Vec::new();
-    while let Some(at) = unread.pop().filter(|_| found.len() < limit) {
+    unread.extend(volumes.iter().filter_map(|volume| volume.key).chain(device.foreign_key));
+
+    let mut stored = Vec::new();
+    while let Some(at) = unread.pop().filter(|_| stored.len() < limit) {
         let key = referenced_key(source, at)?;
         unread.extend(key.previous);
-        found.push(key);
+        stored.push(key);
     }
-    Ok(found)
+    Ok(stored)
 }
 
 /// Returns at most `limit` volumes of a device in id order, starting at `from` or at the first. The
@@ -61,6 +64,7 @@ pub(crate) fn volumes_of_device(
     let start = from.map(|id| keys::archived_volume(device.id, id)).unwrap_or_default();
     let archived = source.range(Table::ArchivedVolumes, device.id.as_bytes(), &start, limit)?;
     let mut volumes: Vec<Volume> = decode_records(Table::ArchivedVolumes, &archived)?;
+
     volumes.extend(device.volumes.iter().filter(|volume| Some(volume.id) >= from).cloned());
     volumes.sort_by_key(|volume| volume.id);
     volumes.truncate(limit);
@@ -85,13 +89,17 @@ pub(crate) fn condition_of(
 ) -> Result<KeyCondition, StoreError> {
     let volume = volume_from(source, device, key.volume)?;
     let volume = volume.as_deref();
+
     // A disclosure does not write to an archived volume, whose key is rotated if it returns.
     let is_due = |volume: &Volume| {
         volume.key == Some(key.at) && (volume.rotation_due || key.disclosed_at.is_some())
     };
+
     let mut status = key.status(device, volume);
     let mut is_reported_gone = status == KeyStatus::NotOnVolume;
-    // After a repair, the disk reports under the record into which an administrator merged this one.
+
+    // After a repair, the disk reports under the record into which an administrator merged this
+    // one.
     let reported_at = |volume: &Volume| volume.compliance.as_ref().map(|(_, at)| *at);
     for target in merge_targets_from(source, device)? {
         if let Some(moved) = target.volume(key.volume)
@@ -105,6 +113,7 @@ pub(crate) fn condition_of(
             }
         }
     }
+
     Ok(KeyCondition {
         status,
         rotation_due: volume.is_some_and(is_due),
@@ -140,29 +149,34 @@ pub fn reported_keys(
     } else {
         return Ok(Vec::new());
     };
+
     // Entries of other kinds can start with the same bytes, so the devices are checked below.
     let claims = store.scan(Table::Claims, &claim, &[], SCAN_RECORDS)?;
     let claimants = claims.iter().filter_map(|(key, _)| keys::claimant(key));
     let devices: BTreeSet<DeviceId> = claimants.collect();
-    let mut found = Vec::new();
+
+    let mut reported = Vec::new();
     for id in devices {
         if scope.is_limited() && !scope.covers(&groups_from(store, id)?) {
             continue;
         }
+
         let Some(device) = device_from(store, id)? else { continue };
         for (report, _) in device.volumes.iter().filter_map(|volume| volume.compliance.as_ref()) {
             let ids = report.recovery_keys.iter().filter(|key| key.as_bytes().starts_with(digits));
-            found.extend(ids.map(|protector| ReportedKey {
+            reported.extend(ids.map(|protector| ReportedKey {
                 protector: *protector,
                 device: id,
                 host_name: device.host_name.clone(),
                 mount_point: report.mount_point.clone(),
             }));
         }
-        if found.len() >= limits::MAX_MISSING_KEYS {
+
+        if reported.len() >= limits::MAX_MISSING_KEYS {
             break;
         }
     }
-    found.truncate(limits::MAX_MISSING_KEYS);
-    Ok(found)
+
+    reported.truncate(limits::MAX_MISSING_KEYS);
+    Ok(reported)
 }

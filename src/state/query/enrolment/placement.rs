@@ -20,13 +20,13 @@ pub fn unknown_certificates(
     store: &impl Store,
     device: DeviceId,
 ) -> Result<Vec<Fingerprint>, StoreError> {
-    let mut found = Vec::new();
+    let mut certificates = Vec::new();
     for certificate in unknown_certificates_from(store, device)? {
         if denied_by(store, &Actor::Agent(device), Some(certificate.into()))?.is_none() {
-            found.push(certificate);
+            certificates.push(certificate);
         }
     }
-    Ok(found)
+    Ok(certificates)
 }
 
 /// Returns the fingerprints of all unknown certificates of a device.

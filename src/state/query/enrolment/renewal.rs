@@ -31,8 +31,8 @@ impl ExpiredCertificate {
     /// Describes a certificate of a device that has an enrolment.
     pub fn of(enrolment: &Enrolment, presented: Fingerprint) -> Self {
         let is_newest = presented == Fingerprint::of(&enrolment.certificate.der);
-        let (not_before, not_after) =
-            (enrolment.certificate.not_before, enrolment.certificate.not_after);
+        let not_before = enrolment.certificate.not_before;
+        let not_after = enrolment.certificate.not_after;
         Self { device: enrolment.device, is_newest, not_before, not_after }
     }
 }
@@ -60,6 +60,7 @@ pub(crate) fn expired_renewal_refusal_from(
 ) -> Result<Option<Rejection>, StoreError> {
     let device: Option<Device> =
         read_record(source, Table::Devices, &keys::device(presented.device))?;
+
     let expired = presented.not_after;
     Ok(if device.is_some_and(|device| device.lost.is_some()) {
         Some(Rejection::CertificateDenied(Actor::Agent(presented.device)))

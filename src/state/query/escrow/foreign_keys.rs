@@ -1,7 +1,9 @@
-//! Queries of foreign keys: the recovery passwords that other tools have added to a device's volumes.
+//! Queries of foreign keys: the recovery passwords that other tools have added to a device's
+//! volumes.
 //!
 //! They form one list for each device, apart from the versions of its volumes, and `key_record`
-//! returns one only by its exact version. No rule about a volume's newest key can therefore see one.
+//! returns one only by its exact version. No rule about a volume's newest key can therefore see
+//! one.
 
 use holdfast_core::domain::{DeviceScope, KeyVersion, ProtectorId, VolumeId};
 
@@ -17,11 +19,13 @@ pub(crate) fn foreign_copies(
     source: &impl Source,
     id: ProtectorId,
 ) -> Result<Vec<KeyRecord>, StoreError> {
-    let (mut copies, mut start) = (Vec::new(), Vec::new());
+    let mut copies = Vec::new();
+    let mut start = Vec::new();
     loop {
         let mut page = source.range(Table::Keys, id.as_bytes(), &start, SCAN_RECORDS)?;
         page.retain(|(key, _)| keys::key_ref(key).is_some_and(|at| at.version.is_foreign()));
         copies.extend(decode_records::<KeyRecord>(Table::Keys, &page)?);
+
         // Foreign keys are stored before all other versions.
         let Some((last, _)) = page.get(SCAN_RECORDS - 1) else { return Ok(copies) };
         start = key_successor(last);
@@ -38,6 +42,7 @@ pub(crate) fn owning_key(
     let is_escrowed = |key: &KeyRecord| key.at.version != KeyVersion::IMPORTED;
     let first = source.range(Table::Keys, id.as_bytes(), &[], 1)?;
     let first = decode_records::<KeyRecord>(Table::Keys, &first)?.pop().filter(is_escrowed);
+
     if first.as_ref().is_some_and(|key| key.at.version.is_foreign()) {
         return Ok(key_record(source, id, KeyVersion::NONE)?.filter(is_escrowed).or(first));
     }
@@ -73,6 +78,7 @@ pub(crate) fn requested_key(
             return Ok(Some(copy));
         }
     }
+
     Ok(key)
 }
 
@@ -86,13 +92,13 @@ pub(in crate::query) fn foreign_summaries(
     limit: usize,
     scope: &DeviceScope,
 ) -> Result<Vec<KeySummary>, StoreError> {
-    let mut found = Vec::new();
-    while let Some(at) = next.filter(|_| found.len() < limit) {
+    let mut summaries = Vec::new();
+    while let Some(at) = next.filter(|_| summaries.len() < limit) {
         let key = referenced_key(source, at)?;
         next = key.previous;
         if only.is_none_or(|id| id == key.volume) && is_in_scope(source, &key, scope)? {
-            found.push(summary_of(source, &key, device)?);
+            summaries.push(summary_of(source, &key, device)?);
         }
     }
-    Ok(found)
+    Ok(summaries)
 }

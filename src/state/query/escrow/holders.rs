@@ -34,9 +34,9 @@ impl KeyHolders {
 }
 
 /// Returns the holders of a key: the records that store its id, and those that report or have
-/// reported it. If the key was imported, they include the records from which it was moved, and those
-/// with the name or firmware UUID of any of its computers. A device that has the volume of any
-/// copy is also a holder if its report cannot show whether the key is there, and so is another
+/// reported it. If the key was imported, they include the records from which it was moved, and
+/// those with the name or firmware UUID of any of its computers. A device that has the volume of
+/// any copy is also a holder if its report cannot show whether the key is there, and so is another
 /// installation on the machine of a copy whose reports a restore has lost. The records that were
 /// imported for the key's disk are holders too.
 ///
@@ -85,6 +85,7 @@ pub(crate) fn key_holders(
     if !key.is_imported() {
         unrelated.extend(claimants(source, Claim::unrelated_to(key.device), usize::MAX)?);
     }
+
     let page_size = page_size.saturating_add(unrelated.len());
     for record in records_imported_for_disk(source, key, &ended, page_size)? {
         if !unrelated.contains(&record) {
@@ -183,7 +184,8 @@ fn has_lost_all_reports(source: &impl Source, id: DeviceId) -> Result<bool, Stor
 }
 
 /// Adds the devices that have a volume of the key, and whose reports cannot rule out that the key
-/// is there. Examines at most `limit` devices for each volume, and returns true if there may be more.
+/// is there. Examines at most `limit` devices for each volume, and returns true if there may be
+/// more.
 fn add_volume_holders(
     source: &impl Source,
     key: &KeyRecord,
@@ -261,8 +263,9 @@ fn devices_with_name(
     let term = Claim::search(name.as_str());
     let candidates = claimants(source, term, limit)?;
     let is_full = candidates.len() == limit;
-    let has_name =
-        |device: &Device| device.host_names().any(|own| Claim::search(own.as_str()) == term);
+    let has_name = |device: &Device| {
+        device.host_names().any(|host_name| Claim::search(host_name.as_str()) == term)
+    };
     for id in candidates {
         if is_full || source.device(id)?.is_some_and(|device| has_name(&device)) {
             devices.push(id);
@@ -271,7 +274,8 @@ fn devices_with_name(
     Ok(devices)
 }
 
-/// Returns a record, which need not exist any more, and at most `limit` others with its firmware UUID.
+/// Returns a record, which need not exist any more, and at most `limit` others with its firmware
+/// UUID.
 fn devices_with_firmware_of(
     source: &impl Source,
     record: DeviceId,
@@ -437,6 +441,7 @@ impl<S: Source> Candidates<'_, S> {
             owners.extend(holders.into_iter().map(|(_, holder)| holder));
             origins.push(Claim::import_of_volume(*volume));
         }
+
         for origin in origins {
             owners.extend(claimants(self.source, origin, self.limit)?);
         }
@@ -475,6 +480,7 @@ impl<S: Source> Candidates<'_, S> {
             if self.is_full() {
                 return Ok(());
             }
+
             self.add_stored_by(id)?;
             if let Some(machine) = self.source.device(id)? {
                 let reported = volumes_of_device(self.source, &machine, None, self.limit)?;
@@ -515,8 +521,8 @@ impl<S: Source> Candidates<'_, S> {
         Ok(())
     }
 
-    /// Adds the keys of `owner` that `holder`, which has `volumes`, may have without reporting their
-    /// ids.
+    /// Adds the keys of `owner` that `holder`, which has `volumes`, may have without reporting
+    /// their ids.
     fn add_keys_of(
         &mut self,
         owner: &Device,

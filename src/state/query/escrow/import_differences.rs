@@ -66,36 +66,44 @@ pub(crate) fn differences_from(
     new: &ImportAmendment,
     now: Timestamp,
 ) -> Result<Vec<ImportDifference>, StoreError> {
-    let mut found = computer_differences(source, key, new)?;
-    let is_computer_disputed = found.iter().any(|one| !one.is_fillable);
-    found.extend(volume_differences(key, new));
+    let mut differences = computer_differences(source, key, new)?;
+    let is_computer_disputed = differences.iter().any(|difference| !difference.is_fillable);
+    differences.extend(volume_differences(key, new));
+
     let stored = key.source_time();
     // Sources state one time in different zones. A time in the future is not stored as it is.
     let is_same = |time: Timestamp| time.as_millis().abs_diff(new.created.as_millis()) < DAY_MS;
     if new.created != Timestamp::default() && new.created <= now && !stored.is_some_and(is_same) {
         let stored = stored.map(Timestamp::date);
-        found.push(difference(ImportField::Time, stored, new.created.date()));
+        differences.push(difference(ImportField::Time, stored, new.created.date()));
     }
+
     if let Some(user) = &new.user {
         let domains = user_domains_from(source)?;
         if !key.users.iter().any(|known| domains.may_be_same_person(known, user)) {
             let stored = key.users.first().map(ToString::to_string);
-            found.push(difference(ImportField::User, stored, user.to_string()));
+            differences.push(difference(ImportField::User, stored, user.to_string()));
         }
     }
+
     // The values so far describe the import's computer, and those below describe the password.
-    found.iter_mut().for_each(|one| one.is_fillable &= !is_computer_disputed);
+    for difference in &mut differences {
+        difference.is_fillable &= !is_computer_disputed;
+    }
+
     if new.disclosed && key.disclosed_at.is_none() {
-        found.push(difference(ImportField::Disclosed, None, "yes".to_owned()));
+        differences.push(difference(ImportField::Disclosed, None, "yes".to_owned()));
     }
     if new.package.is_some() && !key.has_package {
-        found.push(difference(ImportField::Package, None, "a key package".to_owned()));
+        differences.push(difference(ImportField::Package, None, "a key package".to_owned()));
     }
+
     // The copy under the real id is the same password, so it replaces no disclosed key.
     if let Some(id) = new.real_id.filter(|_| !key.is_replaced && key.first_disclosed_at.is_none()) {
-        found.push(difference(ImportField::Id, None, id.to_string()));
+        differences.push(difference(ImportField::Id, None, id.to_string()));
     }
-    Ok(found)
+
+    Ok(differences)
 }
 
 fn volume_differences(key: &KeyRecord, new: &ImportAmendment) -> Vec<ImportDifference> {
@@ -107,24 +115,28 @@ fn volume_differences(key: &KeyRecord, new: &ImportAmendment) -> Vec<ImportDiffe
     };
     let stored = key.source_volume.map(|volume| volume.id);
     let volume = new.source_volume.filter(|id| stored.is_none_or(|old| contradicts(old, *id)));
+
     // "Operating system" is also the default of a source that records no kind.
     let is_known = |kind: &VolumeKind| *kind != VolumeKind::OperatingSystem;
     let name = |kind: VolumeKind| kind.phrase().to_owned();
-    let mut found = Vec::new();
+
+    let mut differences = Vec::new();
     if new.volume_kind != key.volume_kind
         && (is_known(&new.volume_kind) || volume.is_some_and(is_label))
     {
         let stored = Some(key.volume_kind).filter(is_known).map(name);
-        found.push(difference(ImportField::Kind, stored, name(new.volume_kind)));
+        differences.push(difference(ImportField::Kind, stored, name(new.volume_kind)));
     }
+
     if let Some(id) = volume {
-        found.push(difference(
+        differences.push(difference(
             ImportField::Volume,
             stored.map(|id| id.to_string()),
             id.to_string(),
         ));
     }
-    found
+
+    differences
 }
 
 /// Returns the short name and the domain; `None` for no name, or a GUID in place of one.
@@ -141,21 +153,25 @@ fn computer_differences(
 ) -> Result<Vec<ImportDifference>, StoreError> {
     let holder = device_of_key(source, key)?;
     let record = device_from(source, key.imported_as().unwrap_or(key.device))?;
-    let record = record.filter(|one| one.last_contact == Timestamp::default());
-    let serial = record.as_ref().map_or("", |one| one.serial_number.as_str());
-    let (old_name, new_serial) = (name_parts(&key.host_name), new.serial_number.as_str());
+    let record = record.filter(|device| device.last_contact == Timestamp::default());
+    let serial = record.as_ref().map_or("", |device| device.serial_number.as_str());
+    let old_name = name_parts(&key.host_name);
+
+    let new_serial = new.serial_number.as_str();
     let has_other_serial =
         !serial.is_empty() && !new_serial.is_empty() && !serial.eq_ignore_ascii_case(new_serial);
+
     // An administrator may have merged a record without a name into its machine.
     let known_name = old_name.or_else(|| name_parts(&holder.host_name));
     let has_other_name = match (known_name, name_parts(&new.host_name)) {
-        (Some(old), Some(new)) => {
-            !old.0.eq_ignore_ascii_case(new.0) || !may_be_same_domain(old.1, new.1)
+        (Some((old_host, old_domain)), Some((new_host, new_domain))) => {
+            !old_host.eq_ignore_ascii_case(new_host) || !may_be_same_domain(old_domain, new_domain)
         }
         (None, Some(_)) => true,
         (None, None) => key.host_name.is_empty() && !new.host_name.is_empty(),
         (Some(_), None) => false,
     };
+
     if has_other_name || has_other_serial {
         let describe = |name: &Text, serial: &str| match serial {
             "" => name.to_string(),
@@ -166,6 +182,7 @@ fn computer_differences(
             && is_unassigned(source, key.device)?
             && is_unassigned(source, new.device)?
             && kinds_of(source, [restrictions(source, key)?])?.is_empty();
+
         return Ok(vec![ImportDifference {
             field: ImportField::Computer,
             is_fillable,
@@ -173,23 +190,26 @@ fn computer_differences(
             imported: describe(&new.host_name, new_serial),
         }]);
     }
-    let mut found = Vec::new();
+
+    let mut differences = Vec::new();
     if let Some((_, domain)) = name_parts(&new.host_name)
         && old_name.is_none_or(|(_, old)| old.is_empty() && !domain.is_empty())
     {
-        found.push(difference(ImportField::HostName, None, new.host_name.to_string()));
+        differences.push(difference(ImportField::HostName, None, new.host_name.to_string()));
     }
+
     if record.is_some() && serial.is_empty() && !new_serial.is_empty() {
-        found.push(difference(ImportField::Serial, None, new_serial.to_owned()));
+        differences.push(difference(ImportField::Serial, None, new_serial.to_owned()));
     }
-    Ok(found)
+
+    Ok(differences)
 }
 
 /// Returns true if only imports can write to a device record, and it has no group, mark or merge.
 /// Moving a key between two such records neither changes its readers nor allows its deletion.
 fn is_unassigned(source: &impl Source, id: DeviceId) -> Result<bool, StoreError> {
-    let is_alone = device_from(source, id)?.is_none_or(|one| {
-        one.merged_into.is_none() && one.merged_from.is_empty() && one.retired.is_none()
+    let is_alone = device_from(source, id)?.is_none_or(|record| {
+        record.merged_into.is_none() && record.merged_from.is_empty() && record.retired.is_none()
     });
     Ok(id.is_name_derived()
         && is_alone

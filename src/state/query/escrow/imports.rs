@@ -19,6 +19,7 @@ pub(crate) fn imports_from(
 ) -> Result<Vec<ProtectorId>, StoreError> {
     let start = after_key.map(|key| key_successor(&keys::import(device, key))).unwrap_or_default();
     let records = source.range(Table::Imports, device.as_bytes(), &start, limit)?;
+
     let damaged =
         |_| StoreError::Corrupt { table: Table::Imports, what: "a key is not two ids".to_owned() };
     let id = |key: &[u8]| ProtectorId::from_slice(key.get(16..).unwrap_or_default());
@@ -35,22 +36,23 @@ pub(crate) fn summaries_of_imports(
     limit: usize,
     scope: &DeviceScope,
 ) -> Result<Vec<KeySummary>, StoreError> {
-    let mut found = Vec::new();
-    while found.len() < limit {
+    let mut summaries = Vec::new();
+    while summaries.len() < limit {
         let page = imports_from(source, device.id, after_key, SCAN_RECORDS.min(limit))?;
         let Some(last) = page.last() else { break };
         after_key = Some(*last);
+
         for protector in page {
             let key = referenced_key(source, KeyRef { protector, version: KeyVersion::IMPORTED })?;
             if matches_volume(key.volume)
-                && found.len() < limit
+                && summaries.len() < limit
                 && is_in_scope(source, &key, scope)?
             {
-                found.push(summary_of(source, &key, device)?);
+                summaries.push(summary_of(source, &key, device)?);
             }
         }
     }
-    Ok(found)
+    Ok(summaries)
 }
 
 /// Returns true if `device` reports a recovery password that was imported for the device
@@ -79,6 +81,7 @@ pub fn keys_of_device(
         device => device,
     };
     let Some(device) = device else { return Ok(Vec::new()) };
+
     let imported = imports_from(store, device.id, None, limit)?.into_iter();
     let imported = imported.map(|protector| KeyRef { protector, version: KeyVersion::IMPORTED });
     Ok(device.volumes.iter().filter_map(|volume| volume.key).chain(imported).collect())
@@ -106,15 +109,18 @@ pub fn missing_imports(
         if key_record(store, id, KeyVersion::IMPORTED)?.is_some() {
             continue;
         }
+
         if deleted_key_from(store, id)?.is_some() {
             missing.deleted.push(id);
             continue;
         }
+
         match key_record(store, id, KeyVersion::NONE)? {
             Some(_) => missing.escrowed.push(id),
             None => missing.unknown.push(id),
         }
     }
+
     Ok(missing)
 }
 

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Actor, DeviceId, DeviceScope, Fingerprint, GroupName, limits};
+use holdfast_core::domain::{
+    Actor, DeviceId, DeviceScope, Fingerprint, GroupName, UserDomains, limits,
+};
 
 use crate::query::devices::links::Related;
 use crate::query::{
@@ -35,16 +37,25 @@ pub(in crate::query) fn users_under(
     device: DeviceId,
     related: &Related,
 ) -> Result<(DeviceClaims, RemovedUsers), StoreError> {
-    let (mut claims, mut removed) = (claims_from(source, device)?, RemovedUsers::default());
+    let mut claims = claims_from(source, device)?;
+    let mut removed = RemovedUsers::default();
     claims.users.inherits_assignment = related.truncated;
     claims.users.may_lack_removals = related.truncated;
-    for id in related.devices.iter().map(|one| one.id) {
-        removed_users_from(source, id)?.entries.iter().for_each(|one| removed.add(one));
+
+    for id in related.devices.iter().map(|linked| linked.id) {
+        for removal in &removed_users_from(source, id)?.entries {
+            removed.add(removal);
+        }
         claims.users.inherits_assignment |=
             id != device && claims_from(source, id)?.users.requires_assignment;
     }
-    let domains = (!removed.entries.is_empty()).then(|| setting_from(source, "user.domains"));
-    claims.users.mark_removed(&removed, &domains.transpose()?.unwrap_or_default());
+
+    let domains = if removed.entries.is_empty() {
+        UserDomains::default()
+    } else {
+        setting_from(source, "user.domains")?
+    };
+    claims.users.mark_removed(&removed, &domains);
     Ok((claims, removed))
 }
 
@@ -109,16 +120,18 @@ pub(in crate::query) fn is_device_denied(
     let mut entries = Vec::from_iter(key.certificate.as_ref().map(keys::denied_certificate));
     for device in key_holders(source, key, limits::MAX_RELATED_DEVICES)?.devices {
         entries.push(keys::denied_identity(&Actor::Agent(device)));
-        if let Some(known) = enrolment_from(source, device)? {
-            let newest = Fingerprint::of(&known.certificate.der);
-            entries.extend(known.earlier.iter().chain([&newest]).map(keys::denied_certificate));
+        if let Some(enrolment) = enrolment_from(source, device)? {
+            let newest = Fingerprint::of(&enrolment.certificate.der);
+            entries.extend(enrolment.earlier.iter().chain([&newest]).map(keys::denied_certificate));
         }
     }
+
     for entry in entries {
         if source.value(Table::Denials, &entry)?.is_some() {
             return Ok(true);
         }
     }
+
     Ok(false)
 }
 
@@ -132,9 +145,11 @@ pub(crate) fn summary_of(
         true => (key.host_name.clone(), key.users.clone()),
         false => (device.host_name.clone(), device.users.clone()),
     };
+
     let condition = crate::query::condition_of(source, key, device)?;
     let layout = crate::query::BootLayout::of(key, device);
     let (mount_point, boot_order) = layout.name_and_order();
+
     Ok(KeySummary {
         protector: key.at.protector,
         version: key.at.version,

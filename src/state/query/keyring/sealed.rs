@@ -18,6 +18,7 @@ pub fn sealed_keys(
 ) -> Result<Vec<SealedKey>, StoreError> {
     let start = after_key.map(|at| key_successor(&keys::key(at))).unwrap_or_default();
     let records = store.scan(Table::Keys, &[], &start, limit)?;
+
     let keys = records.iter().map(|(key, value)| {
         let key = codec::decode(key, value).map_err(corruption_error(Table::Keys))?;
         with_package(store, key)
@@ -35,9 +36,10 @@ fn with_package(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreEr
     let KeyRef { protector, version } = key.at;
     let package = if key.has_package { package(store, protector, version)? } else { None };
     if key.has_package && package.is_none() {
-        let what = format!("the package of key {} is missing", protector.prefix());
-        return Err(missing_record_error(store, protector, Table::Packages, what));
+        let problem = format!("the package of key {} is missing", protector.prefix());
+        return Err(missing_record_error(store, protector, Table::Packages, problem));
     }
+
     let (device, volume) = key.encrypted_for();
     Ok(SealedKey {
         at: key.at,

@@ -98,17 +98,18 @@ impl UnlockOverview {
 
     /// Returns true if any record of the machine has a binding, even a revoked one.
     pub fn has_bindings(&self) -> bool {
-        self.all().next().is_some()
+        self.all_bindings().next().is_some()
     }
 
     /// Returns true if the volume's header may contain a binding, even a revoked one.
     pub fn is_bound(&self, volume: VolumeId) -> bool {
-        self.all().any(|one| one.key.volume == volume && one.status != BindingStatus::Removed)
+        self.all_bindings()
+            .any(|binding| binding.key.volume == volume && binding.status != BindingStatus::Removed)
     }
 
-    fn all(&self) -> impl Iterator<Item = &NetworkBinding> {
-        let own = self.bindings.iter().map(|listed| &listed.binding);
-        own.chain(self.linked.iter().map(|(_, binding)| binding))
+    fn all_bindings(&self) -> impl Iterator<Item = &NetworkBinding> {
+        let own_bindings = self.bindings.iter().map(|listed| &listed.binding);
+        own_bindings.chain(self.linked.iter().map(|(_, binding)| binding))
     }
 
     /// Returns the sentences that precede the bindings. They contain no text of the device.
@@ -142,6 +143,7 @@ impl UnlockOverview {
                  the machine, holdfast-agent status shows what prevents that.",
             ));
         }
+
         if !self.linked.is_empty() {
             notes.push("Other records of this machine have bindings of their own.".to_owned());
         }
@@ -158,23 +160,26 @@ pub fn unlock_overview(
 ) -> Result<Option<UnlockOverview>, StoreError> {
     let family = merge_family(store, device.id)?;
     let linked = linked_bindings(store, device.id, &family)?;
-    let (refusal, own) = match device_unlock(store, meta, device.id)? {
-        Some(found) => (found.refusal, found.bindings),
+    let (refusal, own_bindings) = match device_unlock(store, meta, device.id)? {
+        Some(unlock) => (unlock.refusal, unlock.bindings),
         None if linked.is_empty() => return Ok(None),
         None => (Some(Rejection::NetworkUnlockOff), Vec::new()),
     };
-    let listed = own.iter().map(|(binding, refusal)| {
-        let report = device.volume(binding.key.volume).and_then(|one| one.compliance.as_ref());
+
+    let listed = own_bindings.iter().map(|(binding, refusal)| {
+        let report =
+            device.volume(binding.key.volume).and_then(|volume| volume.compliance.as_ref());
         ListedBinding {
             binding: binding.clone(),
             mount_point: report.map(|(report, _)| report.mount_point.clone()).unwrap_or_default(),
             refusal: refusal.clone(),
-            is_superseded: is_superseded(binding, own.iter().map(|(other, _)| other)),
+            is_superseded: is_superseded(binding, own_bindings.iter().map(|(other, _)| other)),
         }
     });
+
     let mut overview = UnlockOverview { refusal, bindings: listed.collect(), linked, risks: None };
     if overview.has_bindings() && device_restrictions(store, device.id)?.lost.is_some() {
-        overview.risks = Some(machine_risks(device.id, &family, overview.all()));
+        overview.risks = Some(machine_risks(device.id, &family, overview.all_bindings()));
     }
     Ok(Some(overview))
 }
@@ -185,62 +190,78 @@ fn linked_bindings(
     device: DeviceId,
     family: &[Device],
 ) -> Result<Vec<(DeviceId, NetworkBinding)>, StoreError> {
-    let mut found = Vec::new();
+    let mut linked = Vec::new();
     for record in family.iter().filter(|record| record.id != device) {
-        found.extend(bindings(store, record.id)?.into_iter().map(|one| (record.id, one)));
+        linked.extend(bindings(store, record.id)?.into_iter().map(|binding| (record.id, binding)));
     }
+
     let volumes = family.iter().flat_map(|record| &record.volumes);
-    for volume in volumes.filter(|one| one.moved_to.is_none()) {
+    for volume in volumes.filter(|volume| volume.moved_to.is_none()) {
         for (_, id) in volume_holders(store, volume.id.as_bytes(), limits::MAX_RELATED_DEVICES)? {
-            let mut of_volume = bindings(store, id)?;
-            of_volume.retain(|one| one.key.volume == volume.id);
-            if !of_volume.is_empty()
+            let mut volume_bindings = bindings(store, id)?;
+            volume_bindings.retain(|binding| binding.key.volume == volume.id);
+            if !volume_bindings.is_empty()
                 && family.iter().all(|record| record.id != id)
                 && let Some(holder) = device_from(store, id)?
-                && volume_from(store, &holder, volume.id)?.is_some_and(|it| it.moved_to.is_some())
+                && volume_from(store, &holder, volume.id)?
+                    .is_some_and(|stored| stored.moved_to.is_some())
             {
-                found.extend(of_volume.into_iter().map(|one| (id, one)));
+                linked.extend(volume_bindings.into_iter().map(|binding| (id, binding)));
             }
         }
     }
-    Ok(found)
+
+    Ok(linked)
 }
 
 /// Returns true if another binding of the volume was valid for longer, unless this one has the
 /// volume's last answer.
 fn is_superseded<'a>(
     binding: &NetworkBinding,
-    all: impl Iterator<Item = &'a NetworkBinding> + Clone,
+    device_bindings: impl Iterator<Item = &'a NetworkBinding> + Clone,
 ) -> bool {
     let Some(revoked_at) = binding.revoked_at else { return false };
-    let answer = |one: &NetworkBinding| one.last_answer().map(|answer| answer.audit_sequence);
-    let mut of_volume = all.filter(|one| one.key.volume == binding.key.volume);
-    let last = of_volume.clone().filter_map(answer).max();
+
+    let answer = |other: &NetworkBinding| other.last_answer().map(|answer| answer.audit_sequence);
+    let mut volume_bindings =
+        device_bindings.filter(|other| other.key.volume == binding.key.volume);
+    let last = volume_bindings.clone().filter_map(answer).max();
     (last.is_none() || answer(binding) != last)
-        && of_volume.any(|other| other.revoked_at.is_none_or(|at| at > revoked_at))
+        && volume_bindings.any(|other| other.revoked_at.is_none_or(|at| at > revoked_at))
 }
 
 /// Returns why the machine with these merged records and bindings may still unlock unattended.
 fn machine_risks<'a>(
     device: DeviceId,
     family: &[Device],
-    mut all: impl Iterator<Item = &'a NetworkBinding>,
+    mut machine_bindings: impl Iterator<Item = &'a NetworkBinding>,
 ) -> BTreeSet<UnlockRisk> {
     let mut risks = BTreeSet::new();
-    risks.extend(all.any(|one| one.revoked_at.is_none()).then_some(UnlockRisk::NotRevoked));
-    for record in family.iter().filter(|one| one.id == device || !one.is_replaced_by_merge()) {
-        let built_in = || record.reported().filter(|one| one.kind != VolumeKind::RemovableData);
-        let reports = || built_in().filter_map(|one| Some(&one.compliance.as_ref()?.0));
+    risks.extend(
+        machine_bindings
+            .any(|binding| binding.revoked_at.is_none())
+            .then_some(UnlockRisk::NotRevoked),
+    );
+
+    for record in
+        family.iter().filter(|record| record.id == device || !record.is_replaced_by_merge())
+    {
+        let built_in =
+            || record.reported().filter(|volume| volume.kind != VolumeKind::RemovableData);
+        let reports = || built_in().filter_map(|volume| Some(&volume.compliance.as_ref()?.0));
         let has_system = reports().any(|report| report.kind == VolumeKind::OperatingSystem);
         risks.extend((!has_system).then_some(UnlockRisk::NoReport));
+
         // The last report may then be another machine's, or another record may have a later one.
-        let mut claimants = built_in().filter_map(|one| one.moved_to);
-        let is_claimed = claimants.any(|id| family.iter().all(|one| one.id != id));
+        let mut claimants = built_in().filter_map(|volume| volume.moved_to);
+        let is_claimed = claimants.any(|id| family.iter().all(|member| member.id != id));
         if is_claimed || record.is_shared || record.has_clones() {
             risks.insert(UnlockRisk::OtherMachine);
         }
+
         risks.extend(reports().flat_map(volume_risks));
     }
+
     risks
 }
 
@@ -248,13 +269,15 @@ fn machine_risks<'a>(
 #[expect(clippy::wildcard_enum_match_arm, reason = "any other value is a risk")]
 fn volume_risks(report: &VolumeCompliance) -> Vec<UnlockRisk> {
     use UnlockMethod as Method;
+
     let is_system = report.kind == VolumeKind::OperatingSystem;
-    let of_state = match report.encryption {
+    let state_risk = match report.encryption {
         // There is nothing to unlock, and a key on such a volume is reported as exposed.
         EncryptionState::NotEncrypted if !is_system => None,
         EncryptionState::Encrypted => (!report.protection_on).then_some(UnlockRisk::Suspended),
         _ => Some(UnlockRisk::NotEncrypted),
     };
+
     let is_unattended = |method: &Method| match method {
         Method::RecoveryKey
         | Method::Password
@@ -272,13 +295,14 @@ fn volume_risks(report: &VolumeCompliance) -> Vec<UnlockRisk> {
         | Method::KnownPassword
         | Method::Other => true,
     };
+
     // What an unexamined method declares itself to be is not verified.
-    let found = report.findings.iter().map(|finding| match finding.method {
+    let finding_methods = report.findings.iter().map(|finding| match finding.method {
         method @ (Method::ExposedKey | Method::KnownPassword) => method,
         _ => Method::Other,
     });
-    let methods = report.unlocks.iter().copied().filter(is_unattended).chain(found);
-    methods.map(UnlockRisk::Method).chain(of_state).collect()
+    let methods = report.unlocks.iter().copied().filter(is_unattended).chain(finding_methods);
+    methods.map(UnlockRisk::Method).chain(state_risk).collect()
 }
 
 #[cfg(test)]
@@ -307,7 +331,8 @@ mod tests {
     }
 
     fn binding(revoked_ms: Option<u64>, answer: Option<u64>) -> NetworkBinding {
-        let (id, epoch) = (BindingId::from_bytes([1; 32]), Epoch::new(1));
+        let id = BindingId::from_bytes([1; 32]);
+        let epoch = Epoch::new(1);
         let request = |audit_sequence| AuditedRequest {
             at: at(1),
             verified_ms: 0,
@@ -340,6 +365,7 @@ mod tests {
             let mut expected = vec![Method(method)];
             expected.retain(|_| !attended.contains(&method));
             assert_eq!(risks(&[record(1, vec![system(method)])]), expected);
+
             expected.retain(|_| method != ExternalKey);
             assert_eq!(risks(&[record(1, vec![system(Password), data(method)])]), expected);
         }
@@ -348,9 +374,11 @@ mod tests {
     #[test]
     fn unprotected_unexamined_or_unreported_system_volume_is_a_risk() {
         let safe = || system(UnlockMethod::Password);
-        let (method, name) = (UnlockMethod::TpmPin, Text::default());
+        let method = UnlockMethod::TpmPin;
+        let name = Text::default();
         let findings = vec![Finding { id: 1, method, name, is_remembered: false }];
         let encryption = EncryptionState::NotEncrypted;
+
         for (report, risk) in [
             (VolumeCompliance { protection_on: false, ..safe() }, Suspended),
             (VolumeCompliance { encryption, ..safe() }, NotEncrypted),
@@ -365,12 +393,17 @@ mod tests {
     #[test]
     fn valid_binding_and_other_records_of_the_machine_are_risks() {
         let safe = || record(1, vec![system(UnlockMethod::Password)]);
-        let all = [binding(Some(2), None), binding(None, None)];
-        assert_eq!(Vec::from_iter(machine_risks(device(1), &[safe()], all.iter())), [NotRevoked]);
+        let bindings = [binding(Some(2), None), binding(None, None)];
+        assert_eq!(
+            Vec::from_iter(machine_risks(device(1), &[safe()], bindings.iter())),
+            [NotRevoked]
+        );
+
         let mut claimed = safe();
         claimed.volumes[0].moved_to = Some(device(2));
         assert_eq!(risks(&[claimed]), [OtherMachine]);
         assert_eq!(risks(&[Device { id_conflict_at: Some(at(1)), ..safe() }]), [OtherMachine]);
+
         let merged = |contact_ms| Device {
             merged_into: Some(device(1)),
             merged_at: at(5),
@@ -384,8 +417,10 @@ mod tests {
     #[test]
     fn replaced_binding_is_listed_only_with_the_last_answer() {
         for end in [None, Some(4)] {
-            let all = [binding(Some(2), Some(7)), binding(Some(3), Some(8)), binding(end, None)];
-            let superseded = all.each_ref().map(|one| is_superseded(one, all.iter()));
+            let bindings =
+                [binding(Some(2), Some(7)), binding(Some(3), Some(8)), binding(end, None)];
+            let superseded =
+                bindings.each_ref().map(|binding| is_superseded(binding, bindings.iter()));
             assert_eq!(superseded, [true, false, false]);
         }
     }

@@ -94,11 +94,11 @@ impl UnlockEnvironment {
             return Ok(Vec::new());
         }
 
-        let all = bindings(store, device.id)?;
+        let device_bindings = bindings(store, device.id)?;
         let mut stranded = Vec::new();
         for volume in device.volumes.iter().filter(|volume| depends_on_binding(volume)) {
             let mut causes = Vec::new();
-            for binding in &all {
+            for binding in &device_bindings {
                 if binding.key.volume == volume.id && binding.revoked_at.is_none() {
                     causes.push(self.binding_cause(store, device, binding, now)?);
                 }
@@ -111,6 +111,7 @@ impl UnlockEnvironment {
             };
             stranded.extend(cause.map(|cause| StrandedVolume { volume: volume.id, cause }));
         }
+
         Ok(stranded)
     }
 
@@ -127,7 +128,9 @@ impl UnlockEnvironment {
         }
 
         // A binding from a version that did not store its servers has none until its next answer.
-        if !binding.servers.is_empty() && !binding.servers.iter().any(|it| self.is_current(it)) {
+        if !binding.servers.is_empty()
+            && !binding.servers.iter().any(|bound| self.is_current(bound))
+        {
             return Ok(Some(StrandingCause::ServersMoved));
         }
 
@@ -143,7 +146,8 @@ impl UnlockEnvironment {
         }))
     }
 
-    /// Returns the cause for a volume without a valid binding; `None` if it is not meant to have one.
+    /// Returns the cause for a volume without a valid binding; `None` if it is not meant to have
+    /// one.
     fn unbound_cause(
         &self,
         store: &impl Store,

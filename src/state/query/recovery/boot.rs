@@ -27,6 +27,7 @@ impl<'a> BootLayout<'a> {
             present.filter_map(|volume| Some(&volume.compliance.as_ref()?.0)).collect();
         needed.retain(|report| report.boot_order != 0 && !key.is_imported() && !device.is_shared);
         needed.sort_by_key(|report| report.boot_order);
+
         Self { key, device, needed }
     }
 
@@ -44,24 +45,27 @@ impl<'a> BootLayout<'a> {
     /// request for an old key or for a USB stick does not disclose the keys of the running system.
     pub(crate) fn keys(&self, source: &impl Source) -> Result<Vec<NamedKey>, StoreError> {
         let volumes: Vec<_> = self.needed.iter().take(limits::MAX_BOOT_KEYS).collect();
-        let mut found = Vec::new();
+        let mut boot_keys = Vec::new();
         if volumes.len() < 2 || volumes.iter().all(|volume| volume.volume != self.key.volume) {
-            return Ok(found);
+            return Ok(boot_keys);
         }
+
         for volume in volumes {
             let key = self.current_key(source, volume.volume)?;
-            found.extend(key.map(|key| NamedKey { key, mount_point: volume.mount_point.clone() }));
+            boot_keys
+                .extend(key.map(|key| NamedKey { key, mount_point: volume.mount_point.clone() }));
         }
-        if found.len() < 2 || found.iter().all(|one| one.key != self.key.at) {
-            found.clear();
+
+        if boot_keys.len() < 2 || boot_keys.iter().all(|named| named.key != self.key.at) {
+            boot_keys.clear();
         }
-        Ok(found)
+        Ok(boot_keys)
     }
 
     /// Returns the keys of [`Self::keys`] other than the key itself.
     pub(crate) fn other_keys(&self, source: &impl Source) -> Result<Vec<KeyRef>, StoreError> {
-        let all = self.keys(source)?.into_iter().map(|one| one.key);
-        Ok(all.filter(|at| *at != self.key.at).collect())
+        let boot_keys = self.keys(source)?.into_iter().map(|named| named.key);
+        Ok(boot_keys.filter(|at| *at != self.key.at).collect())
     }
 
     /// Returns the mount points of the volumes that the boot needs and for which `disclosed` has no
@@ -70,8 +74,11 @@ impl<'a> BootLayout<'a> {
         if self.needed.iter().all(|volume| volume.volume != self.key.volume) {
             return Vec::new();
         }
-        let omitted =
-            self.needed.iter().filter(|one| disclosed.iter().all(|key| key.volume != one.volume));
+
+        let omitted = self
+            .needed
+            .iter()
+            .filter(|report| disclosed.iter().all(|key| key.volume != report.volume));
         omitted.map(|volume| volume.mount_point.clone()).collect()
     }
 
@@ -79,9 +86,11 @@ impl<'a> BootLayout<'a> {
     /// if there are no clones, or that clone reported last.
     fn key_of_same_clone(&self, volume: &Volume) -> Option<KeyRef> {
         let requested = self.device.volume(self.key.volume).filter(|_| self.device.has_clones())?;
-        let own =
-            requested.run_keys.iter().find(|one| one.key.protector == self.key.at.protector)?;
-        let key = volume.run_keys.iter().find(|one| one.run == own.run)?.key;
+        let requested_key = requested
+            .run_keys
+            .iter()
+            .find(|run_key| run_key.key.protector == self.key.at.protector)?;
+        let key = volume.run_keys.iter().find(|run_key| run_key.run == requested_key.run)?.key;
         Some(KeyRef { protector: key.protector, version: key.version })
     }
 
@@ -93,8 +102,10 @@ impl<'a> BootLayout<'a> {
         id: VolumeId,
     ) -> Result<Option<KeyRef>, StoreError> {
         let Some(volume) = volume_from(source, self.device, id)? else { return Ok(None) };
-        let (mut next, mut newest) = (volume.key, None);
+        let mut next = volume.key;
+        let mut newest = None;
         let preferred = self.key_of_same_clone(&volume).or(volume.verified_predecessor());
+
         for _ in 0..MAX_SCANNED_VERSIONS {
             let Some(at) = next else { break };
             let key = referenced_key(source, at)?;
@@ -106,6 +117,7 @@ impl<'a> BootLayout<'a> {
                 newest = newest.or(Some(at));
             }
         }
+
         Ok(newest)
     }
 }

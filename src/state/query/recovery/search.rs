@@ -48,6 +48,7 @@ impl Device {
         if self.host_name == *host_name {
             return;
         }
+
         let previous = std::mem::replace(&mut self.host_name, host_name.clone());
         self.former_host_names.insert(0, previous);
         let is_current = |name: &Text| name.as_str().eq_ignore_ascii_case(host_name.as_str());
@@ -80,9 +81,13 @@ impl<'a> Candidates<'a> {
     ) -> Result<Self, StoreError> {
         let claim = Claim::search(term.as_str());
         let named = claimants(source, claim, limit)?;
-        let holders = term.volume_id_bytes().map(|bytes| volume_holders(source, &bytes, limit));
-        let holders = holders.transpose()?.unwrap_or_default();
+
+        let holders = match term.volume_id_bytes() {
+            Some(bytes) => volume_holders(source, &bytes, limit)?,
+            None => Vec::new(),
+        };
         let is_incomplete = named.len().max(holders.len()) >= limit;
+
         // A firmware UUID is among the volume holders, unless it is the id of its device.
         let with_id = term.volume_id_bytes().and_then(|bytes| DeviceId::from_slice(&bytes).ok());
         let mut devices: BTreeMap<_, _> =
@@ -90,6 +95,7 @@ impl<'a> Candidates<'a> {
         for (volume, id) in holders {
             devices.entry(id).or_default().push(volume);
         }
+
         Ok(Self { term, devices, is_incomplete })
     }
 
@@ -145,7 +151,8 @@ pub(crate) fn matching_devices(
 ) -> Result<(Vec<MatchedDevice>, bool), StoreError> {
     let candidates = Candidates::read(source, term, SCAN_RECORDS)?;
     let is_visible = |groups: &BTreeSet<GroupName>| scope.covers(groups);
-    let mut found = Vec::new();
+
+    let mut matches = Vec::new();
     for device in candidates.records(source, None, usize::MAX)? {
         if candidates.is_listed(source, &device, is_visible)?
             && (!scope.is_limited() || is_visible(&groups_from(source, device.id)?))
@@ -155,18 +162,22 @@ pub(crate) fn matching_devices(
                 Some(&[only]) if kind == MatchKind::VolumeId => Some(only),
                 _ => None,
             };
-            found.push(MatchedDevice { device, kind, volume });
+            matches.push(MatchedDevice { device, kind, volume });
         }
     }
-    found
-        .sort_by_key(|one| (one.kind == MatchKind::FormerHostName, Reverse(one.device.first_seen)));
-    let truncated = candidates.is_incomplete || found.len() > limits::MAX_REPLY_DEVICES;
+
+    matches.sort_by_key(|matched| {
+        (matched.kind == MatchKind::FormerHostName, Reverse(matched.device.first_seen))
+    });
+    let truncated = candidates.is_incomplete || matches.len() > limits::MAX_REPLY_DEVICES;
+
     // The oldest matches are kept too, so that new devices cannot displace an existing one.
-    let current = found.partition_point(|one| one.kind != MatchKind::FormerHostName);
+    let current = matches.partition_point(|matched| matched.kind != MatchKind::FormerHostName);
     if current > limits::MAX_REPLY_DEVICES {
         let half = limits::MAX_REPLY_DEVICES / 2;
-        found.drain(half..current - half);
+        matches.drain(half..current - half);
     }
-    found.truncate(limits::MAX_REPLY_DEVICES);
-    Ok((found, truncated))
+    matches.truncate(limits::MAX_REPLY_DEVICES);
+
+    Ok((matches, truncated))
 }

@@ -35,13 +35,16 @@ pub fn self_service_keys(
     claim_domains: &[Text],
 ) -> Result<Vec<KeySummary>, StoreError> {
     let domains = trusted_user_domains_from(store, claim_domains)?;
-    let (mut devices, now) = (BTreeSet::new(), StateMeta::load(store)?.time);
+    let mut devices = BTreeSet::new();
+    let now = StateMeta::load(store)?.time;
     for account in accounts {
-        let (only, mut count) = (std::slice::from_ref(account), 0);
+        let only = std::slice::from_ref(account);
+        let mut count = 0;
         for device in claimants(store, Claim::user(account), MAX_CANDIDATES)? {
             if count == MAX_DEVICES {
                 break;
             }
+
             let (claims, _) = users_and_removals(store, device)?;
             let has_assigned_key = claims.users.entries.iter().any(|entry| {
                 !entry.assigned_keys.is_empty() && is_account_of(account, &entry.user, &domains)
@@ -57,10 +60,12 @@ pub fn self_service_keys(
 
     let store = &DeviceCache::new(store);
     let user = SelfServiceUser { accounts, excluded_groups, domains: &domains, now };
-    let mut found = Vec::new();
+    let mut summaries = Vec::new();
     for id in devices {
         let Some(device) = device_from(store, id)? else { continue };
-        let (mut listed, mut scanned) = (0, 0);
+        let mut listed = 0;
+        let mut scanned = 0;
+
         // The volumes that the boot needs come first and gone volumes last, because the last keys
         // are left out.
         let mut volumes: Vec<_> = device.volumes.iter().collect();
@@ -68,24 +73,28 @@ pub fn self_service_keys(
             let order = volume.compliance.as_ref().map_or(0, |(report, _)| report.boot_order);
             (volume.gone, order == 0, order)
         });
+
         for volume in volumes {
             let mut next = volume.key;
             while let Some(at) = next.filter(|_| listed < MAX_KEYS && scanned < SCAN_RECORDS) {
                 let key = referenced_key(store, at)?;
-                (next, scanned) = (key.previous, scanned + 1);
+                next = key.previous;
+                scanned += 1;
+
                 let others = BootLayout::of(&key, &device).other_keys(store)?;
                 if !user.obtainable(store, &key, &others)?.is_empty() {
                     listed += 1;
-                    found.push(summary_of(store, &key, &device)?);
+                    summaries.push(summary_of(store, &key, &device)?);
                 }
             }
         }
 
         for key in user.assigned_keys(store, &device)?.iter().take(MAX_KEYS) {
-            found.push(summary_of(store, key, &device)?);
+            summaries.push(summary_of(store, key, &device)?);
         }
     }
-    Ok(found)
+
+    Ok(summaries)
 }
 
 /// A person who uses self-service, with the rules that apply.
@@ -108,20 +117,22 @@ impl<'a> SelfServiceUser<'a> {
         others: &[KeyRef],
     ) -> Result<Vec<(KeyRecord, &'a User)>, StoreError> {
         let Some(account) = self.account(source, requested)? else { return Ok(Vec::new()) };
-        let mut found = vec![(requested.clone(), account)];
+
+        let mut entitled = vec![(requested.clone(), account)];
         for at in others {
             if let Some(key) = key_record(source, at.protector, at.version)?
                 && let Some(account) = self.account(source, &key)?
             {
-                found.push((key, account));
+                entitled.push((key, account));
             }
         }
-        for (key, _) in &found {
+
+        for (key, _) in &entitled {
             if is_withheld(source, key, self.excluded_groups)? {
                 return Ok(Vec::new());
             }
         }
-        Ok(found)
+        Ok(entitled)
     }
 
     /// Returns the imported keys of a device that the person may obtain, the newest first.
@@ -142,6 +153,7 @@ impl<'a> SelfServiceUser<'a> {
                 keys.push(key);
             }
         }
+
         keys.sort_by_key(|key| std::cmp::Reverse(key.escrowed_at));
         Ok(keys)
     }
@@ -177,6 +189,7 @@ impl<'a> SelfServiceUser<'a> {
                 users.iter().any(|user| is_account_of(account, user, self.domains))
             }));
         }
+
         let (claims, _) = users_under(source, key.device, &Related::of_key(source, key)?)?;
         entitled_account(
             source,
@@ -216,9 +229,9 @@ fn entitled_account<'a>(
     domains: &UserDomains,
     now: Timestamp,
 ) -> Result<Option<&'a User>, StoreError> {
-    let who = setting_from(source, "self_service.users")?;
+    let selection = setting_from(source, "self_service.users")?;
     Ok(accounts.iter().find(|account| {
-        users.with_self_service(who, now).any(|entry| {
+        users.with_self_service(selection, now).any(|entry| {
             key_index > entry.keys_after_index && is_account_of(account, &entry.user, domains)
         })
     }))

@@ -49,18 +49,23 @@ pub(crate) fn droppable_prefix_from(
     let mut prefix = DroppablePrefix::default();
     let Some(days) = setting_days_from(source, "retention.audit_days")? else { return Ok(prefix) };
     let now = meta.verified_days(now, days);
+
     // An archive would preserve what a running erasure is about to remove.
     if erasures_from(source)?.iter().any(|erasure| erasure.stage != ErasureStage::Finished) {
         return Ok(prefix);
     }
+
     let first = keys::sequence(meta.audit_start().sequence.saturating_add(1));
     let oldest = source.range(Table::Audit, &[], &first, limits::MAX_ARCHIVED_RECORDS)?;
-    let (forwarded, mut checked) = (forwarded_from(source)?, BTreeSet::new());
+    let forwarded = forwarded_from(source)?;
+
+    let mut checked = BTreeSet::new();
     for record in decode_records::<AuditRecord>(Table::Audit, &oldest)? {
         if now < record.time.plus_days(days) {
             break;
         }
-        let behind = feeds.iter().find(|to| !is_delivered(&forwarded, **to, record.sequence));
+
+        let behind = feeds.iter().find(|feed| !is_delivered(&forwarded, **feed, record.sequence));
         prefix.blocker = behind.copied().map(ArchiveBlocker::Feed);
         if let Some(device) = record.device
             && checked.insert(device)
@@ -68,15 +73,17 @@ pub(crate) fn droppable_prefix_from(
         {
             prefix.blocker = Some(ArchiveBlocker::Hold(device));
         }
+
         if prefix.blocker.is_some() {
             break;
         }
         prefix.records.push(record);
     }
+
     Ok(prefix)
 }
 
-fn is_delivered(forwarded: &Forwarded, to: Destination, sequence: u64) -> bool {
-    sequence <= forwarded.last(to)
-        && !(to == Destination::Mail && forwarded.mail_pending.contains(&sequence))
+fn is_delivered(forwarded: &Forwarded, destination: Destination, sequence: u64) -> bool {
+    sequence <= forwarded.last(destination)
+        && !(destination == Destination::Mail && forwarded.mail_pending.contains(&sequence))
 }

@@ -73,9 +73,9 @@ pub fn deleted_keys(
     scope: &DeviceScope,
 ) -> Result<Vec<DeletedKey>, StoreError> {
     let records = store.scan(Table::DeletedKeys, prefix, &[], limits::MAX_REPLY_KEYS)?;
-    let mut found: Vec<DeletedKey> = decode_records(Table::DeletedKeys, &records)?;
-    found.retain(|key| scope.covers(&key.groups));
-    Ok(found)
+    let mut tombstones: Vec<DeletedKey> = decode_records(Table::DeletedKeys, &records)?;
+    tombstones.retain(|key| scope.covers(&key.groups));
+    Ok(tombstones)
 }
 
 pub(crate) fn deleted_key_from(
@@ -91,11 +91,11 @@ pub(in crate::query) fn missing_record_error(
     source: &impl Source,
     protector: ProtectorId,
     table: Table,
-    what: String,
+    problem: String,
 ) -> StoreError {
     match deleted_key_from(source, protector) {
         Ok(Some(_)) => StoreError::Deleted,
-        Ok(None) => StoreError::Corrupt { table, what },
+        Ok(None) => StoreError::Corrupt { table, what: problem },
         Err(fault) => fault,
     }
 }
@@ -109,17 +109,19 @@ pub(crate) fn deletion_blocker(
     if let Some(into) = device.merged_into {
         return Ok(Some(Rejection::DeletionMerged(into)));
     }
+
     let records = with_merged(source, device)?;
     if records.iter().any(|record| record.retired.is_none() && !record.is_replaced_by_merge()) {
         return Ok(Some(Rejection::DeletionNotRetired));
     }
-    let own = device_restrictions(source, id)?;
-    if own.hold.is_some() {
+
+    let restrictions = device_restrictions(source, id)?;
+    if restrictions.hold.is_some() {
         return Ok(Some(Rejection::DeletionHeld));
     }
 
     let (_, removals) = users_and_removals(source, id)?;
-    if let Some(blocker) = dependant_blocker(source, &records, &own, &removals)? {
+    if let Some(blocker) = dependant_blocker(source, &records, &restrictions, &removals)? {
         return Ok(Some(blocker));
     }
 
@@ -130,13 +132,14 @@ pub(crate) fn deletion_blocker(
             }
         }
     }
+
     Ok(None)
 }
 
 /// Returns why another holder prevents the deletion of a key, or `None` if none does.
 fn holder_blocker(source: &impl Source, key: &KeyRecord) -> Result<Option<Rejection>, StoreError> {
-    // All devices from one image may have its key, and must not keep each other permanently. Once an
-    // administrator has declared the image, all holders are therefore examined.
+    // All devices from one image may have its key, and must not keep each other permanently. Once
+    // an administrator has declared the image, all holders are therefore examined.
     let limit = if is_cloned(source, key.volume)? { usize::MAX } else { MAX_EXAMINED_LINKS };
     let holders = key_holders(source, key, limit)?;
 
@@ -145,12 +148,15 @@ fn holder_blocker(source: &impl Source, key: &KeyRecord) -> Result<Option<Reject
         if device_restrictions(source, id)?.hold.is_some() {
             return Ok(Some(Rejection::DeletionHeld));
         }
-        // A reinstalled machine relies on the key until it has replaced it, and a lost one may be found.
+
+        // A reinstalled machine relies on the key until it has replaced it, and a lost one may be
+        // found.
         let may_return = holder.state() == DeviceState::Lost && holder.retired.is_none();
         if may_return || holder.state() == DeviceState::Active && may_rely_on(&holder, key) {
             return Ok(Some(Rejection::DeletionKeyInUse(id)));
         }
     }
+
     Ok(holders.is_incomplete.then_some(Rejection::DeletionTooManyLinks))
 }
 
@@ -162,6 +168,7 @@ fn may_rely_on(device: &Device, key: &KeyRecord) -> bool {
         cannot_report
             && device.volume(id).is_some_and(|volume| !volume.gone && !volume.has_own_key())
     };
+
     device.volume_with(key.at.protector).is_some()
         || key.volumes().into_iter().any(has_only_this_key)
 }
@@ -182,6 +189,7 @@ pub(crate) fn cancellation_cause_from(
     if let Some(blocker) = deletion_blocker(source, deletion.device)? {
         return Ok(Some(cause(AuditCode::Undeletable).with(Detail::Blocker, blocker.reason())));
     }
+
     for actor in &deletion.administrators {
         let certificate = deletion.certificate.map(Into::into);
         if !is_still_administrator(source, actor)?
@@ -190,5 +198,6 @@ pub(crate) fn cancellation_cause_from(
             return Ok(Some(cause(AuditCode::AdministratorRevoked).with(Detail::Identity, actor)));
         }
     }
+
     Ok(None)
 }

@@ -54,6 +54,7 @@ impl<'a> ErasureRules<'a> {
         let days = setting_days_from(source, "retention.privileged_caller_days")?;
         let with_time = |days| (days, meta.verified_days(meta.time, days));
         let minimum_age = days.filter(|_| !has_role).map(with_time);
+
         Ok(Self { person, domains: user_domains_from(source)?, minimum_age })
     }
 
@@ -69,9 +70,13 @@ impl<'a> ErasureRules<'a> {
         if !is_caller && !is_subject {
             return Ok(None);
         }
-        let restrictions = record.device.map(|device| device_restrictions(source, device));
-        let is_held = restrictions.transpose()?.is_some_and(|all| all.hold.is_some());
+
+        let is_held = match record.device {
+            Some(device) => device_restrictions(source, device)?.hold.is_some(),
+            None => false,
+        };
         let is_old = minimum_age.is_some_and(|(days, now)| now >= record.time.plus_days(days));
+
         let (erases_caller, erases_subject, cause) = if is_held {
             (false, false, KeptBecause::LegalHold)
         } else if is_privileged(record) && !is_old {
@@ -81,6 +86,7 @@ impl<'a> ErasureRules<'a> {
         } else {
             (is_caller, is_subject, KeptBecause::PrivilegedAction)
         };
+
         let kept = ((erases_caller, erases_subject) != (is_caller, is_subject)).then_some(cause);
         Ok(Some(RecordErasure { erases_caller, erases_subject, kept }))
     }
@@ -94,6 +100,7 @@ fn is_privileged(record: &AuditRecord) -> bool {
     );
     // The record of a login by link lists no roles, but only staff have a certificate.
     let has_role = record.details.has(Detail::Roles) || record.caller_kind == CallerKind::Operator;
+
     let is_routine = matches!(record.action, AuditAction::Refuse | AuditAction::Logout)
         || record.action == AuditAction::Login && !has_role;
     is_staff && !is_routine
@@ -125,6 +132,7 @@ pub fn with_known_logins(
     let mut logins = select_logins(store, |_, login| {
         login.accounts.iter().any(|account| person.has_account(account, &domains))
     })?;
+
     logins.append(&mut person.logins);
     for login in logins {
         person.logins.extend(credentials_from(store, &login)?);
@@ -149,11 +157,14 @@ pub fn preview_erasure(
     person: &DataSubject,
 ) -> Result<BTreeMap<AuditAction, ErasureCount>, StoreError> {
     let rules = ErasureRules::read(store, &StateMeta::load(store)?, person)?;
-    let (mut counts, mut read) = (BTreeMap::<_, ErasureCount>::new(), 0);
+    let mut counts = BTreeMap::<_, ErasureCount>::new();
+
+    let mut last_read = 0;
     loop {
-        let page = stored_audit_records_after(store, read, SCAN_RECORDS)?;
+        let page = stored_audit_records_after(store, last_read, SCAN_RECORDS)?;
         let Some(last) = page.last() else { return Ok(counts) };
-        read = last.sequence;
+        last_read = last.sequence;
+
         for record in &page {
             if let Some(effect) = rules.decide(store, record)? {
                 let count = counts.entry(record.action).or_default();
@@ -188,12 +199,14 @@ pub(crate) fn due_erasure_from(
     source: &impl Source,
     feeds: &BTreeSet<Destination>,
 ) -> Result<Option<Erasure>, StoreError> {
-    let oldest = erasures_from(source)?.into_iter().find(|one| one.stage != ErasureStage::Finished);
+    let oldest =
+        erasures_from(source)?.into_iter().find(|erasure| erasure.stage != ErasureStage::Finished);
     let Some(oldest) = oldest else { return Ok(None) };
+
     let forwarded = forwarded_from(source)?;
     let owes_mail = forwarded.mail_pending.first().is_some_and(|first| *first <= oldest.number);
-    let has_received = |to: &Destination| {
-        oldest.number <= forwarded.last(*to) && !(*to == Destination::Mail && owes_mail)
+    let has_received = |feed: &Destination| {
+        oldest.number <= forwarded.last(*feed) && !(*feed == Destination::Mail && owes_mail)
     };
     Ok(feeds.iter().all(has_received).then_some(oldest))
 }
@@ -222,6 +235,7 @@ pub fn check_person_is_known(
             || any_audit_record(store, |record| person.is_subject(record, &domains))?;
         return Ok(if is_known { Ok(()) } else { Err(Rejection::NothingToErase) });
     }
+
     let mut unknown = person.logins.clone();
     any_audit_record(store, |record| {
         let reason = record.reason.as_ref().map_or("", Reason::text);
@@ -232,6 +246,7 @@ pub fn check_person_is_known(
         });
         unknown.is_empty()
     })?;
+
     Ok(unknown.pop_first().map_or(Ok(()), |login| Err(Rejection::UnknownLogin(login))))
 }
 
@@ -240,11 +255,12 @@ fn any_audit_record(
     store: &impl Store,
     mut matches: impl FnMut(&AuditRecord) -> bool,
 ) -> Result<bool, StoreError> {
-    let mut read = 0;
+    let mut last_read = 0;
     loop {
-        let page = stored_audit_records_after(store, read, SCAN_RECORDS)?;
+        let page = stored_audit_records_after(store, last_read, SCAN_RECORDS)?;
         let Some(last) = page.last() else { return Ok(false) };
-        read = last.sequence;
+        last_read = last.sequence;
+
         if page.iter().any(&mut matches) {
             return Ok(true);
         }

@@ -9,8 +9,8 @@ use crate::*;
 const CHANGED: Outcome = Ok(Accepted::Done { changed: true });
 const UNCHANGED: Outcome = Ok(Accepted::Done { changed: false });
 
-fn denied(who: &Actor) -> Rejection {
-    Rejection::CertificateDenied(who.clone())
+fn denied(actor: &Actor) -> Rejection {
+    Rejection::CertificateDenied(actor.clone())
 }
 
 /// Returns commands that each kind of actor is permitted to send.
@@ -41,28 +41,33 @@ fn rig() -> Rig {
 fn only_administrators_deny_and_allow() {
     for body in [deny("node/2"), allow("node/2")] {
         let mut rig = rig();
+
         for actor in [operator(HUGO), operator(ADA), operator(ODO), agent(1), node(1)] {
             let refused = rig.refuse(actor, body.clone());
             assert!(matches!(refused, Rejection::NotGranted { .. }), "{refused:?}");
         }
+
         rig.accept(operator(ROOT), body);
     }
 }
 
 #[test]
 fn denied_identity_is_rejected_until_it_is_allowed_again() {
-    for (n, (actor, body)) in permitted_commands().into_iter().enumerate() {
+    for (index, (actor, body)) in permitted_commands().into_iter().enumerate() {
         let mut rig = rig();
         rig.escrow(escrow_of(2, 2, 1, 0, 9));
         rig.accept(agent(1), CommandBody::ReportCompliance(report_of(1, vec![])));
-        let body = if n == 0 { CommandBody::Escrow(escrow_of(1, 1, 3, 0, 1)) } else { body };
+        let body = if index == 0 { CommandBody::Escrow(escrow_of(1, 1, 3, 0, 1)) } else { body };
+
         let subject = actor.to_string();
         rig.accept(operator(ROOT), deny(&subject));
+
         for certificate in [None, certificate(7)] {
             let applied = rig.send_with(actor.clone(), certificate, 7, body.clone());
             assert_eq!(applied.outcome, Err(denied(&actor)), "{body:?}");
         }
         assert_eq!(rig.refuse(actor.clone(), body.clone()), denied(&actor));
+
         rig.accept(operator(ROOT), allow(&subject));
         rig.accept(actor, body);
     }
@@ -74,16 +79,21 @@ fn denied_certificate_does_not_block_the_holders_other_certificates() {
     let subject = DenialSubject::Certificate(fingerprint(7)).to_string();
     rig.accept(operator(ROOT), deny(&subject));
     let find = || CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix()));
-    let (hugo, ada) = (operator(HUGO), operator(ADA));
+    let hugo = operator(HUGO);
+    let ada = operator(ADA);
+
     let refused = rig.send_with(hugo.clone(), certificate(7), 1, find()).outcome;
     assert_eq!(refused, Err(denied(&hugo)));
     assert_eq!(rig.last_audit().outcome.as_str(), "CERTIFICATE_DENIED");
+
     // The owner of the certificate does not matter.
     let refused = rig.send_with(ada.clone(), certificate(7), 1, find()).outcome;
     assert_eq!(refused, Err(denied(&ada)));
+
     for other in [None, certificate(8)] {
         assert!(rig.send_with(hugo.clone(), other, 1, find()).outcome.is_ok());
     }
+
     rig.accept(operator(ROOT), allow(&subject));
     assert!(rig.send_with(hugo, certificate(7), 9, find()).outcome.is_ok());
 }
@@ -92,11 +102,13 @@ fn denied_certificate_does_not_block_the_holders_other_certificates() {
 fn denial_takes_effect_in_log_order_within_a_batch() {
     let mut rig = rig();
     let find = || CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix()));
+
     let outcomes = rig.batch([
         (operator(HUGO), find()),
         (operator(ROOT), deny("operator/hugo")),
         (operator(HUGO), find()),
     ]);
+
     assert!(outcomes[0].is_ok());
     assert_eq!(outcomes[1..], [CHANGED, Err(denied(&operator(HUGO)))]);
 }
@@ -107,6 +119,7 @@ fn retry_is_rejected_if_the_actor_was_denied_since() {
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     let body = disclose_of(1, 1, Some("eve"));
     assert!(rig.send(operator(HUGO), 7, body.clone()).outcome.is_ok());
+
     rig.accept(operator(ROOT), deny("operator/hugo"));
     assert_eq!(rig.refuse_as(operator(HUGO), 7, body), denied(&operator(HUGO)));
 }
@@ -118,15 +131,18 @@ fn denying_and_allowing_are_idempotent_and_the_first_reason_stays() {
     let record = rig.last_audit();
     assert_eq!((record.action, record.outcome), (AuditAction::Deny, AuditOutcome::Ok));
     assert_eq!(record.details.to_string(), "operator/hugo: laptop stolen");
+
     let again = CommandBody::Deny {
         subject: "operator/hugo".parse().unwrap(),
         reason: name("another reason"),
     };
     assert_eq!(rig.run(operator("second"), again).outcome, UNCHANGED);
+
     let listed = query::denials(rig.store(), None, 9).unwrap();
     assert_eq!(listed.len(), 1);
     assert_eq!(listed[0].reason.as_str(), "laptop stolen");
     assert_eq!(listed[0].denied_by, operator(ROOT));
+
     assert_eq!(rig.run(operator(ROOT), allow("operator/hugo")).outcome, CHANGED);
     assert_eq!(rig.last_audit().action, AuditAction::Allow);
     assert_eq!(rig.run(operator(ROOT), allow("operator/hugo")).outcome, UNCHANGED);
@@ -138,40 +154,52 @@ fn last_active_administrator_cannot_be_denied_or_revoked() {
     let mut rig = Rig::ready();
     let alone = rig.refuse(operator(ROOT), deny("operator/root"));
     assert_eq!(alone, Rejection::LastAdministrator);
+
     rig.accept(operator(ROOT), grant("second", Role::Administrator));
     rig.accept(operator(ROOT), deny("operator/second"));
+
     // There are two administrators, but one of them is denied.
     let last = rig.refuse(operator(ROOT), deny("operator/root"));
     assert_eq!(last, Rejection::LastAdministrator);
     let last = rig.refuse(operator(ROOT), revoke(ROOT, Role::Administrator));
     assert_eq!(last, Rejection::LastAdministrator);
+
     rig.accept(operator(ROOT), revoke("second", Role::Administrator));
 }
 
 #[test]
 fn only_the_retry_of_a_self_denial_is_still_answered() {
     let mut rig = rig();
-    let own = DenialSubject::Certificate(fingerprint(7)).to_string();
-    let mut send = |n, body| rig.send_with(operator(ROOT), certificate(7), n, body).outcome;
-    assert_eq!(send(7, deny(&own)), CHANGED);
-    assert_eq!(send(7, deny(&own)), CHANGED);
-    for (n, body) in [(8, deny(&own)), (9, allow(&own))] {
-        let refused = send(n, body);
+    let own_certificate = DenialSubject::Certificate(fingerprint(7)).to_string();
+    let mut send =
+        |request, body| rig.send_with(operator(ROOT), certificate(7), request, body).outcome;
+
+    assert_eq!(send(7, deny(&own_certificate)), CHANGED);
+    assert_eq!(send(7, deny(&own_certificate)), CHANGED);
+
+    for (request, body) in [(8, deny(&own_certificate)), (9, allow(&own_certificate))] {
+        let refused = send(request, body);
         assert!(matches!(refused, Err(Rejection::CertificateDenied(_))), "{refused:?}");
     }
+
     let identity = rig.refuse(operator(ROOT), deny("operator/root"));
     assert_eq!(identity, Rejection::SecondPersonRequired, "another name may be nobody's");
-    rig.accept(operator("second"), allow(&own));
+
+    rig.accept(operator("second"), allow(&own_certificate));
 }
 
 #[test]
 fn last_administrator_cannot_deny_the_certificate_in_use() {
     let mut rig = Rig::ready();
-    let own = DenialSubject::Certificate(fingerprint(7)).to_string();
-    let refused = rig.send_with(operator(ROOT), certificate(7), 1, deny(&own)).outcome;
+    let own_certificate = DenialSubject::Certificate(fingerprint(7)).to_string();
+    let refused = rig.send_with(operator(ROOT), certificate(7), 1, deny(&own_certificate)).outcome;
     assert_eq!(refused, Err(Rejection::LastAdministrator));
+
     // Deny the stolen certificate, using a new one from the operator CA.
-    assert_eq!(rig.send_with(operator(ROOT), certificate(8), 1, deny(&own)).outcome, CHANGED);
+    assert_eq!(
+        rig.send_with(operator(ROOT), certificate(8), 1, deny(&own_certificate)).outcome,
+        CHANGED
+    );
 }
 
 #[test]
@@ -180,11 +208,13 @@ fn only_one_member_can_be_denied_at_a_time() {
     rig.accept(operator(ROOT), deny("node/9"));
     rig.accept(operator(ROOT), deny("node/2"));
     assert_eq!(rig.refuse(operator(ROOT), deny("node/3")), Rejection::TooManyNodesDenied);
+
     rig.entry(membership(b"other", &[1, 3, 4]));
     rig.accept(operator(ROOT), deny("node/3"));
-    let mut two = Rig::ready();
-    two.entry(membership(b"two", &[1, 2]));
-    assert_eq!(two.refuse(operator(ROOT), deny("node/2")), Rejection::TooManyNodesDenied);
+
+    let mut two_members = Rig::ready();
+    two_members.entry(membership(b"two", &[1, 2]));
+    assert_eq!(two_members.refuse(operator(ROOT), deny("node/2")), Rejection::TooManyNodesDenied);
 }
 
 #[test]
@@ -196,11 +226,14 @@ fn the_list_has_at_most_10000_entries() {
         let subject = DenialSubject::Certificate(Fingerprint::from_bytes(sha256));
         CommandBody::Deny { subject, reason: name("laptop stolen") }
     };
+
     rig.batch((0..MAX_DENIALS).map(|n| (operator(ROOT), body(n))));
     assert_eq!(rig.machine.meta().denials, 10_000);
+
     let refused = rig.refuse(operator(ROOT), body(MAX_DENIALS));
     assert_eq!(refused, Rejection::TooManyDenials(10_000));
     assert_eq!(rig.run(operator(ROOT), body(5)).outcome, UNCHANGED);
+
     let CommandBody::Deny { subject, .. } = body(5) else { unreachable!() };
     rig.accept(operator(ROOT), CommandBody::Allow { subject });
     rig.accept(operator(ROOT), body(MAX_DENIALS));
@@ -209,17 +242,20 @@ fn the_list_has_at_most_10000_entries() {
 #[test]
 fn deny_list_pagination_returns_each_entry_once() {
     let mut rig = rig();
-    let own = DenialSubject::Certificate(fingerprint(7)).to_string();
-    let subjects = ["operator/hugo", "node/9", &own, "operator/hugo-two"];
+    let own_certificate = DenialSubject::Certificate(fingerprint(7)).to_string();
+    let subjects = ["operator/hugo", "node/9", &own_certificate, "operator/hugo-two"];
     for subject in subjects {
         rig.accept(operator(ROOT), deny(subject));
     }
-    let (mut listed, mut after) = (Vec::new(), None);
+
+    let mut listed = Vec::new();
+    let mut after = None;
     loop {
         let page = query::denials(rig.store(), after.as_ref(), 1).unwrap();
         let Some(denial) = page.into_iter().next() else { break };
         listed.push(denial.subject.to_string());
         after = Some(denial.subject);
     }
-    assert_eq!(listed, ["node/9", "operator/hugo", "operator/hugo-two", &own]);
+
+    assert_eq!(listed, ["node/9", "operator/hugo", "operator/hugo-two", &own_certificate]);
 }

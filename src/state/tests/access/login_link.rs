@@ -24,7 +24,8 @@ pub(in crate::tests) fn create(secret: u8) -> CommandBody {
 }
 
 pub(in crate::tests) fn use_link(number: u64, secret: u8) -> CommandBody {
-    let (digest, session_digest) = ([secret; 32], [0xee; 32]);
+    let digest = [secret; 32];
+    let session_digest = [0xee; 32];
     CommandBody::UseLoginLink(UseLoginLink { number, digest, session_digest })
 }
 
@@ -55,8 +56,8 @@ fn created(rig: &mut Rig, secret: u8) -> u64 {
 }
 
 /// Uses a link, and returns the new session if there is one.
-fn used(rig: &mut Rig, who: &str, number: u64, secret: u8) -> Option<Session> {
-    let index = rig.run(operator(who), use_link(number, secret)).position.index;
+fn used(rig: &mut Rig, operator_name: &str, number: u64, secret: u8) -> Option<Session> {
+    let index = rig.run(operator(operator_name), use_link(number, secret)).position.index;
     query::session(rig.store(), index).unwrap()
 }
 
@@ -65,13 +66,17 @@ fn link_works_once_for_its_creator_within_five_minutes_and_is_audited() {
     let mut rig = Rig::ready();
     let [first, late] = [1, 2].map(|secret| created(&mut rig, secret));
     assert_eq!(rig.last_audit().action, AuditAction::LoginLink);
+
     rig.now += limits::LOGIN_LINK_TTL_MS - 1;
     assert_eq!((used(&mut rig, ROOT, first, 1), used(&mut rig, HUGO, first, 2)), (None, None));
+
     let session = used(&mut rig, HUGO, first, 1).unwrap();
     assert_eq!(rig.last_audit().action, AuditAction::Login);
     assert!(session.claims.is_from_login_link && !session.claims.lacks_second_factor);
+
     assert_eq!(used(&mut rig, HUGO, first, 1), None);
     assert_eq!(used(&mut rig, HUGO, session.number, 0xee), None, "a session is no link");
+
     rig.now += 1;
     assert_eq!(used(&mut rig, HUGO, late, 2), None);
 }
@@ -81,20 +86,23 @@ fn retry_stores_no_second_link() {
     let mut rig = Rig::ready();
     let [first, retry] = [(); 2]
         .map(|()| rig.send_with(operator(HUGO), certificate(7), 5, create(1)).position.index);
-    let found = |rig: &Rig| query::login_link(rig.store(), &[1; 32], retry).unwrap();
-    assert_eq!(found(&rig).unwrap().number, first);
+
+    let stored_link = |rig: &Rig| query::login_link(rig.store(), &[1; 32], retry).unwrap();
+    assert_eq!(stored_link(&rig).unwrap().number, first);
+
     used(&mut rig, HUGO, first, 1).unwrap();
-    assert_eq!((used(&mut rig, HUGO, retry, 1), found(&rig)), (None, None));
+    assert_eq!((used(&mut rig, HUGO, retry, 1), stored_link(&rig)), (None, None));
 }
 
 #[test]
 fn only_a_presented_certificate_obtains_a_link_or_a_renewal() {
     let mut rig = Rig::ready();
-    let of_link = LoginClaims { is_from_login_link: true, ..LoginClaims::default() };
+    let link_claims = LoginClaims { is_from_login_link: true, ..LoginClaims::default() };
     let renew = CommandBody::RenewOperator { details: Default::default() };
+
     for applied in [
-        send_with_claims(&mut rig, operator(HUGO), &of_link, create(1)),
-        send_with_claims(&mut rig, operator(HUGO), &of_link, renew),
+        send_with_claims(&mut rig, operator(HUGO), &link_claims, create(1)),
+        send_with_claims(&mut rig, operator(HUGO), &link_claims, renew),
         send_with_claims(&mut rig, person("eve"), &LoginClaims::default(), create(1)),
         rig.send_with(operator(HUGO), certificate(6), 1, create(1)),
     ] {
@@ -113,7 +121,9 @@ fn denial_of_the_name_or_of_either_fingerprint_ends_links_and_sessions() {
         let mut rig = Rig::ready();
         let [link, other] = [1, 2].map(|secret| created(&mut rig, secret));
         let session = used(&mut rig, HUGO, other, 2).unwrap().number;
+
         rig.accept(operator(ROOT), CommandBody::Deny { subject, reason: name("stolen") });
+
         for number in [link, session] {
             assert_eq!(query::session(rig.store(), number).unwrap().is_some(), remains);
         }
@@ -125,6 +135,7 @@ fn session_of_a_link_outlasts_a_change_of_the_login_and_is_no_second_factor() {
     let mut rig = Rig::ready();
     let link = created(&mut rig, 1);
     let number = used(&mut rig, HUGO, link, 1).unwrap().number;
+
     for (words, lacks) in [
         ("oidc.issuer=a", false),
         ("oidc.second_factor_amr=otp", true),

@@ -26,6 +26,7 @@ pub(in crate::tests) fn send_with_roles(
             rig.agree(grant_to_group(role));
         }
     }
+
     let command = Command {
         salt: Default::default(),
         address: None,
@@ -51,21 +52,26 @@ fn token_roles_apply_only_to_the_command_that_carries_them() {
     let alice = person("alice");
     let granted = query::grants(rig.store(), None, 99).unwrap().len();
     let find = || CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix()));
+
     assert!(send_with_roles(&mut rig, alice.clone(), &[Role::HelpDesk], 1, find()).is_ok());
     assert_eq!(rig.last_audit().actor, Some(alice.clone()));
+
     for roles in [[].as_slice(), &[Role::Auditor, Role::Administrator, Role::ReportReader]] {
         let outcome = send_with_roles(&mut rig, alice.clone(), roles, 2, find());
         assert!(not_granted(&outcome), "{roles:?}: {outcome:?}");
     }
+
     assert_eq!(
         query::grants(rig.store(), None, 99).unwrap().len(),
         granted,
         "no grant comes of it"
     );
+
     // The help desk must name the user, however it is authenticated.
     let nameless =
         send_with_roles(&mut rig, alice.clone(), &[Role::HelpDesk], 3, disclose_of(1, 1, None));
     assert_eq!(nameless, Err(Rejection::UserRequired));
+
     let roles = [Role::AdvancedHelpDesk];
     assert!(send_with_roles(&mut rig, alice, &roles, 4, disclose_of(1, 1, None)).is_ok());
 }
@@ -83,6 +89,7 @@ fn roles_in_a_command_are_ignored_for_certificate_actors() {
 #[test]
 fn oidc_subject_is_distinct_from_an_operator_of_the_same_name() {
     let mut rig = Rig::ready();
+
     // An operator's grants do not apply to an OIDC subject with the same name.
     let outcome = send_with_roles(
         &mut rig,
@@ -92,6 +99,7 @@ fn oidc_subject_is_distinct_from_an_operator_of_the_same_name() {
         CommandBody::AuditRead { details: note("x") },
     );
     assert!(not_granted(&outcome), "{outcome:?}");
+
     // Request ids are not shared either: the same id with another body is a separate request.
     let body = |detail: &str| CommandBody::AuditRead { details: note(detail) };
     assert!(send_with_roles(&mut rig, operator(ODO), &[], 7, body("a")).is_ok());
@@ -105,11 +113,14 @@ fn denied_oidc_subject_is_rejected_with_any_token() {
     let mut rig = Rig::ready();
     let alice = person("alice");
     let find = || CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix()));
+
     rig.accept(operator(ROOT), deny("oidc/https://idp.example/realm#alice"));
     let outcome = send_with_roles(&mut rig, alice.clone(), &Role::ALL, 1, find());
     assert_eq!(outcome, Err(Rejection::CertificateDenied(alice.clone())));
+
     // Other users of the provider are not affected.
     assert!(send_with_roles(&mut rig, person("bob"), &[Role::HelpDesk], 2, find()).is_ok());
+
     rig.accept(operator(ROOT), allow("oidc/https://idp.example/realm#alice"));
     assert!(send_with_roles(&mut rig, alice, &[Role::HelpDesk], 3, find()).is_ok());
 }
@@ -119,18 +130,22 @@ fn oidc_administrator_does_not_count_as_the_last_administrator() {
     let mut rig = Rig::ready();
     let admin = person("admin");
     let role = [Role::Administrator];
+
     // The only administrator with a stored grant cannot be removed by an OIDC administrator, whose
     // provider may become unavailable.
     for (id, body) in [(1, revoke(ROOT, Role::Administrator)), (2, deny("operator/root"))] {
         let outcome = send_with_roles(&mut rig, admin.clone(), &role, id, body);
         assert_eq!(outcome, Err(Rejection::LastAdministrator));
     }
+
     let granted =
         send_with_roles(&mut rig, admin.clone(), &role, 3, grant("second", Role::Administrator));
     assert_eq!(granted, Ok(Accepted::Done { changed: true }));
+
     let grants = query::grants(rig.store(), None, 99).unwrap();
     let second = grants.iter().find(|grant| grant.grantee.to_string() == "second").unwrap();
     assert_eq!(second.granted_by, admin);
+
     assert!(send_with_roles(&mut rig, admin, &role, 4, deny("operator/root")).is_ok());
 }
 
@@ -146,7 +161,9 @@ fn a_refusal_is_recorded_in_the_name_of_the_person() {
         count: 3,
         device: None,
     };
+
     rig.accept(node(1), CommandBody::Refusals(vec![refusal]));
+
     let record = rig.last_audit();
     assert_eq!((record.actor, record.count), (Some(person("alice")), 3));
     assert_eq!(record.outcome.as_str(), "OIDC_NO_ROLE");

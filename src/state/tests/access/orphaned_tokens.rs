@@ -26,8 +26,8 @@ fn both_tokens() -> [CommandBody; 2] {
 
 /// Returns the numbers of orphaned service tokens and enrolment tokens.
 fn orphaned(rig: &Rig) -> [usize; 2] {
-    let found = query::orphaned_tokens(rig.store(), at(rig.now)).unwrap();
-    [found.service.len(), found.enrolment.len()]
+    let tokens = query::orphaned_tokens(rig.store(), at(rig.now)).unwrap();
+    [tokens.service.len(), tokens.enrolment.len()]
 }
 
 #[test]
@@ -35,6 +35,7 @@ fn every_removal_of_the_proposer_orphans_the_tokens_while_they_work() {
     let mut before = cluster();
     before.accept(operator(ROOT), link(&[operator(RUTH), person(RUTH)]));
     before.enter_two_person_mode();
+
     for (request, body) in (901..).zip(both_tokens()) {
         let sent = before.send_with(operator(RUTH), certificate(7), request, body);
         if let Accepted::Held(held) = sent.outcome.unwrap() {

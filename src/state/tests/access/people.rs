@@ -22,6 +22,7 @@ fn rig() -> Rig {
     for body in set_up.into_iter().chain(group_roles().map(grant_to_group)) {
         assert_eq!(rig.accept(operator(ROOT), body), Accepted::Done { changed: true });
     }
+
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     rig.escrow(escrow_of(2, 2, 4, 0, 1));
     rig.enact(set_policy(0, |parts| parts.dual_control = [group_name("vip")].into()));
@@ -45,13 +46,16 @@ fn approvals(rig: &mut Rig, first: &Actor, second: &Actor) -> [Result<(), Reject
         panic!("{:?}", rig.last_audit())
     };
     let key = run(rig, second, decide_approval(id.get(), true));
+
     run(rig, first, add_to_group(2, &format!("site-{id}"))).unwrap();
     let change = run(rig, second, ApproveChange(last_change(rig)));
+
     run(rig, first, start_mass_recovery(60)).unwrap();
     let number = last_change(rig);
     let mass_recovery = run(rig, second, ApproveChange(number));
     let end = CommandBody::EndMassRecovery(rig.machine.meta().mass_recoveries);
     run(rig, first, if mass_recovery.is_ok() { end } else { CancelChange(number) }).unwrap();
+
     [key, change, mass_recovery].map(|outcome| outcome.map(drop))
 }
 
@@ -62,20 +66,23 @@ fn all(outcome: Result<(), Rejection>) -> [Result<(), Rejection>; 3] {
 #[test]
 fn a_certificate_and_a_login_are_two_people_only_after_a_link() {
     let mut rig = rig();
-    let (root, own, colleague) = (operator(ROOT), person("root"), person("bea"));
+    let root = operator(ROOT);
+    let root_login = person("root");
+    let colleague = person("bea");
     rig.enact(grant(ROOT, Role::HelpDesk));
     rig.enact(grant(&colleague.to_string(), Role::HelpDesk));
+
     let unlinked = all(Err(Rejection::CertificateNotLinked(root.clone())));
-    assert_eq!(approvals(&mut rig, &root, &own), unlinked);
+    assert_eq!(approvals(&mut rig, &root, &root_login), unlinked);
     assert_eq!(approvals(&mut rig, &colleague, &root), unlinked);
-    assert_eq!(approvals(&mut rig, &colleague, &own), all(Ok(())), "two logins");
+    assert_eq!(approvals(&mut rig, &colleague, &root_login), all(Ok(())), "two logins");
     assert_eq!(approvals(&mut rig, &root, &operator(RUTH)), all(Ok(())), "two certificates");
 
-    rig.accept(root.clone(), link(&[root.clone(), own.clone()]));
+    rig.accept(root.clone(), link(&[root.clone(), root_login.clone()]));
     assert_eq!(approvals(&mut rig, &root, &colleague), unlinked, "the link waits");
-    rig.enact(link(&[root.clone(), own.clone()]));
+    rig.enact(link(&[root.clone(), root_login.clone()]));
     assert_eq!(approvals(&mut rig, &root, &colleague), all(Ok(())));
-    for (first, second) in [(&root, &own), (&own, &root)] {
+    for (first, second) in [(&root, &root_login), (&root_login, &root)] {
         assert_eq!(approvals(&mut rig, first, second), all(Err(Rejection::SecondPersonRequired)));
     }
 }
@@ -83,13 +90,17 @@ fn a_certificate_and_a_login_are_two_people_only_after_a_link() {
 #[test]
 fn the_holder_of_a_certificate_cannot_approve_its_link_with_a_login() {
     let mut rig = rig();
-    let (root, own) = (operator(ROOT), person("root"));
-    for (proposer, approver) in [(&root, &own), (&own, &root)] {
+    let root = operator(ROOT);
+    let root_login = person("root");
+
+    for (proposer, approver) in [(&root, &root_login), (&root_login, &root)] {
         let Ok(Accepted::Held(held)) = run(&mut rig, proposer, link(&[operator(ROOT)])) else {
             panic!("the mark did not wait")
         };
+
         let refused = run(&mut rig, approver, ApproveChange(held.id));
         assert_eq!(refused, Err(Rejection::CertificateNotLinked(root.clone())));
+
         rig.accept(root.clone(), CancelChange(held.id));
     }
 }
@@ -97,13 +108,19 @@ fn the_holder_of_a_certificate_cannot_approve_its_link_with_a_login() {
 #[test]
 fn a_certificate_that_a_new_link_leaves_over_is_not_linked() {
     let mut rig = rig();
-    let (root, own) = (operator(ROOT), person("root"));
+    let root = operator(ROOT);
+    let root_login = person("root");
     rig.enact(grant(ROOT, Role::HelpDesk));
-    rig.enact(link(&[root.clone(), own.clone()]));
-    let again = rig.accept(root.clone(), link(&[root.clone(), own.clone()]));
+    rig.enact(link(&[root.clone(), root_login.clone()]));
+
+    let again = rig.accept(root.clone(), link(&[root.clone(), root_login.clone()]));
     assert_eq!(again, Accepted::Done { changed: false });
-    rig.enact(link(std::slice::from_ref(&own)));
-    assert_eq!(approvals(&mut rig, &root, &own), all(Err(Rejection::CertificateNotLinked(root))));
+
+    rig.enact(link(std::slice::from_ref(&root_login)));
+    assert_eq!(
+        approvals(&mut rig, &root, &root_login),
+        all(Err(Rejection::CertificateNotLinked(root)))
+    );
 }
 
 #[test]
@@ -114,9 +131,12 @@ fn another_provider_or_subject_claim_needs_new_links_and_voids_the_changes_of_lo
         rig.enact(grant(ROOT, Role::HelpDesk));
         rig.enact(link(std::slice::from_ref(&root)));
         assert_eq!(approvals(&mut rig, &root, &person("bea")), all(Ok(())));
+
         run(&mut rig, &person("old"), remove_from_group(2, "vip")).unwrap();
         rig.accept(root.clone(), link(&[operator(RUTH)]));
+
         rig.enact(edit(words));
+
         assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap(), [], "{words}");
         let unlinked = all(Err(Rejection::CertificateNotLinked(root.clone())));
         assert_eq!(approvals(&mut rig, &root, &person("new")), unlinked, "{words}");
@@ -129,7 +149,9 @@ fn an_approval_lapses_with_the_grant_of_its_approvers_group() {
     rig.enact(link(&[operator(HUGO)]));
     rig.accept(operator(HUGO), request_approval(4));
     run(&mut rig, &person("bea"), decide_approval(1, true)).unwrap();
+
     rig.accept(operator(ROOT), revoke("group/administrator", Role::Administrator));
+
     assert_eq!(
         rig.refuse(operator(HUGO), disclose_by(4, 1)),
         Rejection::ApproverRevoked(person("bea"))
@@ -139,14 +161,18 @@ fn an_approval_lapses_with_the_grant_of_its_approvers_group() {
 #[test]
 fn linked_credentials_share_their_roles_their_quota_and_a_denial() {
     let mut rig = rig();
-    let (hugo, login) = (operator(HUGO), person("hugo"));
+    let hugo = operator(HUGO);
+    let login = person("hugo");
     rig.enact(link(&[hugo.clone(), login.clone()]));
     rig.enact(set_policy(1, |parts| {
-        (parts.dual_control, parts.requester_hour) = ([group_name("vip")].into(), 1);
+        parts.dual_control = [group_name("vip")].into();
+        parts.requester_hour = 1;
     }));
+
     let disclose = || disclose_of(1, 0, Some("eve"));
     rig.accept(login.clone(), disclose());
     assert!(matches!(rig.refuse(hugo.clone(), disclose()), Rejection::QuotaExceeded { .. }));
+
     rig.accept(operator(ROOT), deny(&login.to_string()));
     assert_eq!(rig.refuse(hugo.clone(), disclose()), Rejection::CertificateDenied(hugo.clone()));
     assert_eq!(rig.refuse(operator(ROOT), link(&[operator(HUGO)])), Rejection::LinkDenied(hugo));
@@ -157,7 +183,9 @@ fn the_last_administrator_cannot_be_denied_through_a_linked_login() {
     let mut rig = rig();
     rig.enact(link(&[operator(ROOT), person("root")]));
     let deny_login = || deny(&person("root").to_string());
+
     assert_eq!(rig.refuse(operator(ROOT), deny_login()), Rejection::SecondPersonRequired);
+
     rig.accept(operator(ROOT), revoke(RUTH, Role::Administrator));
     assert_eq!(run(&mut rig, &person("bea"), deny_login()), Err(Rejection::LastAdministrator));
 }
@@ -168,6 +196,7 @@ fn without_the_second_factor_a_login_reads_but_changes_and_approves_nothing() {
     rig.accept(operator(HUGO), request_approval(4));
     let claims = LoginClaims { lacks_second_factor: true, ..in_groups(group_roles()) };
     let mut run = |body| rig.run_with_claims(person("bea"), claims.clone(), body).map(drop);
+
     assert_eq!(run(CommandBody::FindKeys(FindQuery::Device(device(1)))), Ok(()));
     for body in [
         disclose_of(1, 0, None),
@@ -190,19 +219,22 @@ fn a_chosen_name_finds_a_login_but_selects_nobody() {
         let claims = LoginClaims::new(full_name, account, []);
         rig.run_with_claims(person(subject), claims, CommandBody::RecordLogin).unwrap();
     }
-    let found = |filter| -> Vec<Actor> {
-        let found = query::credentials(rig.store(), &filter, None, 99).unwrap();
-        found.into_iter().map(|one| one.identity).collect()
+
+    let identities = |filter| -> Vec<Actor> {
+        let credentials = query::credentials(rig.store(), &filter, None, 99).unwrap();
+        credentials.into_iter().map(|credential| credential.identity).collect()
     };
     let named = |name: &str| query::look_up_person(rig.store(), name).unwrap();
+
     for name in ["hugo müller", "HUGO@corp.example", "Hugo Müller (hugo@corp.example)"] {
         assert_eq!(named(name), Candidates([person("1")].into()), "{name}");
     }
     assert_eq!(named("hugo"), Candidates([operator(HUGO), person("1")].into()));
     assert_eq!(named("operator/hugo"), Selected(operator(HUGO)));
     assert_eq!(named("müller"), Candidates([].into()));
-    assert_eq!(found(CredentialFilter::Containing("MÜLLER".to_owned())), [person("1")]);
-    assert!(!found(CredentialFilter::Staff).contains(&person("1")));
+
+    assert_eq!(identities(CredentialFilter::Containing("MÜLLER".to_owned())), [person("1")]);
+    assert!(!identities(CredentialFilter::Staff).contains(&person("1")));
 }
 
 #[test]
@@ -214,16 +246,18 @@ fn only_the_50_newest_logins_without_a_role_are_listed() {
         rig.run_with_claims(login(n), LoginClaims::default(), CommandBody::RecordLogin).unwrap();
     }
     rig.accept(operator(ROOT), grant(&login(62).to_string(), Role::Auditor));
-    let found = query::credentials(rig.store(), &CredentialFilter::WithoutRole, None, 99).unwrap();
-    assert!(found.into_iter().map(|one| one.identity).eq((12..62).map(login)));
+
+    let listed = query::credentials(rig.store(), &CredentialFilter::WithoutRole, None, 99).unwrap();
+    assert!(listed.into_iter().map(|credential| credential.identity).eq((12..62).map(login)));
 }
 
 #[test]
 fn a_person_has_one_to_eight_credentials_of_users() {
-    let of = |count: usize| (0..count).map(|n| operator(&format!("u{n}"))).collect();
+    let operators = |count: usize| (0..count).map(|n| operator(&format!("u{n}"))).collect();
     let max = limits::MAX_PERSON_CREDENTIALS;
+
     assert_eq!(
-        [0, 1, max, max + 1].map(|n| Person::check(&of(n)).is_ok()),
+        [0, 1, max, max + 1].map(|n| Person::check(&operators(n)).is_ok()),
         [false, true, true, false]
     );
     assert!(Person::check(&[node(1)].into()).is_err());
@@ -231,16 +265,21 @@ fn a_person_has_one_to_eight_credentials_of_users() {
 
 #[test]
 fn the_login_of_the_set_up_is_done_while_a_person_with_a_role_has_used_it() {
-    let (mut rig, root) = (rig(), operator(ROOT));
+    let mut rig = rig();
+    let root = operator(ROOT);
     let is_done = |rig: &Rig| query::setup_progress(rig.store(), 0).unwrap().login.is_done;
+
     assert!(!is_done(&rig), "a grant is no evidence");
+
     run(&mut rig, &person("bea"), CommandBody::RecordLogin).unwrap();
     assert!(is_done(&rig));
     rig.accept(person("bea"), CommandBody::RecordLogin);
     assert!(!is_done(&rig), "she has left the group");
+
     run(&mut rig, &person("cem"), CommandBody::RecordLogin).unwrap();
     rig.accept(root, deny(&person("cem").to_string()));
     assert!(!is_done(&rig), "he is denied");
+
     run(&mut rig, &person("dan"), CommandBody::RecordLogin).unwrap();
     rig.enact(edit("oidc.issuer=https://other.example"));
     assert!(!is_done(&rig), "logins of the former provider");
@@ -256,8 +295,10 @@ fn grant_and_revocation_cover_all_credentials_of_a_person() {
         grants.scope_of(Role::HelpDesk).cloned()
     };
     let before = rig.last_audit().sequence;
+
     rig.accept(operator(ROOT), grant_for("third", Role::HelpDesk, &["lab"]));
     assert_eq!(scope(&rig), Some(reach(&["lab"])));
+
     rig.accept(operator(ROOT), revoke("third", Role::HelpDesk));
     assert_eq!((scope(&rig), rig.last_audit().sequence), (None, before + 4));
 }

@@ -10,18 +10,23 @@ fn forwarding_progress_is_monotonic_bounded_and_not_audited() {
     let mut rig = Rig::ready();
     let last = rig.last_audit().sequence;
     assert!(last > 1);
+
     let mut note = |file, webhook| {
         let forwarded = Forwarded { file, webhook, ..Forwarded::default() };
         let done = rig.accept(node(1), CommandBody::NoteForwarded(forwarded));
         assert_eq!(rig.last_audit().sequence, last, "a record would have to be forwarded too");
         (done, query::forwarded(rig.store()).unwrap())
     };
+
     let (done, known) = note(2, 0);
     assert_eq!((done, known.file, known.webhook), (Accepted::Done { changed: true }, 2, 0));
+
     let (_, known) = note(1, 1);
     assert_eq!((known.file, known.webhook), (2, 1));
+
     let (_, known) = note(0, last + 7);
     assert_eq!((known.file, known.syslog, known.webhook), (2, 0, last));
+
     rig.refuse(operator(ROOT), CommandBody::NoteForwarded(known));
 }
 
@@ -31,6 +36,7 @@ fn undelivered_mail_stays_pending_until_a_note_that_covers_it_omits_it() {
     for name in ["x", "y", "z"] {
         rig.accept(operator(ROOT), grant(name, Role::HelpDesk));
     }
+
     let mut note = |mail, pending: &[u64]| {
         let mail_pending = pending.iter().copied().collect();
         let forwarded = Forwarded { file: 1, mail, mail_pending, ..Forwarded::default() };
@@ -38,6 +44,7 @@ fn undelivered_mail_stays_pending_until_a_note_that_covers_it_omits_it() {
         let known = query::forwarded(rig.store()).unwrap();
         (known.mail, Vec::from_iter(known.mail_pending))
     };
+
     assert_eq!(note(3, &[1, 3]), (3, vec![1, 3]));
     assert_eq!(note(0, &[]), (3, vec![1, 3]), "the note of another destination");
     assert_eq!(note(4, &[3, 4]), (4, vec![3, 4]));
@@ -58,6 +65,7 @@ fn audit_records_have_the_client_address() {
         time: at(rig.now),
         body: grant("zoe", Role::HelpDesk),
     };
+
     rig.entry(Entry::Command(codec::encode_command(&command))).outcome.unwrap();
     assert_eq!(rig.last_audit().address, address);
 }

@@ -15,12 +15,14 @@ fn restore_ends_approvals_requests_sessions_links_and_a_mass_recovery() {
         rig.accept(operator(HUGO), request_approval(1));
     }
     rig.accept(operator(ADA), decide_approval(1, true));
+
     let links = [1, 2].map(|secret| {
         let claims = LoginClaims::default();
         send_with_claims(&mut rig, operator(HUGO), &claims, create(secret)).position.index
     });
     rig.accept(operator(HUGO), use_link(links[0], 1));
     rig.accept(operator(ROOT), start_mass_recovery(60));
+
     let sessions = |rig: &Rig| rig.store().scan(Table::Sessions, &[], &[], 9).unwrap().len();
     assert_eq!(sessions(&rig), 2);
     rig.fork().accept(operator(HUGO), disclose_by(1, 1));
@@ -29,6 +31,7 @@ fn restore_ends_approvals_requests_sessions_links_and_a_mass_recovery() {
         CommandBody::Restore { details: note("backup"), state_time: at(rig.now), devices: 1 };
     rig.accept(operator(ROOT), restore);
     assert_eq!(rig.last_audit().action, AuditAction::MassRecoveryEnd);
+
     rig.accept(operator(ROOT), confirm_restore());
     let unknown = |number| Rejection::UnknownApproval(approval_id(number));
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(1, 1)), unknown(1));
@@ -91,8 +94,10 @@ fn changes_of_users_are_listed_from_the_first_unconfirmed_restore_until_the_conf
 fn lost_period_ends_at_the_confirmation_and_outlasts_later_restores() {
     let mut rig = Rig::ready();
     let from = restore(&mut rig).from;
+
     rig.now += DAY_MS;
     rig.accept(operator(ROOT), confirm_restore());
+
     let first = LostPeriod { from, until: rig.machine.meta().time };
     let expected = [first, restore(&mut rig), restore(&mut rig)];
     assert_eq!(rig.machine.meta().lost_periods, expected);
@@ -104,5 +109,6 @@ fn whole_history_of_a_restored_preview_may_lack_records() {
     restore(&mut rig);
     let mut preview = StateMeta { lost_periods: Vec::new(), ..rig.machine.meta().clone() };
     preview.add_lost_period(preview.time);
+
     assert_eq!(preview.lost_periods, [LostPeriod { from: at(0), until: preview.time }]);
 }

@@ -41,10 +41,12 @@ fn login_change_waits_for_a_second_administrator_and_is_audited_completely() {
     let mut rig = rig_with("oidc.issuer=a");
     let refused = rig.refuse(operator(ADA), edit("portal.notice=x"));
     assert!(matches!(refused, Rejection::NotGranted { .. }));
+
     let long = "é".repeat(limits::MAX_TEXT_BYTES / 2);
     let words = format!("oidc.group_claim={long} self_service.claims.mine=account");
     let id = held(&mut rig, &words);
     assert_eq!(held(&mut rig, &words), id);
+
     let records = query::audit_records(rig.store(), 1, u64::MAX, 100).unwrap();
     let proposed = records.iter().filter(|record| record.action == AuditAction::ChangePropose);
     let details: Vec<_> = proposed.skip(1).map(|record| record.details.to_string()).collect();
@@ -54,10 +56,13 @@ fn login_change_waits_for_a_second_administrator_and_is_audited_completely() {
          change 2, self_service.claims.mine from \"\" to \"account\"|{summary}"
     );
     assert_eq!(details.join("|"), expected);
+
     assert_eq!(rig.refuse(operator(ROOT), ApproveChange(id)), Rejection::SecondPersonRequired);
     assert_eq!(value(&rig, "self_service.claims.mine"), "");
+
     rig.accept(operator(RUTH), ApproveChange(id));
     assert_eq!(value(&rig, "self_service.claims.mine"), "account");
+
     let last = query::setting_history(rig.store()).unwrap().pop().unwrap();
     assert_eq!(last.details.to_string(), r#"self_service.claims.mine from "" to "account""#);
     assert_eq!(query::settings_revision(rig.store()).unwrap(), last.sequence);
@@ -68,7 +73,9 @@ fn pending_change_is_void_once_its_group_changes_and_outlasts_other_groups() {
     let mut rig = rig_with("oidc.issuer=a oidc.audience=a mail.server=a");
     let login = held(&mut rig, "oidc.issuer=b");
     let mail = held(&mut rig, "mail.server=b");
+
     rig.accept(operator(ROOT), edit("oidc.audience= portal.notice=x"));
+
     assert_eq!(rig.refuse(operator(RUTH), ApproveChange(login)), Rejection::UnknownChange(login));
     rig.accept(operator(RUTH), ApproveChange(mail));
     assert_eq!([value(&rig, "oidc.issuer"), value(&rig, "mail.server")], ["a", "b"]);
@@ -78,13 +85,16 @@ fn pending_change_is_void_once_its_group_changes_and_outlasts_other_groups() {
 fn url_cannot_be_changed_behind_the_approver_of_a_login() {
     let mut rig = rig_with("portal.self_service_url=good");
     let login = held(&mut rig, "oidc.issuer=a");
+
     rig.enact(edit("portal.self_service_url=evil"));
     assert_eq!(rig.refuse(operator(RUTH), ApproveChange(login)), Rejection::UnknownChange(login));
+
     let login = held(&mut rig, "oidc.issuer=a");
     assert_eq!(
         rig.last_audit().details.to_string(),
         r#"change 4, portal.self_service_url stays "evil""#
     );
+
     rig.accept(operator(ROOT), edit("portal.notice=x"));
     rig.accept(operator(RUTH), ApproveChange(login));
 }
@@ -93,11 +103,14 @@ fn url_cannot_be_changed_behind_the_approver_of_a_login() {
 fn stored_secret_never_follows_a_new_host() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), edit("backup.endpoint=good backup.secret_access_key=stored"));
+
     for words in ["backup.endpoint=evil", "backup.endpoint=", "backup.ca=YWJj"] {
         assert_eq!(rig.refuse(operator(ROOT), edit(words)), Rejection::SettingsChanged);
     }
+
     rig.accept(operator(ROOT), edit("backup.endpoint=other backup.secret_access_key=again"));
     assert_eq!(value(&rig, "backup.endpoint"), "other");
+
     let with_cas = "mail.server=a mail.ca=YWJj mail.password=b oidc.issuer=a oidc.ca=YWJj \
         portal.client_secret=b";
     rig.accept(operator(ROOT), edit(with_cas));
@@ -113,6 +126,7 @@ fn a_lone_administrator_never_waits_for_a_setting_that_destroys_nothing() {
     let words = "oidc.issuer=a portal.url=a portal.certificate=YWJj mail.server=a mail.from=b \
         backup.keep_days=3 backup.to=a backup.secret_access_key=b self_service.claims.A=a \
         self_service.users=recent user.domains=a audit.syslog=a audit.syslog= backup.keep_weeks=1";
+
     for word in words.split_whitespace() {
         assert_eq!(
             rig.accept(operator(ROOT), edit(word)),
@@ -120,6 +134,7 @@ fn a_lone_administrator_never_waits_for_a_setting_that_destroys_nothing() {
             "{word}"
         );
     }
+
     rig.store_backup();
     // Only a change of the same period replaces a shorter one.
     let id = held(&mut rig, "backup.keep_days=1");
@@ -135,6 +150,7 @@ fn change_of_the_login_ends_the_sessions_of_other_people() {
     send_with_roles(&mut rig, person("1"), &[Role::HelpDesk], 1, CommandBody::KeepSession(keep))
         .unwrap();
     let number = rig.last_audit().log_index;
+
     for (words, lasts) in [("portal.notice=x", true), ("oidc.audience=", false)] {
         rig.enact(edit(words));
         assert_eq!(query::session(rig.store(), number).unwrap().is_some(), lasts, "{words}");
@@ -149,22 +165,25 @@ fn session_that_changes_the_login_lasts_unless_its_user_would_count_as_two_peopl
         (true, "oidc.issuer=b", false),
     ] {
         let mut rig = if has_two_people { rig_with("oidc.issuer=a") } else { Rig::ready() };
-        let send = |rig: &mut Rig, who, request, body| {
-            send_with_roles(rig, person(who), &[Role::Administrator], request, body).unwrap()
+        let send = |rig: &mut Rig, subject, request, body| {
+            send_with_roles(rig, person(subject), &[Role::Administrator], request, body).unwrap()
         };
-        let [author, approver] = ["1", "2"].map(|who| {
+        let [author, approver] = ["1", "2"].map(|subject| {
             let keep = KeepSession { number: 0, digest: [1; 32], accounts: Vec::new() };
-            send(&mut rig, who, 901, CommandBody::KeepSession(keep));
+            send(&mut rig, subject, 901, CommandBody::KeepSession(keep));
             rig.last_audit().log_index
         });
+
         if let Accepted::Held(held) = send(&mut rig, "1", 902, edit(words)) {
             send(&mut rig, "2", 903, ApproveChange(held.id));
         }
+
         let kept =
-            [author, approver].map(|one| query::session(rig.store(), one).unwrap().is_some());
+            [author, approver].map(|number| query::session(rig.store(), number).unwrap().is_some());
         assert_eq!(kept, [lasts, lasts && has_two_people], "{words}");
-        if let Some(own) = query::session(rig.store(), author).unwrap() {
-            rig.run_with_claims(own.person, own.claims, edit("portal.notice=x")).unwrap();
+
+        if let Some(session) = query::session(rig.store(), author).unwrap() {
+            rig.run_with_claims(session.person, session.claims, edit("portal.notice=x")).unwrap();
         }
     }
 }
@@ -173,18 +192,22 @@ fn session_that_changes_the_login_lasts_unless_its_user_would_count_as_two_peopl
 fn no_session_from_an_earlier_provider_lasts_into_two_person_mode() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), edit("oidc.issuer=forged"));
+
     let send = |rig: &mut Rig, request, body| {
         send_with_roles(rig, person("puppet"), &[Role::Administrator], request, body).unwrap();
         rig.last_audit().log_index
     };
     let keep = || KeepSession { number: 0, digest: [1; 32], accounts: Vec::new() };
+
     let browser = send(&mut rig, 901, CommandBody::KeepSession(keep()));
     send(&mut rig, 902, edit("oidc.issuer=real"));
     let command_line = send(&mut rig, 903, CommandBody::KeepSession(keep()));
+
     let kept = |rig: &Rig| {
-        [browser, command_line].map(|one| query::session(rig.store(), one).unwrap().is_some())
+        [browser, command_line].map(|number| query::session(rig.store(), number).unwrap().is_some())
     };
     assert_eq!(kept(&rig), [true; 2]);
+
     rig.enter_two_person_mode();
     assert_eq!(kept(&rig), [false; 2]);
 }
@@ -197,13 +220,17 @@ fn request_in_flight_outlasts_neither_its_provider_nor_the_switch_to_two_person_
     let keep = CommandBody::KeepSession(keep);
     send_with_roles(&mut rig, person("puppet"), &[Role::Administrator], 901, keep.clone()).unwrap();
     let old = query::session(rig.store(), rig.last_audit().log_index).unwrap().unwrap();
+
     let send =
         |rig: &mut Rig, body| rig.run_with_claims(old.person.clone(), old.claims.clone(), body);
+
     rig.accept(operator(ROOT), edit("portal.notice=x"));
     send(&mut rig, keep.clone()).unwrap();
+
     send(&mut rig, edit("oidc.group_claim=")).unwrap();
     assert_eq!(query::session(rig.store(), old.number).unwrap().unwrap().claims, old.claims);
     assert_eq!(send(&mut rig, keep.clone()), Err(Rejection::LoginOutdated));
+
     rig.enter_two_person_mode();
     let id = held(&mut rig, "oidc.issuer=b");
     for body in [keep, ApproveChange(id), grant("eve", Role::Administrator)] {
@@ -216,12 +243,14 @@ fn test_mail_is_evidence_only_for_the_tested_settings() {
     let mut rig = Rig::ready();
     let is_done = |rig: &Rig| query::setup_progress(rig.store(), 0).unwrap().mail.is_done;
     rig.accept(operator(ROOT), edit("mail.server=a"));
-    let own = query::settings(rig.store(), &[SettingGroup::Mail]).unwrap().mail_digest();
-    for (digest, expected) in [(1, false), (own, true), (2, true), (3, true)] {
+    let current = query::settings(rig.store(), &[SettingGroup::Mail]).unwrap().mail_digest();
+
+    for (digest, expected) in [(1, false), (current, true), (2, true), (3, true)] {
         rig.accept(operator(ROOT), CommandBody::RecordMailTest(digest));
         assert_eq!(is_done(&rig), expected);
     }
     assert_eq!(rig.machine.meta().mail_tests.len(), 2);
+
     rig.accept(operator(ROOT), edit("mail.server=b"));
     assert!(!is_done(&rig));
 }
@@ -231,7 +260,9 @@ fn history_is_bounded() {
     let words: String =
         (0..limits::MAX_SETTING_HISTORY).map(|n| format!("mail.addresses.{n:03}=x ")).collect();
     let mut rig = rig_with(&words);
+
     rig.accept(operator(ROOT), edit("portal.notice=x"));
+
     let history = query::setting_history(rig.store()).unwrap();
     assert_eq!(history.len(), limits::MAX_SETTING_HISTORY);
     assert!(history[0].details.to_string().starts_with("mail.addresses.001 "));
@@ -241,8 +272,10 @@ fn history_is_bounded() {
 fn other_edits_cannot_carry_a_shorter_retention_past_the_approval() {
     let mut rig = rig_with("mail.server=a");
     held(&mut rig, "mail.server=b retention.audit_days=90 portal.notice=x");
+
     rig.now += 7 * DAY_MS;
     rig.accept(node(1), ApplyDueChanges);
+
     assert_eq!(query::pending_changes(rig.store(), 0, 1).unwrap(), []);
     assert_eq!(value(&rig, "retention.audit_days"), "off");
     assert_eq!(value(&rig, "mail.server"), "a");
@@ -254,6 +287,7 @@ fn every_setting_is_stored_and_removed_in_two_person_mode() {
     rig.accept(operator(ROOT), grant_to_group(Role::HelpDesk));
     rig.enter_two_person_mode();
     rig.store_backup();
+
     for row in SETTINGS {
         // The recording then shows which settings end a session.
         let keep = KeepSession { number: 0, digest: [1; 32], accounts: vec![user("eve")] };
@@ -263,6 +297,7 @@ fn every_setting_is_stored_and_removed_in_two_person_mode() {
             CommandBody::KeepSession(keep),
         )
         .unwrap();
+
         let (entry, value) = match row.kind {
             SettingKind::Table => (".corp", "a"),
             SettingKind::Days(..) => ("", "100"),

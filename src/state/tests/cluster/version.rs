@@ -22,6 +22,7 @@ fn one_administrator_raises_the_version_even_when_sealed_and_in_two_person_mode(
     rig.enter_two_person_mode();
     rig.accept(operator(ROOT), revoke(RUTH, Role::Administrator));
     rig.accept(operator(ROOT), seal("maintenance"));
+
     for (to, changed) in [(NEXT, true), (StateVersion::NEWEST, false), (NEXT, false)] {
         let accepted = rig.accept(operator(ROOT), CommandBody::RaiseVersion(to));
         assert_eq!((accepted, rig.machine.meta().version), (Accepted::Done { changed }, NEXT));
@@ -29,6 +30,7 @@ fn one_administrator_raises_the_version_even_when_sealed_and_in_two_person_mode(
         assert_eq!(last.action, AuditAction::ClusterChange);
         assert!(last.details.to_string().ends_with(&format!("state version {to}")), "{last:?}");
     }
+
     let meta = rig.machine.meta();
     assert_eq!(StateMeta::decode(&meta.encode()).unwrap(), *meta);
 }
@@ -45,6 +47,7 @@ fn new_cluster_starts_at_the_version_given_at_bootstrap() {
     let mut rig = Rig::empty();
     rig.machine = rig.machine.with_supported_version(NEXT);
     let CommandBody::Bootstrap(first) = bootstrap() else { unreachable!() };
+
     rig.accept(operator(ROOT), CommandBody::Bootstrap(Bootstrap { version: NEXT, ..first }));
     assert_eq!(rig.machine.meta().version, NEXT);
 }
@@ -52,10 +55,12 @@ fn new_cluster_starts_at_the_version_given_at_bootstrap() {
 #[test]
 fn only_administrators_raise_the_version() {
     let mut rig = rig_supporting(NEXT);
+
     for actor in [node(1), operator(HUGO)] {
         let refused = rig.run(actor, CommandBody::RaiseVersion(NEXT)).outcome;
         assert!(matches!(refused, Err(Rejection::NotGranted { .. })), "{refused:?}");
     }
+
     assert_eq!(rig.machine.meta().version, StateVersion::NEWEST);
 }
 
@@ -74,8 +79,10 @@ fn server_stops_at_an_unsupported_version_and_names_it() {
     };
     let next = rig.machine.meta().position.unwrap().index + 1;
     let entry = Entry::Command(codec::encode_command(&command));
+
     let stopped = rig.machine.apply([(Position { term: 1, index: next }, entry)]).unwrap_err();
     assert!(stopped.to_string().contains(&format!("has version {NEXT}")), "{stopped}");
+
     let reopened = Machine::open(rig.machine.store().clone()).unwrap();
     assert_eq!(reopened.meta().version, StateVersion::NEWEST, "nothing of it was applied");
 }
@@ -97,6 +104,7 @@ fn changed_rule_applies_only_once_its_version_is_active() {
 fn assert_lacks_rules(rig: &mut Rig, body: CommandBody) {
     let index = rig.machine.meta().position.map_or(1, |last| last.index + 1);
     let entry = Entry::Command(rig.encode(operator(ROOT), body));
+
     let stopped = rig.machine.apply([(Position { term: 1, index }, entry)]).unwrap_err();
     assert!(matches!(stopped, StoreError::OlderState { found: OBSOLETE }), "{stopped}");
 }

@@ -86,21 +86,27 @@ fn assert_durations(rig: &mut Rig, correct: impl FnOnce(&mut Rig)) {
     rig.accept(operator(HUGO), by_hugo(1));
     let approval = requested(rig, HUGO, 4);
     rig.accept(operator(ADA), decide_approval(approval, true));
+
     let keep = KeepSession { number: 0, digest: [1; 32], accounts: Vec::new() };
     send_with_roles(rig, person("pat"), &[Role::HelpDesk], 1, CommandBody::KeepSession(keep))
         .unwrap();
     let session = rig.machine.meta().position.unwrap().index;
+
     rig.enact(start_mass_recovery(60));
     pass(rig, MINUTE);
+
     correct(rig);
+
     let begun = rig.machine.meta().time.as_millis() - MINUTE;
     let approval = query::approvals(rig.store(), None, 1).unwrap().pop().unwrap();
     assert_eq!(approval.expires_at, at(begun + DisclosurePolicy::default().approval_ms()));
     assert_eq!(query::session(rig.store(), session).unwrap().unwrap().begun_at, at(begun));
+
     pass(rig, 58 * MINUTE);
     assert!(is_valid(rig, 7) && is_lifted(rig));
     pass(rig, MINUTE + 1);
     assert!(!is_valid(rig, 7) && !is_lifted(rig));
+
     pass(rig, 2 * MINUTE);
     rig.accept(operator(HUGO), by_hugo(1));
     assert!(matches!(rig.refuse(operator(HUGO), by_hugo(1)), Rejection::QuotaExceeded { .. }));
@@ -135,9 +141,11 @@ fn partial_correction_extends_nothing() {
     let mut rig = running();
     jump(&mut rig, days(30));
     issue(&mut rig, 7);
+
     pass(&mut rig, 50 * MINUTE);
     jump(&mut rig, -45 * 60_000);
     assert!(is_valid(&rig, 7));
+
     pass(&mut rig, 11 * MINUTE);
     assert!(!is_valid(&rig, 7));
 }
@@ -148,8 +156,10 @@ fn correction_in_two_steps_revives_nothing() {
     jump(&mut rig, 14 * 3_600_000);
     issue(&mut rig, 7);
     pass(&mut rig, 13 * HOUR);
+
     jump(&mut rig, -90 * 60_000);
     jump(&mut rig, -750 * 60_000);
+
     assert_eq!(status(&rig), ClockStatus::Trusted);
     assert!(!is_valid(&rig, 7));
 }
@@ -158,8 +168,10 @@ fn correction_in_two_steps_revives_nothing() {
 fn records_carry_the_servers_clock_and_are_marked_and_found() {
     let mut rig = running();
     rig.enact(set_policy(1, with_dual_control));
-    let (start, mut written) = (rig.now, Vec::new());
+    let start = rig.now;
+    let mut written = Vec::new();
     let steps = [(30, [true, false]), (-30, [false, true]), (-30, [true, true]), (30, [false; 2])];
+
     for (step, expected) in steps {
         pass(&mut rig, 1000);
         jump(&mut rig, days(step));
@@ -167,14 +179,17 @@ fn records_carry_the_servers_clock_and_are_marked_and_found() {
         assert_eq!(marks(&rig), (rig.now, expected));
         written.push(rig.last_audit());
     }
+
     let head = rig.machine.meta().audit;
-    let all = query::audit_records(rig.store(), 1, u64::MAX, 1000).unwrap();
-    assert_eq!(verify_chain(AuditPosition::default(), &all), Ok(head));
+    let records = query::audit_records(rig.store(), 1, u64::MAX, 1000).unwrap();
+    assert_eq!(verify_chain(AuditPosition::default(), &records), Ok(head));
+
     for record in &written {
         let period = record.time..at(record.time.as_millis() + 1);
         let span = query::audit_span(rig.store(), period, head.sequence).unwrap();
         assert_eq!(span, record.sequence..record.sequence + 1);
     }
+
     let since = query::audit_span(rig.store(), at(start + 1)..at(u64::MAX), head.sequence);
     assert_eq!(since.unwrap(), written[0].sequence..head.sequence + 1);
     let evidence = query::device_evidence(rig.store(), device(1)).unwrap().unwrap();
@@ -186,12 +201,15 @@ fn cluster_that_was_off_for_a_year_accepts_the_clock_after_a_day() {
     let mut rig = running();
     issue(&mut rig, 7);
     begin_waiting(&mut rig);
+
     jump(&mut rig, days(365));
     assert!(!is_valid(&rig, 7));
     pass(&mut rig, DAY - 1);
     assert_eq!(status(&rig), ClockStatus::Ahead(Duration::from_millis(365 * DAY)));
+
     pass(&mut rig, 1);
     assert_eq!(status(&rig), ClockStatus::Trusted);
+
     pass(&mut rig, 6 * DAY - 1);
     assert!(!applies_due_changes(&mut rig), "no administrator has had a week to see the change");
     pass(&mut rig, 1);
@@ -203,9 +221,11 @@ fn short_stop_is_in_doubt_for_as_long_as_it_lasted_and_a_restore_not_at_all() {
     let mut rig = running();
     jump(&mut rig, 600_000);
     assert_eq!(status(&rig), ClockStatus::Trusted);
+
     jump(&mut rig, 1);
     pass(&mut rig, 600_000);
     assert!(matches!(status(&rig), ClockStatus::Ahead(_)));
+
     pass(&mut rig, 1);
     assert_eq!(status(&rig), ClockStatus::Trusted);
 
@@ -224,11 +244,14 @@ fn small_error_that_was_accepted_is_undone_if_it_is_corrected_within_a_day() {
         issue(&mut rig, 10);
         pass(&mut rig, HOUR);
         assert_eq!(status(&rig), ClockStatus::Trusted);
+
         pass(&mut rig, lasts_ms - HOUR);
         issue(&mut rig, 11);
+
         jump(&mut rig, -3_600_000);
         assert_eq!(status(&rig) == ClockStatus::Trusted, is_undone);
         assert_eq!([10, 11].map(|token| is_valid(&rig, token)), [false, true]);
+
         pass(&mut rig, TTL_MS + 1);
         assert!(!is_valid(&rig, 11));
     }
@@ -251,6 +274,7 @@ fn way_back_keeps_remaining_times_and_revives_nothing() {
     rig.accept(operator(ROOT), CommandBody::IssueToken(long));
     jump(&mut rig, days(30));
     pass(&mut rig, DAY);
+
     assert_durations(&mut rig, |rig| {
         jump(rig, days(-30));
         assert_eq!(status(rig), ClockStatus::Behind(Duration::from_millis(30 * DAY)));
@@ -258,6 +282,7 @@ fn way_back_keeps_remaining_times_and_revives_nothing() {
         assert_eq!((status(rig), rig.machine.meta().time), (ClockStatus::Trusted, at(rig.now)));
     });
     assert!(!is_valid(&rig, 8), "the token had expired by the accepted clock");
+
     begin_waiting(&mut rig);
     pass(&mut rig, 7 * DAY);
     assert!(applies_due_changes(&mut rig), "the undone step lengthens no delay");
@@ -267,10 +292,12 @@ fn way_back_keeps_remaining_times_and_revives_nothing() {
 fn way_back_needs_a_second_administrator_who_sees_the_same_clock() {
     let mut rig = accepted_ahead();
     assert_eq!(rig.accept(operator(ROOT), AcceptClock), Accepted::Done { changed: false });
+
     jump(&mut rig, days(-30));
     let id = held(&mut rig, ROOT, AcceptClock);
     assert!(matches!(rig.refuse(operator(HUGO), AcceptClock), Rejection::NotGranted { .. }));
     assert_eq!(rig.refuse(operator(ROOT), ApproveChange(id)), Rejection::SecondPersonRequired);
+
     pass(&mut rig, 7 * DAY);
     applies_due_changes(&mut rig);
     assert_eq!(rig.last_audit().outcome.as_str(), "SECOND_PERSON_REQUIRED");
@@ -289,8 +316,10 @@ fn accepted_step_shortens_no_retention_period() {
         let old = query::droppable_prefix(rig.store(), &Default::default(), at(rig.now)).unwrap();
         !old.records.is_empty()
     };
+
     jump(&mut rig, days(365));
     assert!(!has_ended(&rig));
+
     accept_by_both(&mut rig);
     // The oldest records precede the waiting time of the setting.
     pass(&mut rig, 83 * DAY - 1);
@@ -302,10 +331,12 @@ fn accepted_step_shortens_no_retention_period() {
 #[test]
 fn device_that_called_in_the_future_is_dated_correctly_after_its_next_call() {
     let mut rig = running();
+
     jump(&mut rig, days(30));
     rig.escrow(escrow_of(3, 3, 6, 0, 1));
     jump(&mut rig, days(-30));
     rig.escrow(escrow_of(3, 3, 6, 1, 2));
+
     let device = query::device(rig.store(), device(3)).unwrap().unwrap();
     assert_eq!([device.first_seen, device.last_contact], [at(rig.now); 2]);
 }
@@ -324,10 +355,11 @@ fn leaders_reading_replaces_one_that_the_proposer_has_added() {
         body: ApplyDueChanges,
     };
     let forged = codec::with_clock_reading(&codec::encode_command(&command), reading(9));
-    let (decoded, _, found) =
+
+    let (decoded, _, decoded_reading) =
         codec::decode_entry(&codec::with_clock_reading(&forged, reading(0)), StateVersion::FIRST)
             .unwrap();
-    assert_eq!((decoded, found), (command, Some(reading(0))));
+    assert_eq!((decoded, decoded_reading), (command, Some(reading(0))));
 }
 
 /// One event in the life of a cluster with an unreliable time source.
@@ -363,7 +395,10 @@ proptest! {
         events in prop::collection::vec(event(), 1..60),
     ) {
         let mut rig = running();
-        let (start, mut tokens, mut proposed_at) = (rig.now, Vec::new(), None);
+        let start = rig.now;
+        let mut tokens = Vec::new();
+        let mut proposed_at = None;
+
         for event in events.into_iter().chain([Event::Offset(0), Event::Accept]) {
             let before = rig.elapsed_ms.unwrap();
             match event {
@@ -389,10 +424,12 @@ proptest! {
                 }
                 Event::Accept | Event::Propose => {}
             }
+
             let elapsed = rig.elapsed_ms.unwrap();
             if applies_due_changes(&mut rig) {
                 prop_assert!(elapsed - proposed_at.take().unwrap() >= 7 * DAY);
             }
+
             // Differences within the tolerance are not corrected, and a few of them can add up.
             for (token, issued_at) in &tokens {
                 let is_young = elapsed - issued_at <= TTL_MS + 4 * MAX_CLOCK_SKEW_MS;
@@ -400,11 +437,14 @@ proptest! {
             }
             prop_assert!(rig.machine.meta().clock.as_ref().unwrap().steps.len() <= MAX_CLOCK_STEPS);
         }
+
         prop_assert_eq!(status(&rig), ClockStatus::Trusted);
         let error_ms = rig.machine.meta().time.as_millis().abs_diff(rig.now);
         prop_assert!(error_ms <= 2 * MAX_CLOCK_SKEW_MS);
-        let all = query::audit_records(rig.store(), 1, u64::MAX, 10_000).unwrap();
-        prop_assert_eq!(verify_chain(AuditPosition::default(), &all), Ok(rig.machine.meta().audit));
+
+        let records = query::audit_records(rig.store(), 1, u64::MAX, 10_000).unwrap();
+        let head = verify_chain(AuditPosition::default(), &records);
+        prop_assert_eq!(head, Ok(rig.machine.meta().audit));
         prop_assert_eq!(&StateMeta::load(rig.store()).unwrap(), rig.machine.meta());
     }
 }

@@ -26,14 +26,21 @@ pub(super) enum ControlOperation {
     Disclose(u8, Option<u64>),
     Request(u8),
     Decide(u64, bool),
-    /// A new policy: the requester quota, the cluster quota, and whether dual control is enabled.
-    Policy(u32, u32, bool),
+    /// A new policy: the quotas, and whether dual control is enabled.
+    Policy(Quotas, bool),
     Propose(u64),
     End(u64),
     /// An administrator approves the pending change with this number.
     ApproveChange(u64),
     /// The leader discards the expired proposals.
     ApplyDue,
+}
+
+/// The hourly quotas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Quotas {
+    pub(super) requester: u32,
+    pub(super) cluster: u32,
 }
 
 /// The basis on which a disclosure was allowed.
@@ -46,18 +53,18 @@ pub(super) enum DisclosureBasis {
 
 #[derive(Debug, Clone)]
 pub(super) struct Disclosed {
-    pub(super) who: usize,
+    pub(super) requester: usize,
     pub(super) key: u8,
     pub(super) at: u64,
-    pub(super) by: DisclosureBasis,
+    pub(super) basis: DisclosureBasis,
     /// The quotas that were in force.
-    pub(super) quotas: (u32, u32),
+    pub(super) quotas: Quotas,
     pub(super) marked: bool,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct ModelApproval {
-    pub(super) who: usize,
+    pub(super) requester: usize,
     pub(super) key: u8,
     pub(super) end: u64,
     pub(super) approved_by: Option<usize>,
@@ -65,11 +72,18 @@ pub(super) struct ModelApproval {
     pub(super) used: u32,
 }
 
+/// The period in which a mass recovery suspends the quotas, and the confirming administrator.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Suspension {
+    pub(super) approver: usize,
+    pub(super) start: u64,
+    pub(super) end: u64,
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct Proposal {
-    pub(super) by: usize,
-    /// The confirming administrator, and the start and end of the suspension of quotas.
-    pub(super) on: Option<(usize, u64, u64)>,
+    pub(super) proposer: usize,
+    pub(super) suspension: Option<Suspension>,
     pub(super) ended: bool,
 }
 
@@ -77,7 +91,7 @@ pub(super) struct Proposal {
 #[derive(Debug, Clone)]
 pub(super) struct Pending {
     number: u64,
-    by: usize,
+    proposer: usize,
     at: u64,
     operation: ControlOperation,
 }
@@ -88,7 +102,7 @@ pub(super) struct Model {
     pub(super) disclosed: Vec<Disclosed>,
     pub(super) requested: Vec<ModelApproval>,
     pub(super) proposals: Vec<Proposal>,
-    pub(super) quotas: (u32, u32),
+    pub(super) quotas: Quotas,
     pub(super) marked: bool,
     pub(super) revision: u64,
     pub(super) pending: Vec<Pending>,
@@ -103,7 +117,7 @@ impl Model {
             disclosed: Vec::new(),
             requested: Vec::new(),
             proposals: Vec::new(),
-            quotas: (3, 5),
+            quotas: Quotas { requester: 3, cluster: 5 },
             marked: true,
             revision: 1,
             pending: Vec::new(),
@@ -111,18 +125,19 @@ impl Model {
         }
     }
 
-    fn may(who: usize, roles: &[Role]) -> bool {
-        PEOPLE[who].1.iter().any(|role| roles.contains(role))
+    fn may(person: usize, roles: &[Role]) -> bool {
+        PEOPLE[person].1.iter().any(|role| roles.contains(role))
     }
 
     /// Applies an operation. Returns the reason code if it is rejected.
     pub(super) fn apply(
         &mut self,
-        who: usize,
+        person: usize,
         time: u64,
         operation: &ControlOperation,
     ) -> Result<(), &'static str> {
         self.now = self.now.max(time);
+
         let roles: &[Role] = match operation {
             ControlOperation::Disclose(..) | ControlOperation::Request(_) => {
                 &[Role::HelpDesk, Role::AdvancedHelpDesk]
@@ -130,15 +145,16 @@ impl Model {
             ControlOperation::Decide(..) => &[Role::AdvancedHelpDesk, Role::Administrator],
             _ => &[Role::Administrator],
         };
-        if !Self::may(who, roles) {
+        if !Self::may(person, roles) {
             return Err("NOT_GRANTED");
         }
+
         match operation {
-            ControlOperation::Disclose(key, approval) => self.disclose(who, *key, *approval),
-            ControlOperation::Request(key) => self.request(who, *key),
-            ControlOperation::Decide(number, approve) => self.decide(who, *number, *approve),
-            ControlOperation::Policy(own, all, marked)
-                if ((*own, *all), *marked) == (self.quotas, self.marked) =>
+            ControlOperation::Disclose(key, approval) => self.disclose(person, *key, *approval),
+            ControlOperation::Request(key) => self.request(person, *key),
+            ControlOperation::Decide(number, approve) => self.decide(person, *number, *approve),
+            ControlOperation::Policy(quotas, marked)
+                if (*quotas, *marked) == (self.quotas, self.marked) =>
             {
                 Ok(())
             }
@@ -146,52 +162,58 @@ impl Model {
                 Err("MASS_RECOVERY_ON")
             }
             ControlOperation::Policy(..) | ControlOperation::Propose(_) => {
-                self.propose(who, operation.clone());
+                self.propose(person, operation.clone());
                 Ok(())
             }
-            ControlOperation::ApproveChange(number) => self.approve(who, *number),
+            ControlOperation::ApproveChange(number) => self.approve(person, *number),
             ControlOperation::ApplyDue => {
-                self.pending.retain(|one| self.now - one.at < 7 * DAY_MS);
+                self.pending.retain(|change| self.now - change.at < 7 * DAY_MS);
                 Ok(())
             }
             ControlOperation::End(number) => {
                 let now = self.now;
                 let last = self.last(*number)?;
-                if last.on.is_some_and(|(_, _, to)| to <= now) {
+                if last.suspension.is_some_and(|suspension| suspension.end <= now) {
                     return Err("NO_MASS_RECOVERY");
                 }
+
                 last.ended = true;
-                if let Some((_, _, to)) = &mut last.on {
-                    *to = now;
+                if let Some(suspension) = &mut last.suspension {
+                    suspension.end = now;
                 }
                 Ok(())
             }
         }
     }
 
-    fn propose(&mut self, by: usize, operation: ControlOperation) {
-        if self.pending.iter().all(|one| one.operation != operation) {
-            self.pending.retain(|one| discriminant(&one.operation) != discriminant(&operation));
+    fn propose(&mut self, proposer: usize, operation: ControlOperation) {
+        if self.pending.iter().all(|change| change.operation != operation) {
+            self.pending
+                .retain(|change| discriminant(&change.operation) != discriminant(&operation));
             self.changes += 1;
-            self.pending.push(Pending { number: self.changes, by, at: self.now, operation });
+            self.pending.push(Pending { number: self.changes, proposer, at: self.now, operation });
         }
     }
 
-    fn approve(&mut self, who: usize, number: u64) -> Result<(), &'static str> {
-        let is_open = |one: &Pending| one.number == number && self.now - one.at < 7 * DAY_MS;
+    fn approve(&mut self, approver: usize, number: u64) -> Result<(), &'static str> {
+        let is_open =
+            |change: &Pending| change.number == number && self.now - change.at < 7 * DAY_MS;
         let index = self.pending.iter().position(is_open).ok_or("UNKNOWN_CHANGE")?;
-        let by = self.pending[index].by;
-        if by == who {
+        let proposer = self.pending[index].proposer;
+        if proposer == approver {
             return Err("SECOND_PERSON_REQUIRED");
         }
+
         match self.pending.remove(index).operation {
-            ControlOperation::Policy(own, all, marked) => {
-                (self.quotas, self.marked) = ((own, all), marked);
+            ControlOperation::Policy(quotas, marked) => {
+                self.quotas = quotas;
+                self.marked = marked;
                 self.revision += 1;
             }
             ControlOperation::Propose(minutes) => {
-                let on = Some((who, self.now, self.now + minutes * MINUTE));
-                self.proposals.push(Proposal { by, on, ended: false });
+                let end = self.now + minutes * MINUTE;
+                let suspension = Some(Suspension { approver, start: self.now, end });
+                self.proposals.push(Proposal { proposer, suspension, ended: false });
             }
             other => unreachable!("{other:?}"),
         }
@@ -201,7 +223,8 @@ impl Model {
     pub(super) fn is_mass_recovery_active(&self) -> bool {
         self.proposals
             .iter()
-            .any(|of| of.on.is_some_and(|(_, from, to)| (from..to).contains(&self.now)))
+            .filter_map(|proposal| proposal.suspension)
+            .any(|suspension| (suspension.start..suspension.end).contains(&self.now))
     }
 
     fn last(&mut self, number: u64) -> Result<&mut Proposal, &'static str> {
@@ -210,15 +233,21 @@ impl Model {
         last.ok_or("NO_MASS_RECOVERY")
     }
 
-    fn request(&mut self, who: usize, key: u8) -> Result<(), &'static str> {
+    fn request(&mut self, requester: usize, key: u8) -> Result<(), &'static str> {
         let now = self.now;
-        let open = |of: &&ModelApproval| of.who == who && !of.over && of.used == 0 && now < of.end;
+        let open = |approval: &&ModelApproval| {
+            approval.requester == requester
+                && !approval.over
+                && approval.used == 0
+                && now < approval.end
+        };
         if self.requested.iter().filter(open).count() >= 20 {
             return Err("TOO_MANY_APPROVALS");
         }
+
         let end = now + 24 * HOUR;
         self.requested.push(ModelApproval {
-            who,
+            requester,
             key,
             end,
             approved_by: None,
@@ -232,10 +261,11 @@ impl Model {
         self.requested.get_mut(usize::try_from(number).unwrap().checked_sub(1)?)
     }
 
-    fn decide(&mut self, who: usize, number: u64, approve: bool) -> Result<(), &'static str> {
+    fn decide(&mut self, decider: usize, number: u64, approve: bool) -> Result<(), &'static str> {
         let now = self.now;
         let requested = self.requested(number).ok_or("UNKNOWN_APPROVAL")?;
-        if approve && requested.who == who {
+
+        if approve && requested.requester == decider {
             return Err("SECOND_PERSON_REQUIRED");
         }
         if requested.over || requested.used > 0 || (approve && requested.approved_by.is_some()) {
@@ -244,19 +274,28 @@ impl Model {
         if now >= requested.end {
             return Err("APPROVAL_EXPIRED");
         }
+
         if approve {
-            (requested.approved_by, requested.end) = (Some(who), now + HOUR);
+            requested.approved_by = Some(decider);
+            requested.end = now + HOUR;
         } else {
             requested.over = true;
         }
         Ok(())
     }
 
-    fn disclose(&mut self, who: usize, key: u8, approval: Option<u64>) -> Result<(), &'static str> {
-        let (now, marked) = (self.now, self.marked);
-        let by = if let Some(number) = approval {
+    fn disclose(
+        &mut self,
+        requester: usize,
+        key: u8,
+        approval: Option<u64>,
+    ) -> Result<(), &'static str> {
+        let now = self.now;
+        let marked = self.marked;
+
+        let basis = if let Some(number) = approval {
             let requested = self.requested(number).ok_or("UNKNOWN_APPROVAL")?;
-            if requested.who != who || requested.key != key {
+            if requested.requester != requester || requested.key != key {
                 return Err("APPROVAL_MISMATCH");
             }
             if requested.over {
@@ -271,29 +310,33 @@ impl Model {
             if now >= requested.end {
                 return Err("APPROVAL_EXPIRED");
             }
+
             requested.used += 1;
             DisclosureBasis::Approval(number)
         } else if marked && key == KEYS[1] {
             return Err("APPROVAL_REQUIRED");
         } else if self.is_mass_recovery_active() {
             DisclosureBasis::MassRecovery
-        } else if self.counted(Some(who)) >= self.quotas.0 || self.counted(None) >= self.quotas.1 {
+        } else if self.counted(Some(requester)) >= self.quotas.requester
+            || self.counted(None) >= self.quotas.cluster
+        {
             return Err("QUOTA_EXCEEDED");
         } else {
             DisclosureBasis::Quota
         };
+
         let quotas = self.quotas;
-        self.disclosed.push(Disclosed { who, key, at: now, by, quotas, marked });
+        self.disclosed.push(Disclosed { requester, key, at: now, basis, quotas, marked });
         Ok(())
     }
 
     /// Counts the disclosures in the current window: the current minute and the sixty before it.
-    fn counted(&self, who: Option<usize>) -> u32 {
+    fn counted(&self, requester: Option<usize>) -> u32 {
         let since = (self.now / MINUTE).saturating_sub(60);
-        let counts = |of: &&Disclosed| {
-            of.by == DisclosureBasis::Quota
-                && who.is_none_or(|who| of.who == who)
-                && of.at / MINUTE >= since
+        let counts = |disclosure: &&Disclosed| {
+            disclosure.basis == DisclosureBasis::Quota
+                && requester.is_none_or(|requester| disclosure.requester == requester)
+                && disclosure.at / MINUTE >= since
         };
         self.disclosed.iter().filter(counts).count() as u32
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use holdfast_core::testing::{cases, property_config};
 use proptest::prelude::*;
 
-use super::model::{ControlOperation, DisclosureBasis, KEYS, Model, PEOPLE};
+use super::model::{ControlOperation, DisclosureBasis, KEYS, Model, PEOPLE, Quotas, Suspension};
 use super::*;
 
 /// Generates either one of the first numbers, or an offset from the last number.
@@ -18,10 +18,14 @@ fn operation() -> impl Strategy<Value = ControlOperation> {
     let key = || prop::sample::select(KEYS.to_vec());
     prop_oneof![
         8 => key().prop_map(|key| ControlOperation::Disclose(key, None)),
-        8 => (key(), number()).prop_map(|(key, approval)| ControlOperation::Disclose(key, Some(approval))),
+        8 => (key(), number())
+            .prop_map(|(key, approval)| ControlOperation::Disclose(key, Some(approval))),
         5 => key().prop_map(ControlOperation::Request),
-        6 => (number(), prop::bool::weighted(0.8)).prop_map(|(of, yes)| ControlOperation::Decide(of, yes)),
-        1 => (1_u32..5, 1_u32..7, any::<bool>()).prop_map(|(a, b, c)| ControlOperation::Policy(a, b, c)),
+        6 => (number(), prop::bool::weighted(0.8))
+            .prop_map(|(approval, approve)| ControlOperation::Decide(approval, approve)),
+        1 => (1_u32..5, 1_u32..7, any::<bool>()).prop_map(|(requester, cluster, marked)| {
+            ControlOperation::Policy(Quotas { requester, cluster }, marked)
+        }),
         2 => (5_u64..90).prop_map(ControlOperation::Propose),
         4 => number().prop_map(ControlOperation::ApproveChange),
         1 => number().prop_map(ControlOperation::End),
@@ -29,9 +33,16 @@ fn operation() -> impl Strategy<Value = ControlOperation> {
     ]
 }
 
-/// An actor, the change of the proposing node's clock before the operation, the operation, and
-/// whether it is sent twice.
-type Step = (usize, i64, ControlOperation, bool);
+/// An operation and the way in which it is sent.
+#[derive(Debug, Clone)]
+struct Step {
+    /// The position of the actor in [`PEOPLE`].
+    person: usize,
+    /// The change of the proposing node's clock before the operation.
+    tick: i64,
+    operation: ControlOperation,
+    is_sent_twice: bool,
+}
 
 fn step() -> impl Strategy<Value = Step> {
     let tick = prop_oneof![
@@ -40,7 +51,10 @@ fn step() -> impl Strategy<Value = Step> {
         6 => 60_000_i64..5_000_000,
         1 => prop::sample::select(vec![25 * 3_600_000_i64, 170 * 3_600_000]),
     ];
-    (0..PEOPLE.len(), tick, operation(), prop::bool::weighted(0.1))
+
+    (0..PEOPLE.len(), tick, operation(), prop::bool::weighted(0.1)).prop_map(
+        |(person, tick, operation, is_sent_twice)| Step { person, tick, operation, is_sent_twice },
+    )
 }
 
 /// Resolves an offset from the end, once the number of items is known.
@@ -50,16 +64,16 @@ fn resolve(number: u64, last: usize) -> u64 {
 }
 
 /// Chooses an actor that is usually permitted to perform the operation.
-fn suitable_actor(who: usize, operation: &ControlOperation, model: &Model) -> usize {
+fn suitable_actor(person: usize, operation: &ControlOperation, model: &Model) -> usize {
     match operation {
-        ControlOperation::Disclose(_, Some(number)) if who != 3 => {
-            let asked =
+        ControlOperation::Disclose(_, Some(number)) if person != 3 => {
+            let approval =
                 usize::try_from(*number).ok().and_then(|n| model.requested.get(n.checked_sub(1)?));
-            asked.map_or(who, |asked| asked.who)
+            approval.map_or(person, |approval| approval.requester)
         }
-        ControlOperation::Disclose(..) | ControlOperation::Request(_) => [0, 1, 4, 0, 4][who],
-        ControlOperation::Decide(..) => [1, 1, 2, 3, 4][who],
-        _ => [2, 3, 2, 3, 4][who],
+        ControlOperation::Disclose(..) | ControlOperation::Request(_) => [0, 1, 4, 0, 4][person],
+        ControlOperation::Decide(..) => [1, 1, 2, 3, 4][person],
+        _ => [2, 3, 2, 3, 4][person],
     }
 }
 
@@ -70,8 +84,9 @@ fn body(operation: &ControlOperation, model: &Model) -> CommandBody {
         ControlOperation::Disclose(key, Some(number)) => disclose_by(*key, *number),
         ControlOperation::Request(key) => request_approval(*key),
         ControlOperation::Decide(number, approve) => decide_approval((*number).max(1), *approve),
-        ControlOperation::Policy(own, all, mark) => set_policy(model.revision, |parts| {
-            (parts.requester_hour, parts.cluster_hour) = (*own, *all);
+        ControlOperation::Policy(quotas, mark) => set_policy(model.revision, |parts| {
+            parts.requester_hour = quotas.requester;
+            parts.cluster_hour = quotas.cluster;
             if *mark {
                 with_dual_control(parts);
             }
@@ -84,19 +99,22 @@ fn body(operation: &ControlOperation, model: &Model) -> CommandBody {
 }
 
 fn resolved(operation: &ControlOperation, model: &Model) -> ControlOperation {
-    let (asked, proposals) = (model.requested.len(), model.proposals.len());
+    let requests = model.requested.len();
+    let proposals = model.proposals.len();
+
     match operation {
         ControlOperation::Disclose(key, Some(number)) => {
             // Usually pick the key for which the approval was requested.
-            let right = *number > u64::MAX - 3;
-            let number = resolve(*number, asked);
-            let of =
+            let picks_requested_key = *number > u64::MAX - 3;
+            let number = resolve(*number, requests);
+            let approval =
                 usize::try_from(number).ok().and_then(|n| model.requested.get(n.checked_sub(1)?));
-            let key = of.filter(|_| right).map_or(*key, |of| of.key);
+            let key =
+                approval.filter(|_| picks_requested_key).map_or(*key, |approval| approval.key);
             ControlOperation::Disclose(key, Some(number).filter(|number| *number > 0))
         }
         ControlOperation::Decide(number, approve) => {
-            ControlOperation::Decide(resolve(*number, asked).max(1), *approve)
+            ControlOperation::Decide(resolve(*number, requests).max(1), *approve)
         }
         ControlOperation::ApproveChange(number) => {
             ControlOperation::ApproveChange(resolve(*number, model.changes as usize))
@@ -108,11 +126,13 @@ fn resolved(operation: &ControlOperation, model: &Model) -> ControlOperation {
 
 fn set_up() -> Vec<(Actor, CommandBody)> {
     let mut bodies = vec![(operator(ROOT), bootstrap())];
-    for (who, roles) in PEOPLE {
-        bodies.extend(roles.iter().map(|role| (operator(ROOT), grant(who, *role))));
+    for (grantee, roles) in PEOPLE {
+        bodies.extend(roles.iter().map(|role| (operator(ROOT), grant(grantee, *role))));
     }
+
     let first = |parts: &mut PolicyParts| {
-        (parts.requester_hour, parts.cluster_hour) = (3, 5);
+        parts.requester_hour = 3;
+        parts.cluster_hour = 5;
         with_dual_control(parts);
     };
     bodies.extend([
@@ -126,16 +146,26 @@ fn set_up() -> Vec<(Actor, CommandBody)> {
         (operator(ROOT), set_policy(0, first)),
         (operator(RUTH), CommandBody::ApproveChange(2)),
     ]);
+
     bodies
 }
 
 const START_MS: u64 = 500_000 * HOUR;
 
-/// Runs the steps on the model. Returns the model, the log, and the expected outcome of each entry
-/// after the setup.
-fn run_model(steps: &[Step]) -> (Model, Vec<Entry>, Vec<Result<(), &'static str>>) {
-    let (mut model, mut expected) = (Model::new(START_MS), Vec::new());
+/// The result of running steps on the model.
+struct ModelRun {
+    model: Model,
+    log: Vec<Entry>,
+    /// The expected outcome of each entry after the setup.
+    expected: Vec<Result<(), &'static str>>,
+}
+
+/// Runs the steps on the model.
+fn run_model(steps: &[Step]) -> ModelRun {
+    let mut model = Model::new(START_MS);
+    let mut expected = Vec::new();
     let mut log = Vec::new();
+
     let mut add = |actor, body, time| {
         let request_id = request(log.len() as u64 + 1);
         let command = Command {
@@ -150,85 +180,103 @@ fn run_model(steps: &[Step]) -> (Model, Vec<Entry>, Vec<Result<(), &'static str>
         };
         log.push(Entry::Command(codec::encode_command(&command)));
     };
+
     for (actor, body) in set_up() {
         add(actor, body, START_MS);
     }
+
     let mut clock = START_MS;
-    for (who, tick, operation, twice) in steps {
+    for Step { person, tick, operation, is_sent_twice } in steps {
         clock = clock.saturating_add_signed(*tick);
-        for _ in 0..=u8::from(*twice) {
+        for _ in 0..=u8::from(*is_sent_twice) {
             let operation = resolved(operation, &model);
-            let who = suitable_actor(*who, &operation, &model);
+            let person = suitable_actor(*person, &operation, &model);
             let actor = if matches!(operation, ControlOperation::ApplyDue) {
                 node(1)
             } else {
-                operator(PEOPLE[who].0)
+                operator(PEOPLE[person].0)
             };
+
             add(actor, body(&operation, &model), clock);
-            expected.push(model.apply(who, clock, &operation));
+            expected.push(model.apply(person, clock, &operation));
         }
     }
-    (model, log, expected)
+
+    ModelRun { model, log, expected }
 }
 
 /// Checks the invariants that must hold regardless of the details of the rules.
 fn check_invariants(model: &Model) {
-    let all = &model.disclosed;
-    for (n, one) in all.iter().enumerate() {
-        let before = |who: Option<usize>| {
-            let within = |of: &&model::Disclosed| {
-                of.by == DisclosureBasis::Quota
-                    && one.at - of.at < HOUR
-                    && who.is_none_or(|who| of.who == who)
+    let disclosures = &model.disclosed;
+    for (index, disclosure) in disclosures.iter().enumerate() {
+        let before = |requester: Option<usize>| {
+            let within = |earlier: &&model::Disclosed| {
+                earlier.basis == DisclosureBasis::Quota
+                    && disclosure.at - earlier.at < HOUR
+                    && requester.is_none_or(|requester| earlier.requester == requester)
             };
-            all[..=n].iter().filter(within).count() as u32
+            disclosures[..=index].iter().filter(within).count() as u32
         };
-        match one.by {
+
+        match disclosure.basis {
             DisclosureBasis::Quota => {
-                assert!(before(Some(one.who)) <= one.quotas.0, "{one:?}");
-                assert!(before(None) <= one.quotas.1, "{one:?}");
-                assert!(!(one.marked && one.key == KEYS[1]), "{one:?}");
+                let quotas = disclosure.quotas;
+                assert!(before(Some(disclosure.requester)) <= quotas.requester, "{disclosure:?}");
+                assert!(before(None) <= quotas.cluster, "{disclosure:?}");
+                assert!(!(disclosure.marked && disclosure.key == KEYS[1]), "{disclosure:?}");
             }
             DisclosureBasis::Approval(number) => {
-                let asked = &model.requested[usize::try_from(number).unwrap() - 1];
-                assert_eq!((asked.who, asked.key, asked.used), (one.who, one.key, 1));
-                assert!(asked.approved_by.is_some_and(|by| by != one.who), "{asked:?}");
-                assert!(one.at < asked.end, "{one:?} {asked:?}");
+                let approval = &model.requested[usize::try_from(number).unwrap() - 1];
+                assert_eq!(
+                    (approval.requester, approval.key, approval.used),
+                    (disclosure.requester, disclosure.key, 1)
+                );
+                assert!(
+                    approval.approved_by.is_some_and(|approver| approver != disclosure.requester),
+                    "{approval:?}"
+                );
+                assert!(disclosure.at < approval.end, "{disclosure:?} {approval:?}");
             }
             DisclosureBasis::MassRecovery => {
-                let on = |of: &model::Proposal| {
+                let covers = |proposal: &model::Proposal| {
+                    let Some(Suspension { approver, start, end }) = proposal.suspension else {
+                        return false;
+                    };
+
                     // A disclosure in the same millisecond as the end of the mass recovery preceded
                     // the end in the log.
-                    let within =
-                        |from, to| from <= one.at && (one.at < to || of.ended && one.at == to);
-                    of.on.is_some_and(|(by, from, to)| by != of.by && within(from, to))
+                    let is_before_end =
+                        disclosure.at < end || proposal.ended && disclosure.at == end;
+                    approver != proposal.proposer && start <= disclosure.at && is_before_end
                 };
-                assert!(model.proposals.iter().any(on), "{one:?}");
-                assert!(!(one.marked && one.key == KEYS[1]), "{one:?}");
+
+                assert!(model.proposals.iter().any(covers), "{disclosure:?}");
+                assert!(!(disclosure.marked && disclosure.key == KEYS[1]), "{disclosure:?}");
             }
         }
     }
 }
 
-/// Returns the successful disclosures in the audit log: the actor, the key and the detail.
-fn audited_disclosures(store: &MemoryStore) -> Vec<(String, ProtectorId, String)> {
-    let records = query::audit_records(store, 0, u64::MAX, usize::MAX).unwrap();
-    let made = records.into_iter().filter(|record| {
+/// Returns the successful disclosures in the audit log.
+fn audited_disclosures(store: &MemoryStore) -> Vec<AuditRecord> {
+    let mut records = query::audit_records(store, 0, u64::MAX, usize::MAX).unwrap();
+    records.retain(|record| {
         record.action == AuditAction::Disclose && record.outcome == AuditOutcome::Ok
     });
-    made.map(|record| {
-        let who = record.actor.unwrap().to_string();
-        (who, record.protector.unwrap(), record.details.to_string())
-    })
-    .collect()
+    records
 }
 
 fn check_record(store: &MemoryStore, model: &Model) {
-    let found = audited_disclosures(store);
-    assert_eq!(found.len(), model.disclosed.len());
-    for ((who, key, detail), one) in found.iter().zip(&model.disclosed) {
-        assert_eq!((who, *key), (&format!("operator/{}", PEOPLE[one.who].0), protector(one.key)));
-        match one.by {
+    let records = audited_disclosures(store);
+    assert_eq!(records.len(), model.disclosed.len());
+
+    for (record, disclosure) in records.iter().zip(&model.disclosed) {
+        let actor = record.actor.as_ref().unwrap().to_string();
+        assert_eq!(actor, format!("operator/{}", PEOPLE[disclosure.requester].0));
+        assert_eq!(record.protector.unwrap(), protector(disclosure.key));
+
+        let detail = record.details.to_string();
+        match disclosure.basis {
             DisclosureBasis::Quota => assert_eq!(detail, ""),
             DisclosureBasis::Approval(number) => {
                 let begins = format!("approval {number} by operator/");
@@ -262,22 +310,26 @@ fn restored(from: &MemoryStore) -> MemoryStore {
 }
 
 fn check(steps: &[Step], cuts: &[usize], restore_at: prop::sample::Index) {
-    let (model, log, expected) = run_model(steps);
+    let ModelRun { model, log, expected } = run_model(steps);
     let before = log.len() - expected.len();
     let restore_at = restore_at.index(log.len());
+
     let mut single = machine(MemoryStore::default());
-    let (mut answers, mut late) = (Vec::new(), None);
+    let mut answers = Vec::new();
+    let mut late = None;
     for (n, entry) in positioned(&log, 0).into_iter().enumerate() {
         if n == restore_at {
             late = Some(machine(restored(single.store())));
         }
         answers.extend(single.apply([entry]).unwrap());
     }
+
     for (n, answer) in answers.iter().enumerate() {
-        let found = answer.outcome.as_ref().map(|_| ()).map_err(Rejection::reason);
+        let outcome = answer.outcome.as_ref().map(|_| ()).map_err(Rejection::reason);
         let expected_outcome = n.checked_sub(before).map_or(Ok(()), |n| expected[n]);
-        assert_eq!(found, expected_outcome, "entry {n}");
+        assert_eq!(outcome, expected_outcome, "entry {n}");
     }
+
     check_invariants(&model);
     check_record(single.store(), &model);
     let meta = single.meta();
@@ -288,7 +340,8 @@ fn check(steps: &[Step], cuts: &[usize], restore_at: prop::sample::Index) {
     );
 
     let mut batched = machine(MemoryStore::default());
-    let (mut rest, mut again) = (positioned(&log, 0), Vec::new());
+    let mut rest = positioned(&log, 0);
+    let mut again = Vec::new();
     for size in cuts.iter().copied().cycle() {
         if rest.is_empty() {
             break;
@@ -297,9 +350,11 @@ fn check(steps: &[Step], cuts: &[usize], restore_at: prop::sample::Index) {
         again.extend(batched.apply(std::mem::replace(&mut rest, after)).unwrap());
     }
     assert_eq!(again, answers);
+
     let mut late = late.unwrap();
     let tail = late.apply(positioned(&log[restore_at..], restore_at)).unwrap();
     assert_eq!(tail, answers[restore_at..]);
+
     for replica in [&batched, &late] {
         assert_eq!(replica.store().records(), single.store().records());
         assert_eq!(replica.meta().state_digest(), single.meta().state_digest());
@@ -325,27 +380,32 @@ proptest! {
 #[test]
 fn random_sequences_cover_every_clearance_and_rejection() {
     use prop::strategy::ValueTree as _;
+
     const ALL_SEQUENCES: u32 = 300;
+
     let mut runner = prop::test_runner::TestRunner::deterministic();
     let steps = prop::collection::vec(step(), 60..80);
     let mut seen: BTreeMap<&str, u32> = BTreeMap::new();
     let sequences = cases(ALL_SEQUENCES);
+
     for _ in 0..sequences {
         let steps = steps.new_tree(&mut runner).unwrap().current();
-        let (model, _, expected) = run_model(&steps);
-        for one in &model.disclosed {
-            let by = match one.by {
+        let ModelRun { model, expected, .. } = run_model(&steps);
+
+        for disclosure in &model.disclosed {
+            let basis = match disclosure.basis {
                 DisclosureBasis::Quota => "by quota",
                 DisclosureBasis::Approval(_) => "by approval",
                 DisclosureBasis::MassRecovery => "by mass recovery",
             };
-            *seen.entry(by).or_default() += 1;
+            *seen.entry(basis).or_default() += 1;
         }
-        for why in expected.into_iter().filter_map(Result::err) {
-            *seen.entry(why).or_default() += 1;
+        for reason in expected.into_iter().filter_map(Result::err) {
+            *seen.entry(reason).or_default() += 1;
         }
     }
-    for (what, least) in [
+
+    for (outcome, least) in [
         ("by quota", 500),
         ("by approval", 100),
         ("by mass recovery", 20),
@@ -361,8 +421,8 @@ fn random_sequences_cover_every_clearance_and_rejection() {
         ("NO_MASS_RECOVERY", 20),
         ("MASS_RECOVERY_ON", 2),
     ] {
-        let found = seen.get(what).copied().unwrap_or_default();
+        let count = seen.get(outcome).copied().unwrap_or_default();
         let least = least * sequences / ALL_SEQUENCES;
-        assert!(found >= least, "{what}: {found} of {least} in {seen:?}");
+        assert!(count >= least, "{outcome}: {count} of {least} in {seen:?}");
     }
 }

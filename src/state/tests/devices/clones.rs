@@ -22,14 +22,19 @@ impl Clones {
 
     /// Sends the report of a clone. Returns true if the response makes its agent rotate.
     fn report(&mut self, clone: usize) -> bool {
-        let p = self.keys[clone];
-        let key = VerifiedKey { protector: protector(p), version: version(p.into()), at: at(5) };
+        let key_number = self.keys[clone];
+        let key = VerifiedKey {
+            protector: protector(key_number),
+            version: version(key_number.into()),
+            at: at(5),
+        };
         let volume = VolumeCompliance {
             recovery_keys: [key.protector].into(),
             verified_key: Some(key),
             ..compliance(1, EncryptionState::Encrypted)
         };
         let report = ReportCompliance { run: Some(clone as u64 + 1), ..report_of(1, vec![volume]) };
+
         let response = self.rig.accept(agent(1), CommandBody::ReportCompliance(report));
         let Accepted::Reported { rotation_due, newest, .. } = response else { panic!() };
         !rotation_due.is_empty() || newest[0].1.unwrap().protector != key.protector
@@ -48,13 +53,14 @@ impl Clones {
         }
     }
 
-    fn is_verified(&self, p: u8) -> bool {
-        let key = query::key(self.rig.store(), protector(p), KeyVersion::NONE).unwrap().unwrap();
+    fn is_verified(&self, key_number: u8) -> bool {
+        let key =
+            query::key(self.rig.store(), protector(key_number), KeyVersion::NONE).unwrap().unwrap();
         matches!(key.summary.status, KeyStatus::Verified(_))
     }
 
     fn verified(&self) -> Vec<u8> {
-        (1..=self.newest).filter(|p| self.is_verified(*p)).collect()
+        (1..=self.newest).filter(|key_number| self.is_verified(*key_number)).collect()
     }
 }
 
@@ -63,16 +69,21 @@ fn each_clone_keeps_a_verified_key_until_the_conflict_ends() {
     let mut clones = Clones::new(3);
     // The third clone is switched off before the conflict is detected.
     clones.rotate(2);
-    [0, 1].repeat(3).into_iter().for_each(|clone| clones.run(clone));
+    for clone in [0, 1].repeat(3) {
+        clones.run(clone);
+    }
     let mut keys = clones.keys.clone();
     keys.sort_unstable();
+
     clones.rig.disclose(clones.newest, 0);
     for clone in [0, 1, 1, 0] {
         assert!(!clones.report(clone));
         assert_eq!(clones.verified(), keys);
     }
+
     clones.rig.now += 7 * DAY_MS;
     assert!(clones.report(0), "the disclosed key is still due");
+
     clones.rotate(0);
     assert_eq!(clones.verified(), [clones.newest]);
     let device = query::device(clones.rig.store(), device(1)).unwrap().unwrap();
@@ -82,30 +93,47 @@ fn each_clone_keeps_a_verified_key_until_the_conflict_ends() {
 #[test]
 fn the_keys_of_seventeen_clones_are_offered() {
     let mut clones = Clones::new(20);
-    (0..20).for_each(|clone| clones.rotate(clone));
-    [0, 1].repeat(3).into_iter().for_each(|clone| clones.run(clone));
+
+    for clone in 0..20 {
+        clones.rotate(clone);
+    }
+    for clone in [0, 1].repeat(3) {
+        clones.run(clone);
+    }
+
     assert_eq!(clones.verified().len(), 17);
 }
 
 #[test]
 fn disclosure_covers_the_keys_of_the_clone_that_has_the_requested_key() {
     let mut rig = Rig::ready();
-    // Clone `c` has version `c` of both volumes, with the key id `10 * volume + c`.
-    for (v, c) in [(1, 1), (2, 1), (1, 2), (2, 2)] {
-        rig.escrow(escrow_of(1, v, 10 * v + c, u32::from(c) - 1, 1));
+    // Each clone has the version of its number of both volumes, with the key id
+    // `10 * volume + clone`.
+    for (volume_number, clone) in [(1, 1), (2, 1), (1, 2), (2, 2)] {
+        rig.escrow(escrow_of(
+            1,
+            volume_number,
+            10 * volume_number + clone,
+            u32::from(clone) - 1,
+            1,
+        ));
     }
-    for c in [1, 2].repeat(3) {
-        let volume = |v: u8| VolumeCompliance {
-            boot_order: v.into(),
-            ..verified(v, (10 * v + c, c.into()), 5)
+
+    for clone in [1, 2].repeat(3) {
+        let volume = |volume_number: u8| VolumeCompliance {
+            boot_order: volume_number.into(),
+            ..verified(volume_number, (10 * volume_number + clone, clone.into()), 5)
         };
         let report = report_of(1, vec![volume(1), volume(2)]);
-        let report = ReportCompliance { run: Some(c.into()), ..report };
+        let report = ReportCompliance { run: Some(clone.into()), ..report };
         rig.accept(agent(1), CommandBody::ReportCompliance(report));
     }
+
     rig.disclose(11, 0);
-    let is_disclosed = |p| {
-        let key = query::key(rig.store(), protector(p), KeyVersion::NONE).unwrap().unwrap();
+
+    let is_disclosed = |key_number| {
+        let key =
+            query::key(rig.store(), protector(key_number), KeyVersion::NONE).unwrap().unwrap();
         key.summary.disclosed_at.is_some()
     };
     assert_eq!([11, 21, 12, 22].map(is_disclosed), [true, true, false, false]);
@@ -115,10 +143,12 @@ fn disclosure_covers_the_keys_of_the_clone_that_has_the_requested_key() {
 fn many_clones_are_detected_and_their_runs_are_forgotten_after_four_hours() {
     let mut clones = Clones::new(12);
     let record = |clones: &Clones| query::device(clones.rig.store(), device(1)).unwrap().unwrap();
+
     for clone in (0..12).cycle().take(36) {
         clones.report(clone);
     }
     assert!(record(&clones).id_conflict_at.is_some());
+
     for (later_ms, runs) in [(0, 8), (4 * 3_600_000, 8), (1, 1)] {
         clones.rig.now += later_ms;
         clones.report(0);

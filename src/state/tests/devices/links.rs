@@ -23,43 +23,52 @@ fn with_vip() -> Rig {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), grant_for("bea", Role::HelpDesk, &["berlin"]));
     rig.accept(operator(ROOT), register(1, "vip"));
-    rig.enact(set_policy(0, |all| all.dual_control = [group_name("vip")].into()));
+    rig.enact(set_policy(0, |policy| policy.dual_control = [group_name("vip")].into()));
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     rig
 }
 
-fn report(rig: &mut Rig, d: u8, volumes: Vec<VolumeCompliance>) {
+fn report(rig: &mut Rig, device_number: u8, volumes: Vec<VolumeCompliance>) {
     rig.now += 1;
-    rig.accept(agent(d), CommandBody::ReportCompliance(report_of(d, volumes)));
+    rig.accept(
+        agent(device_number),
+        CommandBody::ReportCompliance(report_of(device_number, volumes)),
+    );
 }
 
-/// Returns an encrypted volume `v` that has key `p`.
-fn disk(v: u8, p: u8) -> VolumeCompliance {
-    let (kind, recovery_keys) = (VolumeKind::OperatingSystem, [protector(p)].into());
-    VolumeCompliance { kind, recovery_keys, ..compliance(v, EncryptionState::Encrypted) }
+/// Returns an encrypted volume that has this key.
+fn disk(volume_number: u8, key_number: u8) -> VolumeCompliance {
+    let kind = VolumeKind::OperatingSystem;
+    let recovery_keys = [protector(key_number)].into();
+    VolumeCompliance {
+        kind,
+        recovery_keys,
+        ..compliance(volume_number, EncryptionState::Encrypted)
+    }
 }
 
-fn disclose(rig: &mut Rig, who: &str, p: u8) -> Result<(), Rejection> {
-    rig.run(operator(who), disclose_of(p, 0, Some("eve"))).outcome.map(drop)
+fn disclose(rig: &mut Rig, requester: &str, key_number: u8) -> Result<(), Rejection> {
+    rig.run(operator(requester), disclose_of(key_number, 0, Some("eve"))).outcome.map(drop)
 }
 
-fn needs_approval(rig: &mut Rig, p: u8) -> bool {
-    let outcome = disclose(rig, HUGO, p);
+fn needs_approval(rig: &mut Rig, key_number: u8) -> bool {
+    let outcome = disclose(rig, HUGO, key_number);
     assert!(matches!(outcome, Ok(()) | Err(Rejection::ApprovalRequired)), "{outcome:?}");
     outcome.is_err()
 }
 
-fn restrictions(rig: &Rig, p: u8) -> query::Restrictions {
-    let key = query::key_record(rig.store(), protector(p), KeyVersion::NONE).unwrap().unwrap();
+fn restrictions(rig: &Rig, key_number: u8) -> query::Restrictions {
+    let key =
+        query::key_record(rig.store(), protector(key_number), KeyVersion::NONE).unwrap().unwrap();
     query::restrictions(rig.store(), &key).unwrap()
 }
 
-fn record(rig: &Rig, d: u8) -> Device {
-    query::device(rig.store(), device(d)).unwrap().unwrap()
+fn record(rig: &Rig, device_number: u8) -> Device {
+    query::device(rig.store(), device(device_number)).unwrap().unwrap()
 }
 
-fn mark(d: u8, transition: Transition) -> CommandBody {
-    let change = StateChange { device: device(d), transition, reason: name("case 7") };
+fn mark(device_number: u8, transition: Transition) -> CommandBody {
+    let change = StateChange { device: device(device_number), transition, reason: name("case 7") };
     CommandBody::ChangeDeviceState(change)
 }
 
@@ -71,8 +80,8 @@ fn unmerge(old: u8) -> CommandBody {
     CommandBody::UnmergeDevice { old: device(old) }
 }
 
-fn end_inheritance(v: u8, d: Option<u8>) -> CommandBody {
-    CommandBody::EndInheritance { volume: volume(v), device: d.map(device) }
+fn end_inheritance(volume_number: u8, device_number: Option<u8>) -> CommandBody {
+    CommandBody::EndInheritance { volume: volume(volume_number), device: device_number.map(device) }
 }
 
 fn assert_pending(rig: &mut Rig, body: CommandBody) {

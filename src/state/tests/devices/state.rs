@@ -10,8 +10,11 @@ use crate::tests::access::oidc::{person, send_with_roles};
 use crate::tests::recovery::self_service::self_service_request;
 use crate::*;
 
-fn check_in(d: u8) -> CommandBody {
-    CommandBody::ReportCompliance(report_of(d, vec![compliance(d, EncryptionState::Encrypted)]))
+fn check_in(number: u8) -> CommandBody {
+    CommandBody::ReportCompliance(report_of(
+        number,
+        vec![compliance(number, EncryptionState::Encrypted)],
+    ))
 }
 
 /// Returns a state machine in two-person mode without dual control. Devices 1 and 2 each have
@@ -19,15 +22,15 @@ fn check_in(d: u8) -> CommandBody {
 fn rig() -> Rig {
     let mut rig = Rig::ready();
     rig.enter_two_person_mode();
-    for d in [1, 2] {
-        rig.escrow(escrow_of(d, d, d, 0, d));
-        rig.accept(agent(d), check_in(d));
+    for number in [1, 2] {
+        rig.escrow(escrow_of(number, number, number, 0, number));
+        rig.accept(agent(number), check_in(number));
     }
     rig
 }
 
-fn record(rig: &Rig, d: u8) -> Device {
-    query::device(rig.store(), device(d)).unwrap().unwrap()
+fn record(rig: &Rig, number: u8) -> Device {
+    query::device(rig.store(), device(number)).unwrap().unwrap()
 }
 
 /// Sends a command that must become a pending change, and returns the change's number.
@@ -46,6 +49,7 @@ fn has_self_service(rig: &mut Rig, request: u64) -> bool {
 #[test]
 fn only_administrators_change_the_state_of_known_devices() {
     let mut rig = rig();
+
     for transition in [Retire, MarkLost, MarkFound, PlaceHold, LiftHold] {
         for actor in [operator(ADA), operator(ODO), agent(1), node(1)] {
             let refused = rig.refuse(actor, change_state(1, transition));
@@ -54,6 +58,7 @@ fn only_administrators_change_the_state_of_known_devices() {
         let unknown = rig.refuse(operator(ROOT), change_state(9, transition));
         assert_eq!(unknown, Rejection::UnknownDevice);
     }
+
     let sweep = CommandBody::RetireSilentDevices(vec![device(1)]);
     assert!(matches!(rig.refuse(operator(ROOT), sweep), Rejection::NotGranted { .. }));
 }
@@ -64,10 +69,13 @@ fn a_retired_device_keeps_its_keys_and_returns_when_it_checks_in() {
     rig.accept(operator(ROOT), change_state(1, Retire));
     let again = rig.refuse(operator(ROOT), change_state(1, Retire));
     assert_eq!(again, Rejection::AlreadyRetired(at(rig.now)));
+
     rig.disclose(1, 0);
     assert_eq!(record(&rig, 1).state(), DeviceState::Retired);
+
     rig.accept(agent(1), check_in(1));
     assert_eq!(rig.last_audit().action, AuditAction::DeviceReturn);
+
     rig.accept(operator(ROOT), change_state(1, Retire));
     let receipt = rig.escrow(escrow_of(1, 1, 5, 1, 5));
     assert_eq!(record(&rig, 1).state(), DeviceState::Active);
@@ -78,6 +86,7 @@ fn a_retired_device_keeps_its_keys_and_returns_when_it_checks_in() {
 fn one_command_retires_at_most_100_devices() {
     let mut rig = rig();
     let sweep = |count| CommandBody::RetireSilentDevices(vec![device(1); count]);
+
     rig.accept(node(1), sweep(limits::MAX_RETIREMENTS_PER_STEP));
     rig.assert_undecodable(node(1), sweep(limits::MAX_RETIREMENTS_PER_STEP + 1));
 }
@@ -88,6 +97,7 @@ fn a_lost_device_is_shut_out_until_two_administrators_find_it() {
     rig.accept(operator(ROOT), agent_ca(1, 1));
     rig.accept(operator(ROOT), issue_for(1, group("vip", 1)));
     assert!(has_self_service(&mut rig, 1));
+
     rig.escrow(escrow_of(1, 1, 5, 1, 5));
     rig.accept(operator(ROOT), change_state(1, MarkLost));
     let denied = Rejection::CertificateDenied(agent(1));
@@ -95,11 +105,14 @@ fn a_lost_device_is_shut_out_until_two_administrators_find_it() {
     assert_eq!(rig.refuse(node(1), enrol_of(1, 1, 1, 1)), denied);
     assert!(!has_self_service(&mut rig, 1), "not even as a retry");
     assert_eq!(rig.refuse(operator(ROOT), allow(&agent(1).to_string())), Rejection::DeviceLost);
+
     let (keys, _) = rig.find(FindQuery::Protector(protector(1)));
     let mark = Mark { by: operator(ROOT), at: at(rig.now), reason: name("INC-4711") };
     assert_eq!(keys[0].device_lost, Some(mark));
+
     let change = held(&mut rig, change_state(1, MarkFound));
     assert_eq!(rig.refuse(agent(1), check_in(1)), denied);
+
     rig.accept(operator(RUTH), CommandBody::ApproveChange(change));
     rig.accept(agent(1), check_in(1));
     assert_eq!(record(&rig, 1).rotation_due(), [volume(1)]);
@@ -114,17 +127,21 @@ fn the_key_of_a_lost_device_needs_an_approval_that_was_requested_after_the_mark(
     }
     rig.accept(operator(ROOT), decide_approval(1, true));
     rig.accept(operator(ROOT), decide_approval(2, true));
+
     let plain = || disclose_of(1, 0, Some("eve"));
     rig.send(operator(HUGO), 1, plain()).outcome.unwrap();
     rig.send(operator(HUGO), 2, disclose_by(1, 1)).outcome.unwrap();
     rig.enact(start_mass_recovery(60));
+
     rig.accept(operator(ROOT), change_state(1, MarkLost));
     let outdated = Rejection::ApprovalPredatesLoss;
+
     assert_eq!(rig.refuse(operator(HUGO), plain()), Rejection::ApprovalRequired);
     assert_eq!(rig.refuse_as(operator(HUGO), 1, plain()), Rejection::ApprovalRequired);
     assert_eq!(rig.refuse_as(operator(HUGO), 2, disclose_by(1, 1)), outdated);
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(1, 2)), outdated);
     assert_eq!(rig.refuse(operator(ROOT), decide_approval(3, true)), outdated);
+
     rig.accept(operator(HUGO), request_approval(1));
     rig.accept(operator(ROOT), decide_approval(4, true));
     for _ in 0..2 {
@@ -136,11 +153,14 @@ fn the_key_of_a_lost_device_needs_an_approval_that_was_requested_after_the_mark(
 #[test]
 fn a_hold_ends_self_service_until_it_is_lifted() {
     let mut rig = rig();
+
     rig.accept(operator(ROOT), change_state(1, PlaceHold));
     assert!(!has_self_service(&mut rig, 1));
     rig.disclose(1, 0);
+
     let id = held(&mut rig, change_state(1, LiftHold));
     assert!(!has_self_service(&mut rig, 2));
+
     rig.accept(operator(RUTH), CommandBody::ApproveChange(id));
     assert!(has_self_service(&mut rig, 3));
 }
@@ -152,6 +172,7 @@ fn lost_devices_neither_need_nor_take_room_on_the_deny_list() {
     let denials =
         (0..limits::MAX_DENIALS).map(|n| (operator(ROOT), deny(&format!("sha256:{n:064}"))));
     assert!(rig.batch(denials).iter().all(Result::is_ok));
+
     let full = rig.run(operator(ROOT), deny("operator/twin")).outcome;
     assert!(matches!(full, Err(Rejection::TooManyDenials(_))), "{full:?}");
     rig.accept(operator(ROOT), change_state(2, MarkLost));
@@ -166,6 +187,7 @@ fn evidence_has_every_disclosure_of_the_device_and_no_other() {
         expected.push(rig.last_audit());
         rig.now += limits::DISCLOSURE_RETRY_WINDOW_MS;
     }
+
     rig.disclose(2, 0);
     rig.escrow(escrow_of(1, 1, 5, 1, 5));
     rig.now += 400 * DAY_MS;
@@ -174,9 +196,11 @@ fn evidence_has_every_disclosure_of_the_device_and_no_other() {
         rig.disclose(key, 0);
         expected.push(rig.last_audit());
     }
+
     let request = || CommandBody::AuditEvidence(device(1));
     assert!(matches!(rig.refuse(operator(ROOT), request()), Rejection::NotGranted { .. }));
     rig.accept(operator(ODO), request());
+
     let evidence = query::device_evidence(rig.store(), device(1)).unwrap().unwrap();
     assert_eq!(evidence.disclosures.into_values().collect::<Vec<_>>(), expected);
     assert!(evidence.disclosed_without_record.is_empty());

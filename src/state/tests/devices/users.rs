@@ -24,21 +24,25 @@ pub(in crate::tests) fn remove(account: &str) -> CommandBody {
     CommandBody::RemoveUser(UserRemoval { device: device(1), user: account.parse().unwrap() })
 }
 
-/// Returns a report of device `d` with these configured users, and logins at these times.
-pub(in crate::tests) fn report(d: u8, configured: &[&str], logins: &[(&str, u64)]) -> CommandBody {
+/// Returns a report of a device with these configured users, and logins at these times.
+pub(in crate::tests) fn report(
+    device_number: u8,
+    configured: &[&str],
+    logins: &[(&str, u64)],
+) -> CommandBody {
     let logins = logins.iter().map(|(user, time)| login(user, *time, 0));
-    report_with(d, configured, logins.collect())
+    report_with(device_number, configured, logins.collect())
 }
 
 fn login(account: &str, time: u64, active_days: u32) -> Login {
     Login { user: account.parse().unwrap(), last_login: at(time), active_days }
 }
 
-fn report_with(d: u8, configured: &[&str], logins: Vec<Login>) -> CommandBody {
+fn report_with(device_number: u8, configured: &[&str], logins: Vec<Login>) -> CommandBody {
     CommandBody::ReportCompliance(ReportCompliance {
         users: configured.iter().map(|user| user.parse().unwrap()).collect(),
         logins,
-        ..report_of(d, vec![compliance(d, EncryptionState::Encrypted)])
+        ..report_of(device_number, vec![compliance(device_number, EncryptionState::Encrypted)])
     })
 }
 
@@ -94,14 +98,15 @@ fn shown(rig: &Rig) -> Vec<String> {
 fn tables_with(rig: &Rig, name: &str) -> Vec<Table> {
     let has = |bytes: &[u8]| bytes.windows(name.len()).any(|part| part == name.as_bytes());
     let records = rig.store().records().into_iter();
-    let found = records.filter(|(_, (key, value))| has(key) || has(value));
-    found.map(|(table, _)| table).filter(|table| *table != Table::Audit).collect()
+    let matching = records.filter(|(_, (key, value))| has(key) || has(value));
+    matching.map(|(table, _)| table).filter(|table| *table != Table::Audit).collect()
 }
 
 fn run_erasure(rig: &mut Rig, account: &str) {
     let CommandBody::EraseUser(EraseUser { person, reason }) = erase(account, &[]) else {
         unreachable!()
     };
+
     // A server adds the logins that it knows for the account.
     let person = query::with_known_logins(rig.store(), person).unwrap();
     approve(rig, CommandBody::EraseUser(EraseUser { person, reason }));
@@ -114,34 +119,42 @@ fn single_login_does_not_make_a_technician_or_colleague_the_primary_user() {
     for account in ["CORP\\tech", "CORP\\ivan"] {
         log_in(&mut rig, account);
     }
+
     assert!(!has_key(&rig, "CORP\\ivan") && !has_key(&rig, "CORP\\tech"));
-    let found = query::device(rig.store(), device(1)).unwrap().unwrap();
-    assert_eq!(found.main_users(), [user("ivan")], "an exemption applies from the first login");
+    let record = query::device(rig.store(), device(1)).unwrap().unwrap();
+    assert_eq!(record.main_users(), [user("ivan")], "an exemption applies from the first login");
+
     // The device knows the technician, so the longer rule applies, and the key is rotated.
     for days in 1..=17 {
         rig.now += DAY_MS;
         rig.accept(agent(1), report_with(1, &[], vec![login("CORP\\ivan", 1, days)]));
     }
     rig.escrow(escrow_of(1, 1, 2, 1, 2));
+
     // A login in the future is clamped, and counts once however often it is reported.
     for _ in 0..3 {
         rig.now += DAY_MS;
         rig.accept(agent(1), report(1, &[], &[("CORP\\maria", u64::MAX)]));
     }
-    let keys = ["ivan@corp.example", "CORP\\maria"].map(|who| own_keys(&rig, who, &["CORP"]));
+
+    let keys =
+        ["ivan@corp.example", "CORP\\maria"].map(|account| own_keys(&rig, account, &["CORP"]));
     assert_eq!(keys, [vec![protector(2)], vec![]]);
     assert_eq!(shown(&rig), ["CORP\\ivan", "CORP\\maria", "CORP\\tech"]);
+
     let routine = rig.changes(|rig| drop(rig.accept(agent(1), report(1, &[], &[]))));
     assert!(routine.iter().all(|(table, _)| *table != Table::DeviceClaims), "{routine:?}");
 
     // Only the main user has to be exempt, under any spelling.
-    let (user, reason) = ("ivan@corp.example".parse().unwrap(), name("travels"));
+    let user = "ivan@corp.example".parse().unwrap();
+    let reason = name("travels");
     let subject = ExemptionSubject::User(user);
     let decide =
         DecideExemption { subject, device: None, approve: true, days: 30, reason, seen: None };
     rig.accept(operator(ROOT), CommandBody::DecideExemption(decide));
-    let found = query::device(rig.store(), device(1)).unwrap().unwrap();
-    let exemption = query::exemption_of(rig.store(), (found.id, found.main_users()), at(rig.now));
+
+    let record = query::device(rig.store(), device(1)).unwrap().unwrap();
+    let exemption = query::exemption_of(rig.store(), (record.id, record.main_users()), at(rig.now));
     assert_eq!(exemption.unwrap(), Exemption::Granted);
 }
 
@@ -152,8 +165,10 @@ fn recent_logins_have_self_service_for_90_days_if_the_setting_allows_it() {
     rig.now += DAY_MS;
     let logins = vec![login("maria", rig.now, 1), login("eve", rig.now, 0)];
     rig.accept(agent(1), report_with(1, &[], logins));
+
     approve(&mut rig, crate::tests::cluster::settings::edit("self_service.users=recent"));
     assert!(has_key(&rig, "CORP\\ivan") && !has_key(&rig, "CORP\\eve"), "eve was never active");
+
     rig.now += u64::from(limits::RECENT_LOGIN_DAYS) * DAY_MS;
     rig.accept(agent(1), report(1, &[], &[]));
     assert!(has_key(&rig, "CORP\\maria") && !has_key(&rig, "CORP\\ivan"));
@@ -165,18 +180,23 @@ fn assignment_waits_and_the_other_users_are_still_notified() {
     rig.enter_two_person_mode();
     log_in(&mut rig, "CORP\\ivan");
     rig.accept(operator(ROOT), remove("ivan"));
+
     assert!(matches!(rig.accept(operator(ROOT), assign("CORP\\root")), Accepted::Held(_)));
     assert_eq!(rig.last_audit().user, Some(user("root")));
     assert!(!has_key(&rig, "CORP\\root"));
+
     rig.enact(assign("CORP\\root"));
-    let own = DiscloseOwn {
+
+    let disclosure = DiscloseOwn {
         protector: protector(1),
         reason: Reason::new("LOST_PIN", "").unwrap(),
         accounts: vec![user("root")],
         without: Vec::new(),
         domains: vec![name("CORP")],
     };
-    send_with_roles(&mut rig, person("root"), &[], 1, CommandBody::DiscloseOwn(own)).unwrap();
+    send_with_roles(&mut rig, person("root"), &[], 1, CommandBody::DiscloseOwn(disclosure))
+        .unwrap();
+
     let notified = query::users_to_notify(rig.store(), protector(1), KeyVersion::NONE).unwrap().own;
     assert_eq!(notified, [user("ivan"), user("root")]);
 }
@@ -189,9 +209,10 @@ fn pending_assignment_points_out_a_user_who_was_not_reported() {
     for account in ["ivan@corp.example", "CORP\\iavn"] {
         rig.accept(operator(ROOT), assign(account));
     }
+
     let pending = query::pending_changes(rig.store(), 0, 9).unwrap();
-    let warned = pending.iter().map(|one| {
-        query::describe_change(rig.store(), one)
+    let warned = pending.iter().map(|change| {
+        query::describe_change(rig.store(), change)
             .unwrap()
             .notes
             .concat()
@@ -205,17 +226,21 @@ fn bad_changes_are_refused_and_limits_hold() {
     let mut rig = rig();
     assert_eq!(rig.refuse(operator(ROOT), remove("ivan")), Rejection::UnknownDeviceUser);
     assert!(matches!(rig.refuse(operator(HUGO), assign("ivan")), Rejection::NotGranted { .. }));
+
     let other = UserChange { device: device(9), ..change("ivan") };
     let refused = rig.refuse(operator(ROOT), CommandBody::AssignUser(other));
     assert_eq!(refused, Rejection::UnknownDevice);
+
     become_primary(&mut rig, "ivan");
     for n in 0..2 * limits::MAX_DEVICE_USERS {
         log_in(&mut rig, &format!("guest{n}"));
     }
-    let found =
+
+    let listed =
         query::device_users(rig.store(), device(1), &[], &[], at(rig.now)).unwrap().unwrap();
-    assert_eq!(found.len(), limits::MAX_DEVICE_USERS);
+    assert_eq!(listed.len(), limits::MAX_DEVICE_USERS);
     assert!(has_key(&rig, "ivan"));
+
     for n in 0..limits::MAX_DEVICE_USERS {
         approve(&mut rig, assign(&format!("staff{n}")));
     }
@@ -227,14 +252,16 @@ fn bad_changes_are_refused_and_limits_hold() {
 fn domains_that_devices_report_neither_give_nor_end_self_service() {
     let mut rig = rig();
     become_primary(&mut rig, "ivan");
-    let (accounts, domains) = (vec!["OTHER\\ivan".parse().unwrap()], ["CORP", "OTHER"]);
-    let own = CommandBody::DiscloseOwn(DiscloseOwn {
+    let accounts = vec!["OTHER\\ivan".parse().unwrap()];
+    let domains = ["CORP", "OTHER"];
+    let disclosure = CommandBody::DiscloseOwn(DiscloseOwn {
         protector: protector(1),
         reason: Reason::new("LOST_PIN", "").unwrap(),
         accounts,
         without: Vec::new(),
         domains: domains.map(name).to_vec(),
     });
+
     for claimed in ["OTHER\\x", "AzureAD\\x"] {
         rig.accept(agent(2), report(2, &[claimed], &[]));
         assert!(has_key(&rig, "CORP\\ivan") && !has_key_among(&rig, "OTHER\\ivan", &domains));
@@ -242,7 +269,8 @@ fn domains_that_devices_report_neither_give_nor_end_self_service() {
         let rule = query::trusted_user_domains(rig.store(), &[]).unwrap();
         assert!(rule.is_same_person(&user("ivan"), &"ivan".parse().unwrap()));
     }
-    let refused = send_with_roles(&mut rig, person("ivan"), &[], 1, own);
+
+    let refused = send_with_roles(&mut rig, person("ivan"), &[], 1, disclosure);
     assert_eq!(refused, Err(Rejection::UnknownKey));
 }
 
@@ -253,6 +281,7 @@ fn removal_promotes_nobody_while_devices_report_several_domains() {
     become_primary(&mut rig, "CORP\\root");
     log_in(&mut rig, "CORP\\ivan");
     rig.accept(agent(1), report(1, &["ivan"], &[]));
+
     rig.accept(operator(ROOT), remove("CORP\\ivan"));
     assert!(!has_key(&rig, "CORP\\ivan") && !has_key(&rig, "CORP\\root"));
 }
@@ -262,18 +291,23 @@ fn bare_name_is_ambiguous_among_several_domains() {
     let mut rig = rig();
     become_primary(&mut rig, "ivan");
     rig.accept(agent(2), report(2, &["CORP\\olga", "PC-2\\ivan"], &[]));
+
     assert!(has_key(&rig, "ivan@corp.example"));
     assert!(!has_key(&rig, "PC-2\\ivan") && !has_key(&rig, "OTHER\\ivan"));
+
     rig.accept(agent(3), report(3, &["OTHER\\ivan"], &[]));
     for account in ["CORP\\ivan", "OTHER\\ivan"] {
         assert!(!has_key_among(&rig, account, &["CORP", "OTHER"]));
     }
+
     assert_eq!(rig.refuse(operator(ROOT), assign("ivan")), Rejection::AmbiguousUser);
     let person = DataSubject { user: "ivan".parse().unwrap(), logins: Default::default() };
     let bare = CommandBody::EraseUser(EraseUser { person, reason: name("DSR-17") });
     assert_eq!(rig.refuse(operator(ROOT), bare), Rejection::AmbiguousUser);
+
     run_erasure(&mut rig, "ivan");
     assert_eq!(shown(&rig), ["ivan"]);
+
     approve(&mut rig, crate::tests::cluster::settings::edit("user.domains=ad.corp.example=CORP"));
     assert!(has_key(&rig, "CORP\\ivan") && !has_key(&rig, "OTHER\\ivan"));
 }
@@ -285,6 +319,7 @@ fn erasure_reaches_every_table_and_old_reports_do_not_undo_it() {
     let same = report(1, &["eve"], &[("CORP\\eve", old), ("CORP\\tech", old - 1)]);
     rig.accept(agent(1), same.clone());
     rig.escrow(escrow_of(1, 1, 2, 1, 2));
+
     // A former user, and enough devices that the erasure takes several steps.
     rig.send_with(agent(2), issued_certificate(1), 1, report(2, &["eve@corp.example"], &[]));
     rig.send_with(agent(2), issued_certificate(2), 2, report(2, &[], &[]));
@@ -294,7 +329,9 @@ fn erasure_reaches_every_table_and_old_reports_do_not_undo_it() {
             CommandBody::ReportCompliance(ReportCompliance { device, ..report_of(3, vec![]) });
         rig.accept(Actor::Agent(device), body);
     }
-    let (subject, reason) = (ExemptionSubject::User(user("eve")), name("x"));
+
+    let subject = ExemptionSubject::User(user("eve"));
+    let reason = name("x");
     let decide =
         DecideExemption { subject, device: None, approve: true, days: 9, reason, seen: None };
     rig.accept(operator(ROOT), CommandBody::DecideExemption(decide));
@@ -303,6 +340,7 @@ fn erasure_reaches_every_table_and_old_reports_do_not_undo_it() {
     rig.accept(operator(HUGO), request_approval(2));
     rig.accept(operator(ROOT), remove("CORP\\eve"));
     rig.accept(operator(ROOT), assign("CORP\\eve"));
+
     run_erasure(&mut rig, "eve");
     assert_eq!(tables_with(&rig, "\x03eve"), []);
 
@@ -310,6 +348,7 @@ fn erasure_reaches_every_table_and_old_reports_do_not_undo_it() {
     rig.escrow(escrow_of(1, 1, 3, 2, 3));
     assert_eq!(tables_with(&rig, "\x03eve"), []);
     assert!(!has_key(&rig, "CORP\\tech"), "an erasure promotes nobody");
+
     log_in(&mut rig, "CORP\\eve");
     assert_eq!(shown(&rig), ["CORP\\eve", "CORP\\tech"], "a new login is a new fact");
 }
@@ -321,6 +360,7 @@ fn legal_hold_keeps_the_users_of_a_device() {
     let hold =
         StateChange { device: device(1), transition: Transition::PlaceHold, reason: name("5") };
     rig.accept(operator(ROOT), CommandBody::ChangeDeviceState(hold));
+
     run_erasure(&mut rig, "eve");
     assert_eq!(shown(&rig), ["CORP\\eve"]);
 }

@@ -17,6 +17,7 @@ fn absent() -> Rig {
     rig.accept(operator(ROOT), issue_for(1, group("berlin", 5)));
     rig.accept(node(1), enrol_of(1, 1, 1, 0x11));
     rig.accept(agent(1), CommandBody::ReportCompliance(report_of(1, Vec::new())));
+
     rig.now = EXPIRED + DAY_MS;
     rig
 }
@@ -32,12 +33,16 @@ fn renew(rig: &mut Rig, shown: u8, key: u8) -> Outcome {
 fn newest_expired_certificate_is_renewed_once_and_a_retry_is_answered() {
     let mut rig = absent();
     let before = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
+
     assert_eq!(renew(&mut rig, 0x66, 0x21), Err(Rejection::CertificateSuperseded));
+
     let Ok(Accepted::Enrolled(renewed)) = renew(&mut rig, 0x11, 0x22) else { panic!() };
     let record = rig.last_audit();
     assert_eq!((record.action, record.device), (AuditAction::RenewExpired, Some(device(1))));
+
     let after = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
     assert_eq!((after.token, after.enrolled_at), (before.token, before.enrolled_at));
+
     let repeated = Accepted::Enrolled(Enrolled { repeated: true, ..renewed });
     assert_eq!(renew(&mut rig, 0x11, 0x22), Ok(repeated));
     assert_eq!(renew(&mut rig, 0x11, 0x23), Err(Rejection::CertificateSuperseded));
@@ -48,6 +53,7 @@ fn retry_recovers_the_lost_response_to_an_ordinary_renewal() {
     let mut rig = absent();
     let ordinary = renew_of(1, 0x22, 0x22, ISSUED);
     rig.send_with(agent(1), issued_certificate(0x11), 0x22, ordinary).outcome.unwrap();
+
     let outcome = renew(&mut rig, 0x11, 0x22);
     assert!(matches!(outcome, Ok(Accepted::Enrolled(Enrolled { repeated: true, .. }))));
 }
@@ -64,8 +70,9 @@ fn period_begins_at_the_expiry_and_lasts_365_days() {
         let known = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
         let shown = Fingerprint::of(&known.certificate.der);
         let shown = query::ExpiredCertificate::of(&known, shown);
-        let found = query::expired_renewal_refusal(rig.store(), shown, at(now));
-        assert_eq!(found.unwrap(), refusal);
+
+        let actual = query::expired_renewal_refusal(rig.store(), shown, at(now));
+        assert_eq!(actual.unwrap(), refusal);
     }
 }
 
@@ -77,6 +84,7 @@ fn denial_loss_and_a_period_of_zero_prevent_the_renewal() {
     let lost =
         StateChange { device: device(1), transition: Transition::MarkLost, reason: name("stolen") };
     let off = crate::tests::cluster::settings::edit("device.expired_renewal_days=off");
+
     for (commands, refusal) in [
         (vec![deny(certificate)], denied.clone()),
         (vec![deny(DenialSubject::Identity(agent(1)))], denied.clone()),
@@ -88,6 +96,7 @@ fn denial_loss_and_a_period_of_zero_prevent_the_renewal() {
         for command in commands {
             rig.accept(operator(ROOT), command);
         }
+
         assert_eq!(renew(&mut rig, 0x11, 0x22), Err(refusal));
         assert_eq!(rig.last_audit().action, AuditAction::RenewExpired);
     }

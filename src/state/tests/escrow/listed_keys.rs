@@ -10,7 +10,10 @@ const SYSTEM: VolumeKind = VolumeKind::OperatingSystem;
 const DATA: VolumeKind = VolumeKind::FixedData;
 
 /// A state machine, and the number of the last request.
-struct Site(Rig, u64);
+struct Site {
+    rig: Rig,
+    requests: u64,
+}
 
 /// Returns volume `v`, whose header lists key `v`.
 fn attached(v: u8, kind: VolumeKind) -> VolumeCompliance {
@@ -26,42 +29,62 @@ impl Site {
     /// Creates device 1, which has verified keys for system volume 1 and data
     /// volume 2.
     fn new() -> Self {
-        let mut site = Self(Rig::ready(), 1000);
-        site.0.accept(operator(ROOT), agent_ca(1, 0xca));
-        site.0.accept(operator(ROOT), issue_for(1, group("berlin", 999)));
+        let mut site = Self { rig: Rig::ready(), requests: 1000 };
+        site.rig.accept(operator(ROOT), agent_ca(1, 0xca));
+        site.rig.accept(operator(ROOT), issue_for(1, group("berlin", 999)));
         site.enrol(1, 0x11);
+
         for (v, volume_kind) in [(1, SYSTEM), (2, DATA)] {
             let escrow = Escrow { volume_kind, ..escrow_of(1, v, v, 0, v) };
             site.send(1, 0x11, CommandBody::Escrow(escrow));
         }
+
         site.report(1, 0x11, vec![verified(1, SYSTEM), verified(2, DATA)]);
         site
     }
 
     /// Enrols a device. Those with odd numbers are on one computer.
-    fn enrol(&mut self, d: u8, certificate: u8) {
-        expect_enrolled(self.0.run(node(1), enrol_on(firmware(d % 2), 1, d, certificate)));
+    fn enrol(&mut self, device_number: u8, certificate: u8) {
+        expect_enrolled(
+            self.rig
+                .run(node(1), enrol_on(firmware(device_number % 2), 1, device_number, certificate)),
+        );
     }
 
-    fn send(&mut self, d: u8, certificate: u8, body: CommandBody) -> Accepted {
-        self.1 += 1;
-        self.0.send_with(agent(d), issued_certificate(certificate), self.1, body).outcome.unwrap()
+    fn send(&mut self, device_number: u8, certificate: u8, body: CommandBody) -> Accepted {
+        self.requests += 1;
+        self.rig
+            .send_with(agent(device_number), issued_certificate(certificate), self.requests, body)
+            .outcome
+            .unwrap()
     }
 
     /// Sends a report, and returns the numbers of the keys that are in use and replaceable.
-    fn report(&mut self, d: u8, certificate: u8, volumes: Vec<VolumeCompliance>) -> [Vec<u8>; 2] {
-        let response =
-            self.send(d, certificate, CommandBody::ReportCompliance(report_of(d, volumes)));
+    fn report(
+        &mut self,
+        device_number: u8,
+        certificate: u8,
+        volumes: Vec<VolumeCompliance>,
+    ) -> [Vec<u8>; 2] {
+        let response = self.send(
+            device_number,
+            certificate,
+            CommandBody::ReportCompliance(report_of(device_number, volumes)),
+        );
+
         let Accepted::Reported { in_use, replaceable, .. } = response else { panic!() };
         [in_use, replaceable].map(|ids| (0..9).filter(|p| ids.contains(&protector(*p))).collect())
     }
 
-    fn key(&self, p: u8) -> KeySummary {
-        query::key(self.0.store(), protector(p), KeyVersion::NONE).unwrap().unwrap().summary
+    fn key(&self, key_number: u8) -> KeySummary {
+        query::key(self.rig.store(), protector(key_number), KeyVersion::NONE)
+            .unwrap()
+            .unwrap()
+            .summary
     }
 
-    fn record(&self, d: u8) -> Device {
-        query::device(self.0.store(), device(d)).unwrap().unwrap()
+    fn record(&self, device_number: u8) -> Device {
+        query::device(self.rig.store(), device(device_number)).unwrap().unwrap()
     }
 }
 
@@ -70,10 +93,12 @@ fn attached_disk_changes_nothing_about_its_key_until_the_key_is_removed() {
     let mut site = Site::new();
     let before = (site.record(1), site.key(1));
     site.enrol(2, 0x22);
+
     let disks = || vec![attached(1, DATA), attached(2, DATA), attached(7, DATA)];
     assert_eq!(site.report(2, 0x22, disks()), [vec![1, 2], vec![]], "key 7 is unknown");
     assert_eq!((site.record(1), site.key(1)), before);
     assert!(site.record(2).volumes.iter().all(|volume| volume.key.is_none()));
+
     let elsewhere = VolumeCompliance { volume: volume(8), ..attached(1, DATA) };
     assert_eq!(site.report(2, 0x22, vec![elsewhere]), [Vec::<u8>::new(), vec![]]);
 
@@ -91,7 +116,8 @@ fn keys_of_a_retired_or_merged_device_are_replaceable() {
         let mut site = Site::new();
         site.enrol(2, 0x22);
         assert_eq!(site.report(2, 0x22, vec![attached(2, DATA)]), [vec![2], vec![]]);
-        site.0.accept(operator(ROOT), change);
+
+        site.rig.accept(operator(ROOT), change);
         assert_eq!(site.report(2, 0x22, vec![attached(2, DATA)]), [vec![], vec![2]]);
     }
 }
@@ -100,12 +126,14 @@ fn keys_of_a_retired_or_merged_device_are_replaceable() {
 fn reinstallation_may_replace_keys_unless_the_earlier_system_exists() {
     let mut site = Site::new();
     assert_eq!(site.report(1, 0x11, vec![attached(2, DATA)]), [vec![], vec![2]], "its own key");
+
     site.enrol(3, 0x22);
     let both = |kind| vec![attached(1, kind), attached(2, DATA)];
     assert_eq!(site.report(3, 0x22, both(DATA)), [vec![1, 2], vec![]]);
     assert_eq!(site.report(3, 0x22, both(SYSTEM)), [vec![], vec![1, 2]]);
     assert_eq!(site.report(3, 0x22, vec![attached(2, DATA)]), [vec![], vec![2]]);
-    site.0.now += 1;
+
+    site.rig.now += 1;
     site.report(1, 0x11, Vec::new());
     assert_eq!(site.report(3, 0x22, vec![attached(2, DATA)]), [vec![2], vec![]]);
 }

@@ -14,14 +14,18 @@ fn a_renewal_replaces_the_certificate_and_keeps_the_key_and_every_epoch() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), rotate(2));
     let before = query::keyring(rig.store()).unwrap().unwrap();
+
     let changed = rig.accept(operator(ROOT), renew_signer("leaf", "next"));
     assert_eq!(changed, Accepted::Done { changed: true });
+
     let after = query::keyring(rig.store()).unwrap().unwrap();
     let chain = vec!["next".into()];
     assert_eq!(after, Keyring { signer: Signer { chain, ..before.signer }, ..before });
+
     let record = rig.last_audit();
     assert_eq!(record.action, AuditAction::SignerRenew);
     assert_eq!(record.details, AuditDetails::of(Detail::Certificate, Fingerprint::of(b"next")));
+
     let meta = rig.machine.meta();
     assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
 }
@@ -30,8 +34,10 @@ fn a_renewal_replaces_the_certificate_and_keeps_the_key_and_every_epoch() {
 fn repeated_renewal_is_idempotent_and_a_stale_one_is_rejected() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), renew_signer("leaf", "next"));
+
     let again = rig.accept(operator(ROOT), renew_signer("leaf", "next"));
     assert_eq!(again, Accepted::Done { changed: false });
+
     let late = rig.refuse(operator(ROOT), renew_signer("leaf", "late"));
     assert_eq!(late, Rejection::KeyringChanged);
     assert_eq!(signer(&rig).chain, ["next"]);
@@ -40,11 +46,13 @@ fn repeated_renewal_is_idempotent_and_a_stale_one_is_rejected() {
 #[test]
 fn neither_a_renewal_nor_a_new_root_key_undoes_the_other() {
     let mut rig = Rig::ready();
+
     // Both commands were prepared from the initial keyring.
     rig.accept(operator(ROOT), renew_signer("leaf", "next"));
     rig.accept(operator(ROOT), rekey(1, 7, 1));
     let rekeyed = Wrapped(vec![7; 9].into());
     assert_eq!(signer(&rig), Signer { chain: vec!["next".into()], private_key: rekeyed });
+
     rig.accept(operator(ROOT), rekey(7, 8, 1));
     rig.accept(operator(ROOT), renew_signer("next", "third"));
     let rekeyed = Wrapped(vec![8; 9].into());
@@ -54,10 +62,11 @@ fn neither_a_renewal_nor_a_new_root_key_undoes_the_other() {
 #[test]
 fn only_administrators_renew_the_signer_even_while_sealed() {
     let mut rig = Rig::ready();
-    for who in [operator(HUGO), operator(ODO), agent(1), node(1)] {
-        let refused = rig.refuse(who, renew_signer("leaf", "next"));
+    for actor in [operator(HUGO), operator(ODO), agent(1), node(1)] {
+        let refused = rig.refuse(actor, renew_signer("leaf", "next"));
         assert!(matches!(refused, Rejection::NotGranted { .. }), "{refused}");
     }
+
     rig.accept(operator(ROOT), seal("incident"));
     rig.accept(operator(ROOT), renew_signer("leaf", "next"));
     assert_eq!(signer(&rig).chain, ["next"]);

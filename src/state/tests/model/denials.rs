@@ -6,7 +6,9 @@ impl Model {
     pub(super) fn is_denied(&self, actor: &Actor, shown: Option<PresentedCertificate>) -> bool {
         self.denied.keys().any(|subject| match subject {
             DenialSubject::Identity(denied) => denied == actor,
-            DenialSubject::Certificate(denied) => shown.is_some_and(|c| c.fingerprint == *denied),
+            DenialSubject::Certificate(denied) => {
+                shown.is_some_and(|shown| shown.fingerprint == *denied)
+            }
             DenialSubject::AgentCa(_) => false,
         })
     }
@@ -31,20 +33,23 @@ impl Model {
     }
 
     pub(super) fn refuse_denied(&self, command: &Command) -> Result<(), Rejection> {
-        let again = matches!(command.body, CommandBody::Deny { .. })
+        let is_repeat = matches!(command.body, CommandBody::Deny { .. })
             && matches!(self.seen(command), RequestMatch::Same(_));
-        if !again && self.is_denied(&command.actor, command.certificate) {
+        if !is_repeat && self.is_denied(&command.actor, command.certificate) {
             return Err(Rejection::CertificateDenied(command.actor.clone()));
         }
+
         let signed_by = command.certificate.and_then(|shown| shown.agent_ca);
-        if let Some(number) = signed_by.filter(|number| !again && self.withdrawn(*number)) {
+        if let Some(number) = signed_by.filter(|number| !is_repeat && self.withdrawn(*number)) {
             return Err(Rejection::AgentCaWithdrawn(number));
         }
+
         if let (Actor::Agent(id), Some(0)) = (&command.actor, signed_by)
             && self.enrolments.get(id).is_some_and(|known| known.token.is_some())
         {
             return Err(Rejection::DeviceIdTaken);
         }
+
         Ok(())
     }
 
@@ -56,13 +61,14 @@ impl Model {
         subject: &DenialSubject,
         reason: Option<&Text>,
     ) -> Outcome {
-        let (action, what) = match reason {
+        let (action, action_name) = match reason {
             Some(_) => (AuditAction::Deny, "deny"),
             None => (AuditAction::Allow, "allow"),
         };
+
         match self.seen(command) {
-            RequestMatch::Same(n) => {
-                return Ok(Accepted::Done { changed: self.requests[n].changed });
+            RequestMatch::Same(index) => {
+                return Ok(Accepted::Done { changed: self.requests[index].changed });
             }
             RequestMatch::Other => {
                 self.require_role(command, &[Role::Administrator], action)?;
@@ -70,6 +76,7 @@ impl Model {
             }
             RequestMatch::New => self.require_role(command, &[Role::Administrator], action)?,
         }
+
         let known = self.denied.contains_key(subject);
         let changed = known != reason.is_some();
         if changed && let Some(reason) = reason {
@@ -78,7 +85,8 @@ impl Model {
         } else if changed {
             self.denied.remove(subject);
         }
-        self.log(position, command, what, "ok", None, None);
+
+        self.log(position, command, action_name, "ok", None, None);
         self.remember(command, None, changed);
         Ok(Accepted::Done { changed })
     }
@@ -86,15 +94,16 @@ impl Model {
     fn may_be_denied(&self, command: &Command, subject: &DenialSubject) -> Result<(), Rejection> {
         let alone =
             |name: &OperatorName| !self.has_administrator(&self.grants, Some(name.as_str()));
+
         match (subject, &command.actor) {
             (DenialSubject::Identity(Actor::Operator(name)), _) if alone(name) => {
                 Err(Rejection::LastAdministrator)
             }
-            (DenialSubject::Identity(denied @ Actor::Operator(_)), own) if denied == own => {
+            (DenialSubject::Identity(denied @ Actor::Operator(_)), actor) if denied == actor => {
                 Err(Rejection::SecondPersonRequired)
             }
-            (DenialSubject::Certificate(own), Actor::Operator(name))
-                if command.certificate.is_some_and(|shown| shown.fingerprint == *own)
+            (DenialSubject::Certificate(denied), Actor::Operator(name))
+                if command.certificate.is_some_and(|shown| shown.fingerprint == *denied)
                     && alone(name) =>
             {
                 Err(Rejection::LastAdministrator)

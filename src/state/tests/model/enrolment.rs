@@ -23,21 +23,23 @@ pub(in crate::tests) struct ModelEnrolment {
 
 impl Model {
     /// Returns the newest certificate of a device.
-    pub(in crate::tests) fn newest_certificate(&self, d: DeviceId) -> Option<Fingerprint> {
-        self.enrolments.get(&d).map(|known| Fingerprint::of(&known.certificate.der))
+    pub(in crate::tests) fn newest_certificate(&self, device: DeviceId) -> Option<Fingerprint> {
+        self.enrolments.get(&device).map(|known| Fingerprint::of(&known.certificate.der))
     }
 
     /// Returns the `n`th certificate issued to a device, counting from the newest.
-    pub(in crate::tests) fn certificate_of(&self, d: DeviceId, n: u8) -> Option<Fingerprint> {
-        let known = self.enrolments.get(&d)?;
+    pub(in crate::tests) fn certificate_of(&self, device: DeviceId, n: u8) -> Option<Fingerprint> {
+        let known = self.enrolments.get(&device)?;
         known.certificates.get(usize::from(n)).copied()
     }
 
     /// Returns true if the device, or a certificate that its enrolment lists, is denied.
-    pub(super) fn is_device_denied(&self, d: DeviceId) -> bool {
-        let own = self.enrolments.get(&d).into_iter().flat_map(|known| known.certificates.clone());
-        let mut subjects =
-            own.map(DenialSubject::Certificate).chain([DenialSubject::Identity(Actor::Agent(d))]);
+    pub(super) fn is_device_denied(&self, device: DeviceId) -> bool {
+        let certificates =
+            self.enrolments.get(&device).into_iter().flat_map(|known| known.certificates.clone());
+        let mut subjects = certificates
+            .map(DenialSubject::Certificate)
+            .chain([DenialSubject::Identity(Actor::Agent(device))]);
         subjects.any(|subject| self.denied.contains_key(&subject))
     }
 
@@ -60,6 +62,7 @@ impl Model {
                 Err(Rejection::RequestIdReused)
             };
         }
+
         self.administrator(command, AuditAction::AgentCa)?;
         if self.sealed.is_some() {
             return Err(Rejection::Sealed);
@@ -67,14 +70,16 @@ impl Model {
         if new.root_check != [self.root; 32] {
             return Err(Rejection::KeyringChanged);
         }
+
         let next = self.agent_cas.len() as u32 + 1;
         if ca.number != next || next > 100 {
             return Err(Rejection::AgentCaNumber(next));
         }
-        let good = (1..next).filter(|number| !self.withdrawn(*number)).count() as u32;
-        if good >= 16 {
-            return Err(Rejection::TooManyAgentCas(good));
+        let usable = (1..next).filter(|number| !self.withdrawn(*number)).count() as u32;
+        if usable >= 16 {
+            return Err(Rejection::TooManyAgentCas(usable));
         }
+
         self.agent_cas.push(ca.clone());
         self.log(position, command, "agent-ca", "ok", None, None);
         self.remember(command, None, true);
@@ -89,8 +94,8 @@ impl Model {
         action: AuditAction,
     ) -> Result<Option<Accepted>, Rejection> {
         match self.seen(command) {
-            RequestMatch::Same(n) => {
-                return Ok(Some(Accepted::Done { changed: self.requests[n].changed }));
+            RequestMatch::Same(index) => {
+                return Ok(Some(Accepted::Done { changed: self.requests[index].changed }));
             }
             RequestMatch::Other => {
                 self.administrator(command, action)?;
@@ -112,9 +117,11 @@ impl Model {
         {
             return Ok(answer);
         }
+
         if self.tokens.iter().any(|token| token.id == issue.id) {
             return Err(Rejection::TokenExists);
         }
+
         self.tokens.push(ModelToken {
             id: issue.id,
             digest: issue.digest,
@@ -123,6 +130,7 @@ impl Model {
             end: self.time + issue.ttl_ms,
             revoked: false,
         });
+
         self.log(position, command, "token-issue", "ok", None, None);
         self.remember(command, None, true);
         Ok(Accepted::Done { changed: true })
@@ -139,10 +147,12 @@ impl Model {
         {
             return Ok(answer);
         }
+
         let token = self.tokens.iter_mut().find(|token| token.id == id);
         let token = token.ok_or(Rejection::UnknownToken)?;
         let changed = !token.revoked;
         token.revoked = true;
+
         self.log(position, command, "token-revoke", "ok", None, None);
         self.remember(command, None, changed);
         Ok(Accepted::Done { changed })
@@ -164,27 +174,36 @@ impl Model {
         }))
     }
 
-    pub(super) fn enrol(&mut self, position: Position, command: &Command, e: &Enrol) -> Outcome {
+    pub(super) fn enrol(
+        &mut self,
+        position: Position,
+        command: &Command,
+        enrol: &Enrol,
+    ) -> Outcome {
         if !matches!(command.actor, Actor::Node(_)) {
             let actor = command.actor.clone();
             return Err(Rejection::NotGranted { actor, action: AuditAction::Enrol });
         }
-        let right = |token: &ModelToken| token.id == e.token && token.digest == e.token_digest;
-        let token_index = self.tokens.iter().position(right).ok_or(Rejection::UnknownToken)?;
-        let itself = Actor::Agent(e.device);
+
+        let is_named =
+            |token: &ModelToken| token.id == enrol.token && token.digest == enrol.token_digest;
+        let token_index = self.tokens.iter().position(is_named).ok_or(Rejection::UnknownToken)?;
+        let itself = Actor::Agent(enrol.device);
         if self.denied.contains_key(&DenialSubject::Identity(itself.clone())) {
             return Err(Rejection::CertificateDenied(itself));
         }
-        let known = self.enrolments.get(&e.device).cloned();
+
+        let known = self.enrolments.get(&enrol.device).cloned();
         if let Some(known) = &known
-            && known.token == Some(e.token)
-            && known.certificate.public_key == e.certificate.public_key
+            && known.token == Some(enrol.token)
+            && known.certificate.public_key == enrol.certificate.public_key
         {
             if self.denied.contains_key(&DenialSubject::Certificate(known.certificates[0])) {
                 return Err(Rejection::CertificateDenied(itself));
             }
             return self.repeated(position, command, known, "enrol");
         }
+
         let token = &self.tokens[token_index];
         if token.revoked {
             return Err(Rejection::TokenRevoked);
@@ -195,47 +214,60 @@ impl Model {
         if self.time > token.end {
             return Err(Rejection::TokenExpired(Timestamp::from_millis(token.end)));
         }
-        if self.enrolments.contains_key(&e.device) || self.devices.contains_key(&e.device) {
+
+        if self.enrolments.contains_key(&enrol.device) || self.devices.contains_key(&enrol.device) {
             return Err(Rejection::DeviceIdTaken);
         }
-        self.check_agent_ca(e.certificate.agent_ca)?;
-        self.groups.insert(e.device, [token.binding.group.clone()].into());
+        self.check_agent_ca(enrol.certificate.agent_ca)?;
+
+        self.groups.insert(enrol.device, [token.binding.group.clone()].into());
         self.tokens[token_index].used += 1;
         self.devices.insert(
-            e.device,
+            enrol.device,
             ModelDevice { first_seen: self.time, last_contact: self.time, ..Default::default() },
         );
+
         let enrolment = ModelEnrolment {
-            certificate: e.certificate.clone(),
-            token: Some(e.token),
+            certificate: enrol.certificate.clone(),
+            token: Some(enrol.token),
             request: command.request_id,
-            certificates: vec![Fingerprint::of(&e.certificate.der)],
+            certificates: vec![Fingerprint::of(&enrol.certificate.der)],
         };
-        self.enrolments.insert(e.device, enrolment);
+        self.enrolments.insert(enrol.device, enrolment);
+
         self.log(position, command, "enrol", "ok", None, None);
-        Ok(enrolled_response(&e.certificate))
+        Ok(enrolled_response(&enrol.certificate))
     }
 
-    pub(super) fn renew(&mut self, position: Position, command: &Command, r: &Renew) -> Outcome {
+    pub(super) fn renew(
+        &mut self,
+        position: Position,
+        command: &Command,
+        renew: &Renew,
+    ) -> Outcome {
         match &command.actor {
-            Actor::Agent(own) if *own == r.device => {}
+            Actor::Agent(id) if *id == renew.device => {}
             Actor::Agent(_) => return Err(Rejection::ForeignDevice),
             other => {
                 let actor = other.clone();
-                let action = if r.expired { AuditAction::RenewExpired } else { AuditAction::Renew };
+                let action =
+                    if renew.expired { AuditAction::RenewExpired } else { AuditAction::Renew };
                 return Err(Rejection::NotGranted { actor, action });
             }
         }
-        if r.expired {
-            return self.renew_expired(position, command, r);
+
+        if renew.expired {
+            return self.renew_expired(position, command, renew);
         }
-        let known = self.enrolments.get(&r.device).cloned();
+
+        let known = self.enrolments.get(&renew.device).cloned();
         if let Some(known) = &known
             && known.request == command.request_id
-            && known.certificate.public_key == r.certificate.public_key
+            && known.certificate.public_key == renew.certificate.public_key
         {
             return self.repeated(position, command, known, "renew");
         }
+
         let token = known.as_ref().and_then(|known| known.token);
         let mut certificates = known.map(|known| known.certificates).unwrap_or_default();
         if let Some(shown) =
@@ -246,38 +278,43 @@ impl Model {
             }
             certificates.insert(0, shown.fingerprint);
         }
-        certificates.insert(0, Fingerprint::of(&r.certificate.der));
+        certificates.insert(0, Fingerprint::of(&renew.certificate.der));
         certificates.truncate(5);
-        let begin = r.old_not_before.as_millis();
-        let due = begin + (r.old_not_after.as_millis() - begin) / 3 * 2;
+
+        let begin = renew.old_not_before.as_millis();
+        let due = begin + (renew.old_not_after.as_millis() - begin) / 3 * 2;
         let signed_by = command.certificate.and_then(|shown| shown.agent_ca);
         let newest = self.agent_cas.last();
-        let moves = signed_by.zip(newest).is_some_and(|(by, newest)| by != newest.number);
+        let moves = signed_by.zip(newest).is_some_and(|(issuer, newest)| issuer != newest.number);
         if self.time < due && !moves {
             return Err(Rejection::RenewalTooEarly(Timestamp::from_millis(due)));
         }
-        self.check_agent_ca(r.certificate.agent_ca)?;
+        self.check_agent_ca(renew.certificate.agent_ca)?;
+
         let enrolment = ModelEnrolment {
-            certificate: r.certificate.clone(),
+            certificate: renew.certificate.clone(),
             token,
             request: command.request_id,
             certificates,
         };
-        self.enrolments.insert(r.device, enrolment);
+        self.enrolments.insert(renew.device, enrolment);
+
         self.log(position, command, "renew", "ok", None, None);
-        Ok(enrolled_response(&r.certificate))
+        Ok(enrolled_response(&renew.certificate))
     }
 
-    fn renew_expired(&mut self, position: Position, command: &Command, r: &Renew) -> Outcome {
+    fn renew_expired(&mut self, position: Position, command: &Command, renew: &Renew) -> Outcome {
         let shown = command.certificate.filter(|shown| shown.agent_ca > Some(0));
-        let (Some(mut known), Some(shown)) = (self.enrolments.get(&r.device).cloned(), shown)
+        let (Some(mut known), Some(shown)) = (self.enrolments.get(&renew.device).cloned(), shown)
         else {
             return Err(Rejection::UnknownCertificate);
         };
+
         let old = known.certificate.clone();
-        if known.request == command.request_id && old.public_key == r.certificate.public_key {
+        if known.request == command.request_id && old.public_key == renew.certificate.public_key {
             return self.repeated(position, command, &known, "renew-expired");
         }
+
         if shown.fingerprint != Fingerprint::of(&old.der) {
             return Err(Rejection::CertificateSuperseded);
         }
@@ -286,14 +323,17 @@ impl Model {
                 return Err(Rejection::CertificateNotExpired(old.not_after));
             }
             ago if ago > 365 * 86_400_000 => return Err(Rejection::RenewalTooLate(old.not_after)),
-            _ => self.check_agent_ca(r.certificate.agent_ca)?,
+            _ => self.check_agent_ca(renew.certificate.agent_ca)?,
         }
-        (known.certificate, known.request) = (r.certificate.clone(), command.request_id);
-        known.certificates.insert(0, Fingerprint::of(&r.certificate.der));
+
+        known.certificate = renew.certificate.clone();
+        known.request = command.request_id;
+        known.certificates.insert(0, Fingerprint::of(&renew.certificate.der));
         known.certificates.truncate(5);
-        self.enrolments.insert(r.device, known);
+        self.enrolments.insert(renew.device, known);
+
         self.log(position, command, "renew-expired", "ok", None, None);
-        Ok(enrolled_response(&r.certificate))
+        Ok(enrolled_response(&renew.certificate))
     }
 
     fn check_agent_ca(&self, number: u32) -> Result<(), Rejection> {

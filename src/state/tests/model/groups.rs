@@ -26,10 +26,11 @@ impl Model {
         &mut self,
         position: Position,
         command: &Command,
-        (device, group): (DeviceId, &GroupName),
+        device: DeviceId,
+        group: &GroupName,
         into: bool,
     ) -> Outcome {
-        let (action, what) = if into {
+        let (action, action_name) = if into {
             (AuditAction::GroupAdd, "group-add")
         } else {
             (AuditAction::GroupRemove, "group-remove")
@@ -37,13 +38,16 @@ impl Model {
         if let Some(answer) = self.replay_or_authorize(command, &[Role::Administrator], action)? {
             return Ok(answer);
         }
+
         self.devices.get(&device).ok_or(Rejection::UnknownDevice)?;
         if into {
             self.check_group_limit(device, group)?;
         }
+
         let groups = self.groups.entry(device).or_default();
         let changed = if into { groups.insert(group.clone()) } else { groups.remove(group) };
-        self.log(position, command, what, "ok", None, None);
+
+        self.log(position, command, action_name, "ok", None, None);
         self.remember(command, None, changed);
         Ok(Accepted::Done { changed })
     }
@@ -78,8 +82,8 @@ impl Model {
     /// Returns true if all of the actor's grants of these roles are limited to groups.
     pub(super) fn limited(&self, command: &Command, roles: &[Role]) -> bool {
         let Actor::Operator(name) = &command.actor else { return false };
-        let mut covers_device =
+        let mut scopes =
             roles.iter().filter_map(|role| self.grants.get(&(name.as_str().to_owned(), *role)));
-        covers_device.all(DeviceScope::is_limited)
+        scopes.all(DeviceScope::is_limited)
     }
 }

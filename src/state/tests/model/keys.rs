@@ -12,27 +12,28 @@ const DESK: [Role; 2] = [Role::HelpDesk, Role::AdvancedHelpDesk];
 
 impl ModelDevice {
     /// Updates the device's description from its own escrow.
-    fn update_from_escrow(&mut self, e: &Escrow, now: u64) {
-        if !e.host_name.as_str().is_empty() {
-            self.rename(e.host_name.to_string());
+    fn update_from_escrow(&mut self, escrow: &Escrow, now: u64) {
+        if !escrow.host_name.as_str().is_empty() {
+            self.rename(escrow.host_name.to_string());
         }
-        if !e.users.is_empty() && self.reported.is_none() {
-            self.users = e.users.clone();
+        if !escrow.users.is_empty() && self.reported.is_none() {
+            self.users = escrow.users.clone();
         }
         self.last_contact = now;
     }
 
     /// Fills empty fields of the device's description from an import, unless the device has
     /// checked in itself.
-    fn update_from_import(&mut self, e: &Escrow) {
+    fn update_from_import(&mut self, escrow: &Escrow) {
         if self.last_contact != 0 {
             return;
         }
+
         if self.host_name.is_empty() {
-            self.host_name = e.host_name.to_string();
+            self.host_name = escrow.host_name.to_string();
         }
         if self.users.is_empty() {
-            self.users = e.users.clone();
+            self.users = escrow.users.clone();
         }
     }
 }
@@ -55,9 +56,10 @@ impl Model {
         let Some(name) = holdfast_core::domain::Grantee::of(&command.actor) else {
             return Self::own(command, device, AuditAction::Escrow).map(|()| None);
         };
-        let role = [Role::Administrator, Role::DataMigration];
-        self.require_role(command, &role, AuditAction::Escrow)?;
-        if self.covers_device(command, &role, device) {
+
+        let roles = [Role::Administrator, Role::DataMigration];
+        self.require_role(command, &roles, AuditAction::Escrow)?;
+        if self.covers_device(command, &roles, device) {
             Ok(Some(name))
         } else {
             Err(Rejection::OutsideGroups)
@@ -79,78 +81,97 @@ impl Model {
     }
 
     /// Validates a new escrow and returns the volume's current version.
-    fn check_escrow(&self, e: &Escrow, imported: bool) -> Result<u32, Rejection> {
-        for sealed in [Some(&e.key), e.package.as_ref()].into_iter().flatten() {
+    fn check_escrow(&self, escrow: &Escrow, imported: bool) -> Result<u32, Rejection> {
+        for sealed in [Some(&escrow.key), escrow.package.as_ref()].into_iter().flatten() {
             if !self.has_epoch(sealed.epoch) {
                 return Err(Rejection::UnknownEpoch(sealed.epoch));
             }
         }
-        let foreign = |k: &&ModelKey| {
-            k.escrow.protector == e.protector
-                && (k.escrow.device != e.device || k.escrow.volume != e.volume)
+
+        let foreign = |key: &&ModelKey| {
+            key.escrow.protector == escrow.protector
+                && (key.escrow.device != escrow.device || key.escrow.volume != escrow.volume)
         };
-        if self.keys.iter().any(|k| foreign(&k)) {
+        if self.keys.iter().any(|key| foreign(&key)) {
             return Err(Rejection::ForeignVolume);
         }
-        if e.users.len() > 32 {
-            return Err(Rejection::TooManyUsers(e.users.len()));
+
+        if escrow.users.len() > 32 {
+            return Err(Rejection::TooManyUsers(escrow.users.len()));
         }
-        let current = self.current(e.device, e.volume);
-        let of_volume = |k: &&ModelKey| k.escrow.device == e.device && k.escrow.volume == e.volume;
-        let newest = self.keys.iter().filter(of_volume).max_by_key(|k| k.version);
-        if imported && newest.is_some_and(|k| k.importer.is_none()) {
+
+        let current = self.current(escrow.device, escrow.volume);
+        let of_volume = |key: &&ModelKey| {
+            key.escrow.device == escrow.device && key.escrow.volume == escrow.volume
+        };
+        let newest = self.keys.iter().filter(of_volume).max_by_key(|key| key.version);
+        if imported && newest.is_some_and(|key| key.importer.is_none()) {
             return Err(Rejection::EscrowedByDevice);
         }
-        if e.expected_version.get() != current {
+        if escrow.expected_version.get() != current {
             let current = KeyVersion::new(current);
-            return Err(Rejection::StaleVersion { expected: e.expected_version, current });
+            return Err(Rejection::StaleVersion { expected: escrow.expected_version, current });
         }
+
         Ok(current)
     }
 
-    pub(super) fn escrow(&mut self, position: Position, command: &Command, e: &Escrow) -> Outcome {
-        let importer = self.importer(command, e.device)?;
-        let identical = self.keys.iter().find(|k| {
-            let k = &k.escrow;
-            k.device == e.device
-                && k.volume == e.volume
-                && k.protector == e.protector
-                && k.expected_version == e.expected_version
-                && k.key == e.key
-                && k.package == e.package
+    pub(super) fn escrow(
+        &mut self,
+        position: Position,
+        command: &Command,
+        escrow: &Escrow,
+    ) -> Outcome {
+        let importer = self.importer(command, escrow.device)?;
+        let identical = self.keys.iter().find(|key| {
+            let stored = &key.escrow;
+            stored.device == escrow.device
+                && stored.volume == escrow.volume
+                && stored.protector == escrow.protector
+                && stored.expected_version == escrow.expected_version
+                && stored.key == escrow.key
+                && stored.package == escrow.package
         });
         if let Some(key) = identical.cloned() {
             if matches!(self.seen(command), RequestMatch::New) {
-                self.remember(command, Some((e.protector, key.version)), false);
+                self.remember(command, Some((escrow.protector, key.version)), false);
             }
             return Ok(Accepted::Escrowed(Self::receipt(&key)));
         }
+
         if !matches!(self.seen(command), RequestMatch::New) {
             return Err(Rejection::RequestIdReused);
         }
-        let current = self.check_escrow(e, importer.is_some())?;
-        self.claim(position, command, e.device, (e.volume, e.volume_kind));
+
+        let current = self.check_escrow(escrow, importer.is_some())?;
+        self.claim(position, command, escrow.device, escrow.volume, escrow.volume_kind);
+
         let now = self.time;
         let fresh = ModelDevice { first_seen: now, ..ModelDevice::default() };
-        let mut device = self.devices.get(&e.device).cloned().unwrap_or(fresh);
-        self.supersede(e);
-        let (kind, report) = device.volumes.entry(e.volume).or_insert((e.volume_kind, None));
+        let mut device = self.devices.get(&escrow.device).cloned().unwrap_or(fresh);
+        self.supersede(escrow);
+
+        let (kind, report) =
+            device.volumes.entry(escrow.volume).or_insert((escrow.volume_kind, None));
         if importer.is_none() || report.is_none() {
-            *kind = e.volume_kind;
-            device.gone.remove(&e.volume);
+            *kind = escrow.volume_kind;
+            device.gone.remove(&escrow.volume);
         }
+
         if importer.is_none() {
-            device.update_from_escrow(e, now);
+            device.update_from_escrow(escrow, now);
         } else {
-            device.update_from_import(e);
+            device.update_from_import(escrow);
         }
+
         let described = (device.host_name.clone(), device.users.clone());
         let certificate =
             command.certificate.filter(|_| importer.is_none()).map(|shown| shown.fingerprint);
-        self.devices.insert(e.device, device);
-        self.log(position, command, "escrow", "ok", Some((e.protector, current + 1)), None);
+        self.devices.insert(escrow.device, device);
+
+        self.log(position, command, "escrow", "ok", Some((escrow.protector, current + 1)), None);
         let key = ModelKey {
-            escrow: e.clone(),
+            escrow: escrow.clone(),
             version: current + 1,
             newest: true,
             rotation_due: false,
@@ -158,14 +179,15 @@ impl Model {
             deferred_at: None,
             escrowed_at: now,
             disclosed_at: None,
-            stored: (e.key.clone(), e.package.clone()),
+            stored: (escrow.key.clone(), escrow.package.clone()),
             position,
             audit_sequence: self.audit.len() as u64,
             importer,
             certificate,
             described,
         };
-        self.remember(command, Some((e.protector, key.version)), false);
+
+        self.remember(command, Some((escrow.protector, key.version)), false);
         self.keys.push(key.clone());
         Ok(Accepted::Escrowed(Self::receipt(&key)))
     }
@@ -175,31 +197,33 @@ impl Model {
         let known = self.devices.get(&device);
         let has_clones = known.is_some_and(|device| device.id_conflict_at.is_some());
         let volumes = known.into_iter().flat_map(|device| device.volumes.keys().copied());
+
         let newest = volumes.filter_map(|volume| {
-            let of = |k: &&ModelKey| k.escrow.device == device && k.escrow.volume == volume;
-            let newest = self.keys.iter().filter(of).max_by_key(|key| key.version);
-            let key = newest.map(|k| KeyRef {
-                protector: k.escrow.protector,
-                version: KeyVersion::new(k.version),
-            });
-            let listed = report.volumes.iter().any(|one| one.volume == volume);
-            let own = newest.is_some_and(|k| k.importer.is_none());
-            let entry = report.volumes.iter().rfind(|one| one.volume == volume);
-            let is_on_disk = |k: &&ModelKey| {
-                has_clones && entry.is_some_and(|it| it.recovery_keys.contains(&k.escrow.protector))
+            let is_of_volume =
+                |key: &&ModelKey| key.escrow.device == device && key.escrow.volume == volume;
+            let newest = self.keys.iter().filter(is_of_volume).max_by_key(|key| key.version);
+            let is_listed = report.volumes.iter().any(|listed| listed.volume == volume);
+            let is_own = newest.is_some_and(|key| key.importer.is_none());
+
+            let entry = report.volumes.iter().rfind(|listed| listed.volume == volume);
+            let is_on_disk = |key: &&ModelKey| {
+                has_clones
+                    && entry
+                        .is_some_and(|entry| entry.recovery_keys.contains(&key.escrow.protector))
             };
-            let on_disk = self.keys.iter().filter(of).rfind(is_on_disk).map(|k| KeyRef {
-                protector: k.escrow.protector,
-                version: KeyVersion::new(k.version),
-            });
-            (listed || own).then_some((volume, on_disk.or(key)))
+            let on_disk = self.keys.iter().filter(is_of_volume).rfind(is_on_disk);
+
+            (is_listed || is_own).then_some((volume, on_disk.or(newest).map(ModelKey::at)))
         });
         let newest: Vec<_> = newest.collect();
+
         let mut rotation_due = self.rotation_due(device);
         rotation_due.retain(|due| !has_clones && newest.iter().any(|(volume, _)| volume == due));
+
         let mut exposed =
             self.devices.get(&device).map(|known| known.exposed.clone()).unwrap_or_default();
         exposed.retain(|(on, _)| newest.iter().any(|(volume, _)| volume == on));
+
         Accepted::Reported {
             rotation_due,
             newest,
@@ -213,9 +237,9 @@ impl Model {
 
     /// Returns the volumes whose newest key must be rotated.
     fn rotation_due(&self, device: DeviceId) -> Vec<VolumeId> {
-        let due = self.keys.iter().filter(|k| k.rotation_due);
-        let mine = due.filter(|k| k.escrow.device == device).map(|k| k.escrow.volume);
-        mine.collect::<BTreeSet<_>>().into_iter().collect()
+        let due = self.keys.iter().filter(|key| key.rotation_due);
+        let volumes = due.filter(|key| key.escrow.device == device).map(|key| key.escrow.volume);
+        volumes.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     pub(super) fn report(
@@ -232,15 +256,18 @@ impl Model {
             }
             RequestMatch::New => {}
         }
+
         if report.users.len() > 32 {
             return Err(Rejection::TooManyUsers(report.users.len()));
         }
+
         self.claim_reported(position, command, report);
         let now = self.time;
         let fresh = ModelDevice { first_seen: now, ..ModelDevice::default() };
         let mut device = self.devices.get(&report.device).cloned().unwrap_or(fresh);
         self.store_volumes(&mut device, report);
         self.check_keys(&mut device, report);
+
         let key_ids = report.volumes.iter().flat_map(|volume| volume.recovery_keys.clone());
         device.reported.get_or_insert_default().extend(key_ids);
         device.reported_names.insert(report.host_name.to_string());
@@ -249,16 +276,19 @@ impl Model {
                 *volume != listed.volume || listed.recovery_keys.contains(id)
             });
         }
+
         if let Some(action) = device.track_run(report.run, now) {
             self.log(position, command, action, "ok", None, None);
         }
         let cloned = device.volumes.keys().filter(|_| device.id_conflict_at.is_some());
         device.cloned = cloned.copied().collect();
+
         device.rename(report.host_name.to_string());
         device.serial_number = report.serial_number.to_string();
         device.operating_system = report.operating_system.to_string();
         device.users = report.users.clone();
         device.last_contact = now;
+
         self.devices.insert(report.device, device);
         self.remember(command, None, false);
         Ok(self.reported(report))
@@ -266,8 +296,10 @@ impl Model {
 
     pub(in super::super) fn summary(&self, key: &ModelKey) -> KeySummary {
         let device = &self.devices[&key.escrow.device];
-        let (host_name, users) = (device.host_name.clone(), device.users.clone());
+        let host_name = device.host_name.clone();
+        let users = device.users.clone();
         let (mount_point, boot_order) = self.name_and_order(key);
+
         KeySummary {
             mount_point,
             boot_order,
@@ -307,7 +339,7 @@ impl Model {
             key.importer.is_some() && key.escrow.protector_kind == ProtectorKind::Luks2RecoveryKey;
 
         let mut holders = vec![key.escrow.device];
-        for (d, device) in &self.devices {
+        for (device_id, device) in &self.devices {
             // Firmware UUIDs share the index of volume ids, and the fixtures use equal bytes.
             let has_firmware =
                 firmware.is_some_and(|uuid| device.volumes.contains_key(&uuid.as_volume()));
@@ -317,6 +349,7 @@ impl Model {
                         || device.former_host_names.contains(name)
                         || device.reported_names.contains(name))
             };
+
             if device.reported.as_ref().is_some_and(|ids| ids.contains(&id))
                 || device
                     .volumes
@@ -326,13 +359,14 @@ impl Model {
                 || has_no_id && device.volumes.contains_key(&key.escrow.volume)
                 || imports().any(|copy| has_firmware || has_name(&copy.described.0))
             {
-                holders.push(*d);
+                holders.push(*device_id);
             }
         }
-        holders.into_iter().any(|d| self.is_device_denied(d))
-            || key
-                .certificate
-                .is_some_and(|own| self.denied.contains_key(&DenialSubject::Certificate(own)))
+
+        holders.into_iter().any(|holder| self.is_device_denied(holder))
+            || key.certificate.is_some_and(|fingerprint| {
+                self.denied.contains_key(&DenialSubject::Certificate(fingerprint))
+            })
     }
 
     pub(super) fn find(
@@ -345,6 +379,7 @@ impl Model {
         if matches!(seen, RequestMatch::Other) {
             return Err(Rejection::RequestIdReused);
         }
+
         let within = |device| self.covers_device(command, &DESK, device);
         if let FindQuery::Device(device) | FindQuery::Volume(device, _) = query {
             if !within(*device) {
@@ -357,18 +392,23 @@ impl Model {
                 return Err(Rejection::UnknownVolume);
             }
         }
-        let matching = self.keys.iter().filter(|k| match query {
-            FindQuery::Prefix(prefix) => k.escrow.protector.prefix() == *prefix,
-            FindQuery::Protector(protector) => k.escrow.protector == *protector,
-            FindQuery::Term(term) => term.key_id_prefix() == Some(k.escrow.protector.prefix()),
-            FindQuery::Device(device) => k.escrow.device == *device,
-            FindQuery::Volume(d, v) => k.escrow.device == *d && k.escrow.volume == *v,
+
+        let matching = self.keys.iter().filter(|key| match query {
+            FindQuery::Prefix(prefix) => key.escrow.protector.prefix() == *prefix,
+            FindQuery::Protector(protector) => key.escrow.protector == *protector,
+            FindQuery::Term(term) => term.key_id_prefix() == Some(key.escrow.protector.prefix()),
+            FindQuery::Device(device) => key.escrow.device == *device,
+            FindQuery::Volume(device, volume) => {
+                key.escrow.device == *device && key.escrow.volume == *volume
+            }
         });
-        let matching = matching.filter(|k| self.covers_key(command, &DESK, k));
-        let mut keys: Vec<_> = matching.map(|k| self.summary(k)).collect();
+        let matching = matching.filter(|key| self.covers_key(command, &DESK, key));
+        let mut keys: Vec<_> = matching.map(|key| self.summary(key)).collect();
         keys.sort_by(|a, b| a.protector.cmp(&b.protector).then(b.version.cmp(&a.version)));
+
         let devices = self.search(command, query, &mut keys);
         assert!(keys.len() <= 200, "the model is for small states");
+
         let key = match query {
             FindQuery::Protector(protector) => Some((*protector, 0)),
             _ => None,
@@ -379,6 +419,7 @@ impl Model {
         } else {
             self.log(position, command, "find", "repeated", key, None);
         }
+
         Ok(Accepted::Found { keys, devices, truncated: false })
     }
 
@@ -386,77 +427,88 @@ impl Model {
         &mut self,
         position: Position,
         command: &Command,
-        d: &Disclose,
+        disclose: &Disclose,
     ) -> Outcome {
-        if lacks_qualified_user(d) && !self.has(command, Role::AdvancedHelpDesk) {
+        if lacks_qualified_user(disclose) && !self.has(command, Role::AdvancedHelpDesk) {
             return Err(Rejection::UserRequired);
         }
         if self.sealed.is_some() {
             return Err(Rejection::Sealed);
         }
+
         let (target_version, earlier) = match self.seen(command) {
             RequestMatch::Other => return Err(Rejection::RequestIdReused),
-            RequestMatch::Same(n) if self.time - self.requests[n].time > 120_000 => {
+            RequestMatch::Same(request) if self.time - self.requests[request].time > 120_000 => {
                 return Err(Rejection::RepeatTooLate);
             }
-            RequestMatch::Same(n) => (self.requests[n].keys[0].1, Some(n)),
-            RequestMatch::New => (d.version.get(), None),
+            RequestMatch::Same(request) => (self.requests[request].keys[0].1, Some(request)),
+            RequestMatch::New => (disclose.version.get(), None),
         };
-        let of_id = self.keys.iter().filter(|k| k.escrow.protector == d.protector);
-        let newest = of_id.map(|k| k.version).max().unwrap_or(0);
+
+        let versions = self.keys.iter().filter(|key| key.escrow.protector == disclose.protector);
+        let newest = versions.map(|key| key.version).max().unwrap_or(0);
         let target_version = if target_version == 0 { newest } else { target_version };
-        let found = |k: &ModelKey| k.escrow.protector == d.protector && k.version == target_version;
-        let Some(n) = self.keys.iter().position(found) else {
+        let is_target = |key: &ModelKey| {
+            key.escrow.protector == disclose.protector && key.version == target_version
+        };
+        let Some(index) = self.keys.iter().position(is_target) else {
             let limited = self.limited(command, &DESK);
             return Err(if limited { Rejection::OutsideGroups } else { Rejection::UnknownKey });
         };
-        self.may_disclose(command, d, &self.keys[n])?;
+        self.may_disclose(command, disclose, &self.keys[index])?;
+
         let name = |at: KeyRef| (at.protector, at.version.get());
         let wanted = match earlier {
             Some(request) => self.requests[request].keys.clone(),
-            None => self.boot_keys(&self.keys[n]).iter().map(|one| name(one.key)).collect(),
+            None => self.boot_keys(&self.keys[index]).iter().map(|named| name(named.key)).collect(),
         };
-        let others = wanted.iter().map(|one| self.keys.iter().position(|k| name(k.at()) == *one));
-        let others = others.flatten().filter(|other| *other != n);
         let others =
-            others.filter(|other| self.may_disclose(command, d, &self.keys[*other]).is_ok());
-        let (all, repeated) =
-            (std::iter::once(n).chain(others).collect::<Vec<_>>(), earlier.is_some());
-        let names: Vec<_> = all.iter().map(|n| name(self.keys[*n].at())).collect();
-        for (n, named) in all.iter().zip(&names) {
+            wanted.iter().map(|wanted| self.keys.iter().position(|key| name(key.at()) == *wanted));
+        let others = others.flatten().filter(|other| *other != index);
+        let others =
+            others.filter(|other| self.may_disclose(command, disclose, &self.keys[*other]).is_ok());
+        let disclosed = std::iter::once(index).chain(others).collect::<Vec<_>>();
+
+        let repeated = earlier.is_some();
+        let names: Vec<_> = disclosed.iter().map(|index| name(self.keys[*index].at())).collect();
+        for (index, named) in disclosed.iter().zip(&names) {
             let outcome = if repeated { "repeated" } else { "ok" };
-            self.log(position, command, "disclose", outcome, Some(*named), d.user.clone());
+            self.log(position, command, "disclose", outcome, Some(*named), disclose.user.clone());
             if !repeated {
-                self.mark_disclosed(*n);
+                self.mark_disclosed(*index);
             }
         }
+
         if !repeated {
             self.remember(command, names, false);
         }
-        let keys: Vec<_> = all.iter().map(|n| self.summary(&self.keys[*n])).collect();
-        let needed = self.boot_volumes(&self.keys[n]).into_iter();
-        let omitted = needed.filter(|one| keys.iter().all(|key| key.volume != one.volume));
-        let omitted = omitted.map(|one| one.mount_point.clone()).collect();
+
+        let keys: Vec<_> = disclosed.iter().map(|index| self.summary(&self.keys[*index])).collect();
+        let needed = self.boot_volumes(&self.keys[index]).into_iter();
+        let omitted = needed.filter(|report| keys.iter().all(|key| key.volume != report.volume));
+        let omitted = omitted.map(|report| report.mount_point.clone()).collect();
         Ok(Accepted::Disclosed { keys, omitted, repeated })
     }
 
     fn may_disclose(
         &self,
         command: &Command,
-        d: &Disclose,
+        disclose: &Disclose,
         key: &ModelKey,
     ) -> Result<(), Rejection> {
         if !self.covers_key(command, &DESK, key) {
             return Err(Rejection::OutsideGroups);
         }
-        if lacks_qualified_user(d) && !self.covers_key(command, &[Role::AdvancedHelpDesk], key) {
+        if lacks_qualified_user(disclose)
+            && !self.covers_key(command, &[Role::AdvancedHelpDesk], key)
+        {
             return Err(Rejection::UserRequired);
         }
         Ok(())
     }
 
-    fn mark_disclosed(&mut self, n: usize) {
-        let key = &mut self.keys[n];
+    fn mark_disclosed(&mut self, index: usize) {
+        let key = &mut self.keys[index];
         key.disclosed_at = Some(self.time);
         let Escrow { device: owner, volume, protector, .. } = key.escrow;
 
@@ -481,6 +533,6 @@ impl Model {
 }
 
 /// Returns true if the disclosure names no user, or a user without a domain.
-fn lacks_qualified_user(d: &Disclose) -> bool {
-    d.user.as_ref().is_none_or(|user| user.domain().is_empty())
+fn lacks_qualified_user(disclose: &Disclose) -> bool {
+    disclose.user.as_ref().is_none_or(|user| user.domain().is_empty())
 }

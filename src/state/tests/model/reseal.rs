@@ -11,12 +11,18 @@ impl Model {
         epoch.get() == 1 || self.later_epochs.contains(&epoch.get())
     }
 
-    pub(super) fn rotate(&mut self, position: Position, c: &Command, rotate: &Rotate) -> Outcome {
+    pub(super) fn rotate(
+        &mut self,
+        position: Position,
+        command: &Command,
+        rotate: &Rotate,
+    ) -> Outcome {
         if let Some(answer) =
-            self.replay_or_authorize(c, &[Role::Administrator], AuditAction::Rotate)?
+            self.replay_or_authorize(command, &[Role::Administrator], AuditAction::Rotate)?
         {
             return Ok(answer);
         }
+
         if self.sealed.is_some() {
             return Err(Rejection::Sealed);
         }
@@ -24,18 +30,25 @@ impl Model {
         if rotate.epoch.epoch.get() <= self.newest_epoch() || !wrapped {
             return Err(Rejection::KeyringChanged);
         }
+
         self.later_epochs.push(rotate.epoch.epoch.get());
-        self.log(position, c, "rotate", "ok", None, None);
-        self.remember(c, None, true);
+        self.log(position, command, "rotate", "ok", None, None);
+        self.remember(command, None, true);
         Ok(Accepted::Done { changed: true })
     }
 
-    pub(super) fn rekey(&mut self, position: Position, c: &Command, rekey: &Rekey) -> Outcome {
+    pub(super) fn rekey(
+        &mut self,
+        position: Position,
+        command: &Command,
+        rekey: &Rekey,
+    ) -> Outcome {
         if let Some(answer) =
-            self.replay_or_authorize(c, &[Role::Administrator], AuditAction::Rekey)?
+            self.replay_or_authorize(command, &[Role::Administrator], AuditAction::Rekey)?
         {
             return Ok(answer);
         }
+
         if self.sealed.is_some() {
             return Err(Rejection::Sealed);
         }
@@ -44,68 +57,83 @@ impl Model {
         if rekey.replaces != [self.root; 32] || !whole {
             return Err(Rejection::KeyringChanged);
         }
-        (self.root, self.rekeyed) = (rekey.root_check[0], epochs);
+
+        self.root = rekey.root_check[0];
+        self.rekeyed = epochs;
         for (ca, wrapped) in self.agent_cas.iter_mut().zip(&rekey.agent_cas) {
             ca.private_key = wrapped.clone();
         }
-        self.log(position, c, "rekey", "ok", None, None);
-        self.remember(c, None, true);
+
+        self.log(position, command, "rekey", "ok", None, None);
+        self.remember(command, None, true);
         Ok(Accepted::Done { changed: true })
     }
 
     pub(super) fn renew_signer(
         &mut self,
         position: Position,
-        c: &Command,
+        command: &Command,
         renew: &RenewSigner,
     ) -> Outcome {
         let action = AuditAction::SignerRenew;
-        if let Some(answer) = self.replay_or_authorize(c, &[Role::Administrator], action)? {
+        if let Some(answer) = self.replay_or_authorize(command, &[Role::Administrator], action)? {
             return Ok(answer);
         }
+
         let changed = renew.chain != self.signer;
         if changed && Fingerprint::of(&self.signer[0]) != renew.replaces {
             return Err(Rejection::KeyringChanged);
         }
+
         self.signer.clone_from(&renew.chain);
-        self.log(position, c, "signer-renew", "ok", None, None);
-        self.remember(c, None, changed);
+        self.log(position, command, "signer-renew", "ok", None, None);
+        self.remember(command, None, changed);
         Ok(Accepted::Done { changed })
     }
 
     /// Re-encrypts keys. The generated sequences always encrypt to the newest epoch, and include a
     /// package exactly if the stored key has one.
-    pub(super) fn reseal(&mut self, position: Position, c: &Command, reseal: &Reseal) -> Outcome {
-        match self.seen(c) {
-            RequestMatch::Same(n) => {
-                return Ok(Accepted::Resealed { count: u32::from(self.requests[n].changed) });
+    pub(super) fn reseal(
+        &mut self,
+        position: Position,
+        command: &Command,
+        reseal: &Reseal,
+    ) -> Outcome {
+        match self.seen(command) {
+            RequestMatch::Same(index) => {
+                return Ok(Accepted::Resealed { count: u32::from(self.requests[index].changed) });
             }
             RequestMatch::Other => {
-                self.require_role(c, &[Role::Administrator], AuditAction::Reseal)?;
+                self.require_role(command, &[Role::Administrator], AuditAction::Reseal)?;
                 return Err(Rejection::RequestIdReused);
             }
             RequestMatch::New => {
-                self.require_role(c, &[Role::Administrator], AuditAction::Reseal)?
+                self.require_role(command, &[Role::Administrator], AuditAction::Reseal)?
             }
         }
+
         if !self.has_epoch(reseal.epoch) && !reseal.keys.is_empty() {
             return Err(Rejection::UnknownEpoch(reseal.epoch));
         }
+
         let mut count = 0;
         for new in &reseal.keys {
-            let is_it = |key: &&mut ModelKey| {
+            let is_target = |key: &&mut ModelKey| {
                 key.escrow.protector == new.at.protector && key.version == new.at.version.get()
             };
-            let Some(key) = self.keys.iter_mut().find(is_it) else { continue };
+            let Some(key) = self.keys.iter_mut().find(is_target) else { continue };
+
             let (stored, package) = &mut key.stored;
             let same = sealed_digest(stored, package.as_ref()) == new.replaces;
             if same && package.is_some() == new.package.is_some() {
-                (*stored, *package) = (new.sealed.clone(), new.package.clone());
+                *stored = new.sealed.clone();
+                *package = new.package.clone();
                 count += 1;
             }
         }
-        self.log(position, c, "reseal", "ok", None, None);
-        self.remember(c, None, count > 0);
+
+        self.log(position, command, "reseal", "ok", None, None);
+        self.remember(command, None, count > 0);
         Ok(Accepted::Resealed { count })
     }
 }

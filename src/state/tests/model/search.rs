@@ -25,6 +25,7 @@ impl ModelDevice {
         if run.is_some_and(|run| record_run(&mut self.runs, run, Timestamp::from_millis(now))) {
             return self.id_conflict_at.replace(now).is_none().then_some("id-conflict");
         }
+
         self.id_conflict_at.take_if(|at| now >= *at + 7 * DAY_MS).map(|_| "id-conflict-end")
     }
 
@@ -35,6 +36,7 @@ impl ModelDevice {
         let rest_of_id = id.to_string().strip_prefix(term.as_str()).map(str::len);
         // The nil UUID is a placeholder.
         let rest_of_id = rest_of_id.filter(|_| !id.uuid().is_nil());
+
         let kinds = [
             (MatchKind::HostName, is_name(&self.host_name)),
             (MatchKind::SerialNumber, self.serial_number == term.as_str()),
@@ -55,32 +57,38 @@ impl Model {
         keys: &mut Vec<KeySummary>,
     ) -> Vec<DeviceMatch> {
         let FindQuery::Term(term) = query else { return Vec::new() };
-        let visible = self.devices.iter().filter(|(d, _)| self.covers_device(command, &DESK, **d));
-        let found = visible.filter_map(|(d, device)| {
+
+        let visible =
+            self.devices.iter().filter(|(id, _)| self.covers_device(command, &DESK, **id));
+        let matches = visible.filter_map(|(id, device)| {
             Some(DeviceMatch {
-                device: *d,
+                device: *id,
                 host_name: Text::name("host_name", device.host_name.clone()).unwrap(),
-                kind: device.matched_by(*d, term)?,
+                kind: device.matched_by(*id, term)?,
                 first_seen: Timestamp::from_millis(device.first_seen),
                 last_contact: Timestamp::from_millis(device.last_contact),
             })
         });
-        let mut found: Vec<_> = found.collect();
-        found.sort_by_key(|one| {
-            (one.kind == MatchKind::FormerHostName, std::cmp::Reverse(one.first_seen))
+
+        let mut matches: Vec<_> = matches.collect();
+        matches.sort_by_key(|matched| {
+            (matched.kind == MatchKind::FormerHostName, std::cmp::Reverse(matched.first_seen))
         });
-        for one in &found {
-            let own = self.keys.iter().filter(|k| {
-                k.escrow.device == one.device
-                    && (one.kind != MatchKind::VolumeId || is_volume(term, k.escrow.volume))
-                    && self.covers_key(command, &DESK, k)
+
+        for matched in &matches {
+            let device_keys = self.keys.iter().filter(|key| {
+                key.escrow.device == matched.device
+                    && (matched.kind != MatchKind::VolumeId || is_volume(term, key.escrow.volume))
+                    && self.covers_key(command, &DESK, key)
             });
-            let mut own: Vec<_> = own.map(|k| self.summary(k)).collect();
-            own.sort_by_key(|key| (key.protector, std::cmp::Reverse(key.version)));
-            own.retain(|key| !keys.contains(key));
-            own.sort_by_key(|key| (key.volume_gone, !key.status.is_current()));
-            keys.extend(own);
+
+            let mut device_keys: Vec<_> = device_keys.map(|key| self.summary(key)).collect();
+            device_keys.sort_by_key(|key| (key.protector, std::cmp::Reverse(key.version)));
+            device_keys.retain(|key| !keys.contains(key));
+            device_keys.sort_by_key(|key| (key.volume_gone, !key.status.is_current()));
+            keys.extend(device_keys);
         }
-        found
+
+        matches
     }
 }

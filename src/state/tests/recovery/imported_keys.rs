@@ -13,13 +13,13 @@ fn record(number: usize) -> DeviceId {
     DeviceId::of_name(&format!("pc-{number}"))
 }
 
-/// Returns key `p` of volume `v`, as it is imported for the computer `pc-NUMBER`.
-fn key_of(number: usize, p: u8, v: u8) -> ImportedKey {
+/// Returns a key of a volume, as it is imported for the computer `pc-NUMBER`.
+fn key_of(number: usize, key_number: u8, volume_number: u8) -> ImportedKey {
     ImportedKey {
         host_name: name(&format!("pc-{number}")),
-        source_volume: Some(volume(v)),
-        created: at(p.into()),
-        ..imported(record(number), p, p)
+        source_volume: Some(volume(volume_number)),
+        created: at(key_number.into()),
+        ..imported(record(number), key_number, key_number)
     }
 }
 
@@ -27,12 +27,20 @@ fn import(rig: &mut Rig, keys: Vec<ImportedKey>) {
     rig.accept(operator(MIA), CommandBody::ImportKeys(keys));
 }
 
-fn assign(device: DeviceId, account: &str, p: u8) -> CommandBody {
-    CommandBody::AssignUser(UserChange { device, user: user(account), key: Some(protector(p)) })
+fn assign(device: DeviceId, account: &str, key_number: u8) -> CommandBody {
+    CommandBody::AssignUser(UserChange {
+        device,
+        user: user(account),
+        key: Some(protector(key_number)),
+    })
 }
 
-fn row(number: usize, account: &str, p: u8) -> KeyAssignment {
-    KeyAssignment { device: record(number), user: user(account), keys: [protector(p)].into() }
+fn row(number: usize, account: &str, key_number: u8) -> KeyAssignment {
+    KeyAssignment {
+        device: record(number),
+        user: user(account),
+        keys: [protector(key_number)].into(),
+    }
 }
 
 fn remove(device: DeviceId, account: &str) -> CommandBody {
@@ -51,10 +59,10 @@ fn rig() -> Rig {
     rig
 }
 
-/// Returns the version of key `p` that an account obtains, and checks that the list agrees.
+/// Returns the version of a key that an account obtains, and checks that the list agrees.
 #[track_caller]
-fn obtained(rig: &Rig, account: &str, p: u8) -> Option<KeyVersion> {
-    let request = self_service_request(p, account, &[]);
+fn obtained(rig: &Rig, account: &str, key_number: u8) -> Option<KeyVersion> {
+    let request = self_service_request(key_number, account, &[]);
     let version = match send_with_roles(&mut rig.fork(), person(account), &[], 1, request) {
         Ok(Accepted::Disclosed { keys, .. }) => Some(keys[0].version),
         Err(Rejection::UnknownKey) => None,
@@ -62,14 +70,14 @@ fn obtained(rig: &Rig, account: &str, p: u8) -> Option<KeyVersion> {
     };
 
     let listed = query::self_service_keys(rig.store(), &[user(account)], &[], &[name("CORP")]);
-    let is_listed = listed.unwrap().iter().any(|key| key.protector == protector(p));
+    let is_listed = listed.unwrap().iter().any(|key| key.protector == protector(key_number));
     assert_eq!(is_listed, version.is_some(), "the list and the disclosure disagree");
     version
 }
 
 #[track_caller]
-fn gets(rig: &Rig, account: &str, p: u8) -> bool {
-    obtained(rig, account, p).is_some()
+fn gets(rig: &Rig, account: &str, key_number: u8) -> bool {
+    obtained(rig, account, key_number).is_some()
 }
 
 /// Returns the users of a device who are shown with self-service.
@@ -90,10 +98,13 @@ fn propose(rig: &mut Rig, body: CommandBody) -> u64 {
     held.id
 }
 
-fn report_key(rig: &mut Rig, d: u8, p: u8) {
-    let disk = compliance(d, EncryptionState::Encrypted);
-    let disk = VolumeCompliance { recovery_keys: [protector(p)].into(), ..disk };
-    rig.accept(agent(d), CommandBody::ReportCompliance(report_of(d, vec![disk])));
+fn report_key(rig: &mut Rig, device_number: u8, key_number: u8) {
+    let disk = compliance(device_number, EncryptionState::Encrypted);
+    let disk = VolumeCompliance { recovery_keys: [protector(key_number)].into(), ..disk };
+    rig.accept(
+        agent(device_number),
+        CommandBody::ReportCompliance(report_of(device_number, vec![disk])),
+    );
 }
 
 #[test]
@@ -155,6 +166,7 @@ fn assignment_covers_no_key_that_a_device_escrows() {
     report_key(&mut rig, 1, 1);
     rig.escrow(escrow_of(1, 1, 1, 0, 8));
     rig.escrow(escrow_of(1, 2, 2, 0, 9));
+
     assert_eq!(obtained(&rig, "ann", 1), Some(KeyVersion::IMPORTED));
     assert!(!gets(&rig, "ann", 2) && gets(&rig, "eve", 2));
     assert_eq!(obtained(&rig, "eve", 1), Some(version(1)));
@@ -203,6 +215,7 @@ fn removal_ends_the_assignment_and_only_a_single_assignment_of_that_key_undoes_i
 
     let old_file = CommandBody::AssignKeys(vec![row(1, "ann", 1)]);
     assert_eq!(rig.accept(operator(ROOT), old_file), Accepted::Done { changed: false });
+
     let change = UserChange { device: record(1), user: user("ann"), key: None };
     rig.enact(CommandBody::AssignUser(change));
     rig.enact(assign(record(1), "ann", 3));
@@ -219,6 +232,7 @@ fn removal_voids_a_pending_row_and_leaves_the_others() {
     let mut rig = rig();
     import(&mut rig, vec![key_of(2, 4, 4), key_of(3, 3, 3)]);
     rig.enter_two_person_mode();
+
     let single = propose(&mut rig, assign(record(2), "bob", 2));
     let file = propose(&mut rig, CommandBody::AssignKeys(vec![row(2, "bob", 2), row(3, "cy", 3)]));
     assert!(!gets(&rig, "bob", 2) && !gets(&rig, "cy", 3));
@@ -253,6 +267,7 @@ fn restrictions_of_every_holder_withhold_an_assigned_key() {
         let disk = compliance(7, EncryptionState::Encrypted);
         let volumes = vec![VolumeCompliance { recovery_keys: [protector(1)].into(), ..disk }];
         rig.accept(agent(7), CommandBody::ReportCompliance(ReportCompliance { volumes, ..report }));
+
         rig.enact(set_policy(0, |parts| parts.dual_control = [group_name("vip")].into()));
         assert!(gets(&rig, "ann", 1));
 
@@ -292,7 +307,8 @@ fn rows_skip_enrolled_devices_and_keys_of_other_records() {
 #[test]
 fn plan_lists_the_keys_of_one_volume_and_holds_back_doubtful_rows() {
     let mut rig = rig();
-    let without_volume = |p| ImportedKey { source_volume: None, ..key_of(4, p, 0) };
+    let without_volume =
+        |key_number| ImportedKey { source_volume: None, ..key_of(4, key_number, 0) };
     let same_name = ImportedKey { device: device(9), ..key_of(6, 9, 9) };
     import(
         &mut rig,
@@ -308,7 +324,8 @@ fn plan_lists_the_keys_of_one_volume_and_holds_back_doubtful_rows() {
     );
     rig.enact(mark(record(5), Transition::Retire));
 
-    let (device, keys) = (Some(record(2)), vec![protector(12), protector(2)]);
+    let device = Some(record(2));
+    let keys = vec![protector(12), protector(2)];
     let expected = PlannedAssignment { device, keys, is_assigned: false, problem: None };
     assert_eq!(plan(&rig, "PC-2", "bob"), expected);
     assert!(plan(&rig, "pc-1", "ann").is_assigned);
@@ -329,6 +346,7 @@ fn plan_lists_the_keys_of_one_volume_and_holds_back_doubtful_rows() {
 #[test]
 fn rows_keys_and_assignments_are_limited() {
     const { assert!(2000_usize.div_ceil(limits::MAX_ASSIGNMENT_ROWS) <= 10) };
+
     let mut rig = rig();
     let rows = |count| CommandBody::AssignKeys(vec![row(2, "bob", 2); count]);
     rig.assert_undecodable(operator(ROOT), rows(limits::MAX_ASSIGNMENT_ROWS + 1));
@@ -344,6 +362,7 @@ fn rows_keys_and_assignments_are_limited() {
     assert!(
         gets(&rig, &format!("user{}", limit - 1), 1) && !gets(&rig, &format!("user{limit}"), 1)
     );
+
     let refusal = rig.refuse(operator(ROOT), assign(record(1), "bob", 1));
     assert_eq!(refusal, Rejection::TooManyUserDecisions(limit));
 }

@@ -7,27 +7,44 @@ use holdfast_core::domain::*;
 use crate::testing::*;
 use crate::*;
 
-/// The result of a search: the key ids, the devices with the attribute that matched, and whether it
-/// is truncated.
-type Found = (Vec<ProtectorId>, Vec<(DeviceId, MatchKind)>, bool);
+/// The result of a search.
+#[derive(Debug, Default, PartialEq)]
+struct Found {
+    keys: Vec<ProtectorId>,
+    /// The devices, each with the attribute that matched.
+    devices: Vec<(DeviceId, MatchKind)>,
+    truncated: bool,
+}
 
-fn search_as(rig: &mut Rig, who: &str, text: &str) -> Found {
+impl Found {
+    /// Returns a result that is not truncated.
+    fn complete(keys: Vec<ProtectorId>, devices: Vec<(DeviceId, MatchKind)>) -> Self {
+        Self { keys, devices, truncated: false }
+    }
+}
+
+fn search_as(rig: &mut Rig, operator_name: &str, text: &str) -> Found {
     let body = CommandBody::FindKeys(FindQuery::Term(term(text)));
-    let Accepted::Found { keys, devices, truncated, .. } = rig.accept(operator(who), body) else {
+    let Accepted::Found { keys, devices, truncated, .. } =
+        rig.accept(operator(operator_name), body)
+    else {
         panic!("no search result")
     };
-    let devices = devices.iter().map(|one| (one.device, one.kind)).collect();
-    (keys.iter().map(|key| key.protector).collect(), devices, truncated)
+
+    let keys = keys.iter().map(|key| key.protector).collect();
+    let devices = devices.iter().map(|matched| (matched.device, matched.kind)).collect();
+    Found { keys, devices, truncated }
 }
 
 fn search(rig: &mut Rig, text: &str) -> Found {
     search_as(rig, HUGO, text)
 }
 
-fn report_name(rig: &mut Rig, d: u8, host_name: &str) {
+fn report_name(rig: &mut Rig, device_number: u8, host_name: &str) {
     rig.now += 1;
-    let report = ReportCompliance { host_name: name(host_name), ..report_of(d, Vec::new()) };
-    rig.accept(agent(d), CommandBody::ReportCompliance(report));
+    let report =
+        ReportCompliance { host_name: name(host_name), ..report_of(device_number, Vec::new()) };
+    rig.accept(agent(device_number), CommandBody::ReportCompliance(report));
 }
 
 fn report_run(rig: &mut Rig, run: u64) {
@@ -44,6 +61,7 @@ fn device_is_found_by_each_attribute_and_every_search_is_audited() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 0xab, 8, 0, 1));
     report_name(&mut rig, 1, "new.corp.example");
+
     let luks = format!("luks-{}", volume(0xab));
     for (text, kind) in [
         ("NEW", HostName),
@@ -53,12 +71,15 @@ fn device_is_found_by_each_attribute_and_every_search_is_audited() {
         (&volume(0xab).to_string(), MatchKind::VolumeId),
         (&luks, MatchKind::VolumeId),
     ] {
-        assert_eq!(search(&mut rig, text), (vec![protector(8)], vec![(device(1), kind)], false));
+        let expected = Found::complete(vec![protector(8)], vec![(device(1), kind)]);
+        assert_eq!(search(&mut rig, text), expected);
         assert_eq!(rig.last_audit().device, Some(device(1)), "{text}");
     }
+
     for text in ["new.other.example", "sn", "abababab-0000-0000-0000-000000000000", "nobody"] {
         assert_eq!(search(&mut rig, text), Found::default(), "{text}");
     }
+
     let record = rig.last_audit();
     assert_eq!((record.action, record.device), (AuditAction::Find, None));
     assert_eq!(record.details.to_string(), "search for nobody");
@@ -70,10 +91,11 @@ fn eight_digits_find_both_a_key_id_and_a_volume_id() {
     rig.escrow(escrow_of(1, 1, 8, 0, 1));
     rig.escrow(escrow_of(2, 4, 20, 0, 2));
     rig.escrow(escrow_of(2, 5, 30, 0, 3));
+
     let by_volume = vec![(device(2), MatchKind::VolumeId)];
-    let both = (vec![protector(8), protector(20)], by_volume.clone(), false);
+    let both = Found::complete(vec![protector(8), protector(20)], by_volume.clone());
     assert_eq!(search(&mut rig, "04040404"), both);
-    assert_eq!(search(&mut rig, "luks-04040404"), (vec![protector(20)], by_volume, false));
+    assert_eq!(search(&mut rig, "luks-04040404"), Found::complete(vec![protector(20)], by_volume));
 }
 
 #[test]
@@ -82,11 +104,14 @@ fn only_the_most_recent_former_host_names_are_kept() {
     for n in 0..MAX_FORMER_HOST_NAMES + 2 {
         report_name(&mut rig, 1, &format!("name-{n}"));
     }
+
     assert_eq!(stored(&rig).former_host_names.len(), MAX_FORMER_HOST_NAMES);
-    assert_eq!(search(&mut rig, "name-0").1, []);
-    assert_eq!(search(&mut rig, "name-1").1, [(device(1), FormerHostName)]);
+    assert_eq!(search(&mut rig, "name-0").devices, []);
+    assert_eq!(search(&mut rig, "name-1").devices, [(device(1), FormerHostName)]);
+
     report_name(&mut rig, 1, "NAME-5");
     assert!(!stored(&rig).former_host_names.contains(&name("name-5")));
+
     // The index has the current name, the former names and the serial number.
     let entries = rig.store().scan(Table::Claims, &[], &[], 100).unwrap();
     let reported = query::claims_from(rig.store(), device(1)).unwrap().claims();
@@ -102,9 +127,10 @@ fn archived_volume_is_still_found_by_its_id() {
         let report = report_of(1, vec![compliance(n, EncryptionState::Encrypted)]);
         rig.accept(agent(1), CommandBody::ReportCompliance(report));
     }
+
     assert!(stored(&rig).volume(volume(2)).is_none());
-    let found = (vec![protector(2)], vec![(device(1), MatchKind::VolumeId)], false);
-    assert_eq!(search(&mut rig, "luks-02020202"), found);
+    let expected = Found::complete(vec![protector(2)], vec![(device(1), MatchKind::VolumeId)]);
+    assert_eq!(search(&mut rig, "luks-02020202"), expected);
 }
 
 #[test]
@@ -112,12 +138,13 @@ fn search_finds_nothing_outside_the_scope() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), register(1, "berlin"));
     rig.accept(operator(ROOT), grant_for("bea", Role::HelpDesk, &["berlin"]));
-    for d in [1, 2] {
-        rig.escrow(escrow_of(d, 7, 20 * d, 0, d));
-        report_name(&mut rig, d, "twin");
+    for number in [1, 2] {
+        rig.escrow(escrow_of(number, 7, 20 * number, 0, number));
+        report_name(&mut rig, number, "twin");
     }
+
     for text in ["twin", "07070707"] {
-        let (keys, devices, truncated) = search_as(&mut rig, "bea", text);
+        let Found { keys, devices, truncated } = search_as(&mut rig, "bea", text);
         assert_eq!((keys, devices.len(), truncated), (vec![protector(20)], 1, false));
     }
     assert_eq!(search_as(&mut rig, "bea", "SN-2"), Found::default());
@@ -132,17 +159,19 @@ fn hostile_devices_cannot_displace_the_real_one_unnoticed() {
         rig.escrow(escrow_of(1, 4, 2, version, u8::try_from(version).unwrap()));
     }
     report_name(&mut rig, 1, "victim");
+
     for text in ["victim", "04040404"] {
-        let (keys, _, truncated) = search(&mut rig, text);
+        let Found { keys, truncated, .. } = search(&mut rig, text);
         assert!(
             keys.contains(&protector(8)) && keys.len() <= MAX_REPLY_KEYS && truncated,
             "{text}"
         );
     }
-    for d in 2..60 {
-        report_name(&mut rig, d, "victim");
+
+    for number in 2..60 {
+        report_name(&mut rig, number, "victim");
     }
-    let (keys, devices, truncated) = search(&mut rig, "victim");
+    let Found { keys, devices, truncated } = search(&mut rig, "victim");
     assert_eq!((devices[0].0, devices.last().unwrap().0), (device(59), device(200)));
     assert_eq!(keys.last(), Some(&protector(8)));
     assert_eq!((devices.len(), truncated), (MAX_REPLY_DEVICES, true));
@@ -153,11 +182,14 @@ fn clones_with_one_certificate_are_reported_until_one_of_them_stops() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 8, 0, 1));
     let before = rig.last_audit();
+
     [1, 2, 1, 2, 1].into_iter().for_each(|run| report_run(&mut rig, run));
     assert_eq!((stored(&rig).id_conflict_at, rig.last_audit()), (None, before));
+
     report_run(&mut rig, 2);
     let record = rig.last_audit();
     assert_eq!((record.action, record.device), (AuditAction::IdConflict, Some(device(1))));
+
     rig.now += DAY_MS;
     [1, 2].into_iter().for_each(|run| report_run(&mut rig, run));
     assert_eq!((rig.last_audit(), rig.machine.meta().id_conflicts), (record, 1), "once");
@@ -167,6 +199,7 @@ fn clones_with_one_certificate_are_reported_until_one_of_them_stops() {
     rig.now += 7 * DAY_MS - 1;
     report_run(&mut rig, 2);
     assert!(stored(&rig).id_conflict_at.is_some());
+
     rig.now += 1;
     report_run(&mut rig, 2);
     assert_eq!((stored(&rig).id_conflict_at, stored(&rig).runs.len()), (None, 1));

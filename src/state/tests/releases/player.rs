@@ -119,13 +119,13 @@ impl Step {
 }
 
 pub(super) fn records_of(store: &impl Store) -> Vec<StoredRecord> {
-    let mut all = Vec::new();
+    let mut records = Vec::new();
     for table in Table::ALL {
         for (key, value) in store.scan(table, &[], &[], usize::MAX).unwrap() {
-            all.push(StoredRecord { table: table.tag().into(), key, value });
+            records.push(StoredRecord { table: table.tag().into(), key, value });
         }
     }
-    all
+    records
 }
 
 /// An in-memory store that keeps its last commit.
@@ -172,6 +172,7 @@ impl Player {
         });
         let store = ObservedStore::default();
         store.records.commit(WriteSet(records.collect()))?;
+
         let machine = Machine::open(Arc::new(store))?.with_supported_version(version);
         Ok(Self { machine, version })
     }
@@ -198,6 +199,7 @@ impl Player {
         let remembered = step.remembered_requests.unwrap_or(limits::MAX_REMEMBERED_REQUESTS);
         self.machine.set_max_remembered_requests(remembered);
         self.machine.seed_groups(step.groups.iter().map(|name| group_name(name)).collect())?;
+
         let audited = self.meta().audit.sequence;
         let position = Position { term: step.term, index: step.index };
         let applied = self.machine.apply([(position, step.entry())])?.remove(0);
@@ -212,11 +214,13 @@ impl Player {
             }),
             ..step.effect.clone().unwrap_or_default()
         };
+
         // An equal digest implies equal records, so they are read only to explain a difference.
         if step.effect.as_ref() != Some(&effect) {
             let store = self.machine.store().as_ref();
             let audit = query::audit_records(store, audited + 1, u64::MAX, usize::MAX)?;
             effect.audit = audit.iter().map(audit_line).collect();
+
             effect.tables.clear();
             for ((table, key), value) in &store.last_commit.lock().0 {
                 let digest = Digest::of_record(*table, key, value.as_deref().unwrap_or_default());
@@ -224,6 +228,7 @@ impl Player {
                 *checksum ^= u32::from(digest.to_bytes()[0] >> 1);
             }
         }
+
         Ok(effect)
     }
 }
@@ -241,5 +246,6 @@ fn audit_line(record: &AuditRecord) -> String {
     let mut details: Vec<_> =
         details.map(|(detail, value)| format!(" {}={value}", detail.name())).collect();
     details.sort();
+
     format!("{}:{}{}", record.action.as_str(), record.outcome.as_str(), details.concat())
 }

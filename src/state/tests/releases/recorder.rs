@@ -26,9 +26,16 @@ static OUTPUT: LazyLock<Option<PathBuf>> =
 /// The captured entries, and the states to which they were applied.
 static SEEN: Mutex<BTreeSet<Vec<u8>>> = Mutex::new(BTreeSet::new());
 
+/// The amount that a test has recorded.
+#[derive(Clone, Copy)]
+struct Usage {
+    entries: usize,
+    records: usize,
+}
+
 thread_local! {
     /// The entries and records that this thread's test has recorded.
-    static USED: Cell<(usize, usize)> = const { Cell::new((0, 0)) };
+    static USED: Cell<Usage> = const { Cell::new(Usage { entries: 0, records: 0 }) };
     /// Whether the recorder itself uses state machines, which are not recorded.
     static IS_PLAYING: Cell<bool> = const { Cell::new(false) };
 }
@@ -53,7 +60,8 @@ pub(crate) struct Recorder {
 
 impl Recorder {
     pub(crate) fn new(store: &impl Store) -> Self {
-        let history = (OUTPUT.is_some() && !IS_PLAYING.get()).then(|| History {
+        let is_recorded = OUTPUT.is_some() && !IS_PLAYING.get();
+        let history = is_recorded.then(|| History {
             name: std::thread::current().name().unwrap().to_owned(),
             records: records_of(store),
             steps: Vec::new(),
@@ -78,6 +86,7 @@ impl Recorder {
         // A test that simulates a later version must not determine what that version does.
         let history = self.history.as_mut().filter(|_| meta.version <= StateVersion::NEWEST);
         let Some(history) = history else { return batch };
+
         let mut state = meta.state_digest().to_vec();
         for (Position { term, index }, entry) in batch.iter().cloned() {
             let mut step = Step { term, index, ..Step::default() };
@@ -89,15 +98,18 @@ impl Recorder {
                     step.members = members.iter().map(|node| node.get()).collect();
                 }
             }
+
             // Only the state before the first entry of a batch is known.
             for known in [std::mem::take(&mut state), Vec::new()] {
                 self.is_new |= SEEN.lock().insert([known, step.encode_to_vec()].concat());
             }
+
             step.groups = std::mem::take(&mut self.groups);
             step.remembered_requests =
-                Some(remembered_requests).filter(|n| *n != limits::MAX_REMEMBERED_REQUESTS);
+                Some(remembered_requests).filter(|count| *count != limits::MAX_REMEMBERED_REQUESTS);
             history.steps.push(step);
         }
+
         batch
     }
 }
@@ -105,16 +117,20 @@ impl Recorder {
 impl Drop for Recorder {
     fn drop(&mut self) {
         let Some(mut history) = self.history.take() else { return };
-        let (entries, records) = USED.get();
-        let used = (entries + history.steps.len(), records + history.records.len());
-        if !self.is_new || used.0 > MAX_ENTRIES || used.1 > MAX_RECORDS || std::thread::panicking()
-        {
+
+        let mut used = USED.get();
+        used.entries += history.steps.len();
+        used.records += history.records.len();
+        let is_too_large = used.entries > MAX_ENTRIES || used.records > MAX_RECORDS;
+        if !self.is_new || is_too_large || std::thread::panicking() {
             return;
         }
         USED.set(used);
+
         IS_PLAYING.set(true);
         add_effects(&mut history);
         IS_PLAYING.set(false);
+
         let state_version = StateVersion::NEWEST.get();
         append("recording", &Recording { histories: vec![history], state_version }.encode_to_vec());
     }
@@ -127,6 +143,7 @@ fn add_effects(history: &mut History) {
         let before = (player.meta().records <= MAX_VARIED_RECORDS).then(|| player.records());
         step.effect = player.play(&step).ok();
         step.variations = before.map(|before| variations(&before, &step)).unwrap_or_default();
+
         let has_stopped = step.effect.is_none();
         history.steps.push(step);
         if has_stopped {

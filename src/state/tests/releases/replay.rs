@@ -27,7 +27,9 @@ fn released_entries_have_the_same_effect() {
         let bytes = Bytes::from(zstd::decode_all(file.as_slice()).unwrap());
         let recording = Recording::decode(bytes).unwrap();
         let version = StateVersion::new(recording.state_version);
-        let (mut coverage, mut differences) = (Coverage::default(), Vec::new());
+
+        let mut coverage = Coverage::default();
+        let mut differences = Vec::new();
         for history in &recording.histories {
             let player = Player::open(&history.records, version);
             if let Err(difference) = replay(player, &history.steps, &mut coverage) {
@@ -37,11 +39,13 @@ fn released_entries_have_the_same_effect() {
                 break;
             }
         }
+
         assert!(
             differences.is_empty(),
             "The state machine differs from release {release}.\n\n{}\n\n{ADVICE}",
             differences.join("\n\n")
         );
+
         // A later state version has commands and rejections that this release could not record.
         if version == StateVersion::NEWEST {
             coverage.check(&release);
@@ -65,11 +69,14 @@ fn replay(
                 (Some(_), Err(error)) => format!("This program stops at the entry: {error}"),
                 (None, _) => "The release stops at the entry, and this program does not.".into(),
             };
+
             let command = step.command.as_ref().and_then(|bytes| codec::decode_command(bytes).ok());
-            let command = command.map(|one| format!("{} sends {:?}", one.actor, one.body));
+            let command =
+                command.map(|command| format!("{} sends {:?}", command.actor, command.body));
             let command = command.unwrap_or_default();
             return Err(format!("entry {}: {command:.400}\n{difference}", step.index));
         }
+
         coverage.add(step);
         for variation in &step.variations {
             replay(Player::open(&before, player.version()), &variation.steps, coverage).map_err(
@@ -77,6 +84,7 @@ fn replay(
             )?;
         }
     }
+
     Ok(())
 }
 
@@ -93,18 +101,21 @@ fn describe(released: &Effect, now: &Effect) -> String {
             ("State digest", format!("{:08x}", effect.digest)),
         ]
     };
+
     let mut lines = Vec::new();
     for ((aspect, old), (_, new)) in aspects(released).into_iter().zip(aspects(now)) {
         if old != new {
             lines.push(format!("{aspect}\n  released: {old:.2000}\n  now:      {new:.2000}"));
         }
     }
+
     for table in Table::ALL {
         let tag = u32::from(table.tag());
         if released.tables.get(&tag) != now.tables.get(&tag) {
             lines.push(format!("The entry writes other records to the table {table:?}."));
         }
     }
+
     if lines.is_empty() { "The response is encoded differently.".into() } else { lines.join("\n") }
 }
 
@@ -126,19 +137,22 @@ impl Coverage {
             .filter(|field| !self.commands.contains(&(field.number as usize)))
             .filter_map(|field| field.name.strip_prefix("CommandBody."))
             .collect();
-        let all: BTreeSet<_> = Rejection::one_of_each().iter().map(Rejection::reason).collect();
-        let rejections: Vec<_> = all.difference(&self.rejections).collect();
+
+        let reasons: BTreeSet<_> = Rejection::one_of_each().iter().map(Rejection::reason).collect();
+        let rejections: Vec<_> = reasons.difference(&self.rejections).collect();
+
         let summary = format!(
             "The {} entries of {release} have {} accepted commands and {} of {} rejections. They \
              lack the commands {commands:?} and the rejections {rejections:?}.",
             self.entries,
             self.commands.len(),
-            all.len() - rejections.len(),
-            all.len(),
+            reasons.len() - rejections.len(),
+            reasons.len(),
         );
         println!("{summary}");
+
         assert!(
-            commands.is_empty() && rejections.len() * 10 <= all.len(),
+            commands.is_empty() && rejections.len() * 10 <= reasons.len(),
             "{summary} A new command or rejection needs a new state version, and a test."
         );
     }

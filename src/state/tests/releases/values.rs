@@ -46,6 +46,7 @@ fn constants() -> Vec<String> {
             vec![$($(line(stringify!($name), $module::$name),)+)+]
         };
     }
+
     lines! {
         limits:
             ACTIVITY_WINDOW_DAYS APPROVAL_REQUEST_TTL_MS BACKUP_TIMEOUT_MS DEFAULT_EXEMPTION_DAYS
@@ -76,7 +77,8 @@ fn constants() -> Vec<String> {
             MIN_FIRST_PRIMARY_USER_DAYS MIN_KEY_THRESHOLD MIN_NEXT_PRIMARY_USER_DAYS
             MIN_PRIMARY_USER_LEAD NEXT_PRIMARY_USER_DELAY_DAYS PROPOSAL_TTL_DAYS RECENT_LOGIN_DAYS
             TOTALS_RETENTION_DAYS DISCLOSED_BINDING_DAYS MAX_UNLOCK_RECORDS UNLOCK_BINDING_WINDOW_MS
-            MAX_DEVICE_BINDINGS UNLOCK_ANSWER_WINDOW_MS UNLOCK_REFUSAL_WINDOW_MS MAX_BINDING_SERVERS;
+            MAX_DEVICE_BINDINGS UNLOCK_ANSWER_WINDOW_MS UNLOCK_REFUSAL_WINDOW_MS
+            MAX_BINDING_SERVERS;
         bounds:
             ACCEPTANCE_DELAY_MS CONFLICT_ALTERNATIONS CONFLICT_DAYS MAX_CLOCK_STEPS
             MAX_EXAMINED_LINKS MAX_FINDING_RECORDS MAX_KEY_HOLDERS MAX_OBSERVED_DOMAINS MAX_RUNS
@@ -104,6 +106,7 @@ fn other_constants() -> Vec<String> {
         line("default quota of the cluster for an hour", policy.cluster_hour),
         line("default lifetime of an approval", policy.approval_ms),
     ];
+
     for (label, range) in [
         ("TOKEN_TTL_MS", limits::TOKEN_TTL_MS),
         ("SERVICE_TOKEN_TTL_MS", limits::SERVICE_TOKEN_TTL_MS),
@@ -112,14 +115,18 @@ fn other_constants() -> Vec<String> {
     ] {
         lines.push(line(label, format!("{} to {}", range.start(), range.end())));
     }
+
     for (label, window) in [("hourly quota", QuotaWindow::HOUR), ("daily quota", QuotaWindow::DAY)]
     {
         lines.push(line(label, format!("{} spans of {} ms", window.spans, window.span_ms)));
     }
+
     for suite in CipherSuite::ALL {
-        let (public, encapsulated) = (suite.public_key_bytes(), suite.encapsulated_key_bytes());
+        let public = suite.public_key_bytes();
+        let encapsulated = suite.encapsulated_key_bytes();
         lines.push(line(format!("key sizes of {suite}"), format!("{public} and {encapsulated}")));
     }
+
     for uuid in [
         0,
         u128::MAX,
@@ -129,6 +136,7 @@ fn other_constants() -> Vec<String> {
         let uuid = FirmwareUuid::from_bytes(uuid.to_be_bytes());
         lines.push(line(format!("placeholder {uuid}"), uuid.unless_placeholder().is_none()));
     }
+
     lines
 }
 
@@ -144,6 +152,7 @@ fn names() -> Vec<String> {
         ("unlock method", UnlockMethod::ALL.map(UnlockMethod::as_str).to_vec()),
         ("volume", VolumeKind::ALL.map(VolumeKind::as_str).to_vec()),
     ];
+
     let mut lines = Vec::new();
     for (kind, names) in kinds {
         lines
@@ -164,17 +173,25 @@ fn recipients() -> Vec<String> {
             }
         }
     }
+
     lines
 }
 
 /// Returns the range of the valid numbers, which must include 20.
 fn valid_range(label: impl Display, is_valid: impl Fn(usize) -> bool) -> String {
-    let (mut valid, mut invalid) = (20_usize, 1 << 14);
+    let mut valid = 20_usize;
+    let mut invalid = 1 << 14;
     assert!(is_valid(valid) && !is_valid(invalid), "{label}");
+
     while invalid - valid > 1 {
         let middle = valid.midpoint(invalid);
-        (valid, invalid) = if is_valid(middle) { (middle, invalid) } else { (valid, middle) };
+        if is_valid(middle) {
+            valid = middle;
+        } else {
+            invalid = middle;
+        }
     }
+
     line(label, format!("{} to {valid}", (0..=20).find(|n| is_valid(*n)).unwrap()))
 }
 
@@ -183,7 +200,8 @@ fn valid_range(label: impl Display, is_valid: impl Fn(usize) -> bool) -> String 
 fn valid_sizes() -> Vec<String> {
     let mut lines = vec![
         valid_range("bytes of a ciphertext", |n| {
-            let (key, ciphertext) = (vec![0_u8; 32].into(), vec![0_u8; n].into());
+            let key = vec![0_u8; 32].into();
+            let ciphertext = vec![0_u8; n].into();
             Sealed::new("key", Epoch::new(1), key, ciphertext, limits::MAX_SEALED_KEY_BYTES).is_ok()
         }),
         valid_range("values of an audit detail", |n| {
@@ -192,11 +210,13 @@ fn valid_sizes() -> Vec<String> {
         valid_range("digits of a search term", |n| SearchTerm::new("term", &"1".repeat(n)).is_ok()),
         valid_range("modhex of a search term", |n| SearchTerm::new("term", &"v".repeat(n)).is_ok()),
     ];
+
     for rule in ["grace_days", "disclosed_key_hours", "report_minutes"] {
         lines.push(valid_range(rule, |n| {
             CompliancePolicy::parse(&format!("all.{rule} = {n}")).is_ok()
         }));
     }
+
     lines
 }
 
@@ -214,12 +234,15 @@ fn valid_texts() -> Vec<String> {
         ("a setting", |text| SettingEdit::new("audit.syslog", text).is_ok()),
         ("a secret", |text| SettingEdit::new("audit.webhook_secret", text).is_ok()),
     ];
+
     let mut lines = Vec::new();
     for (kind, is_valid) in kinds {
         lines.push(valid_range(format!("bytes of {kind}"), |n| is_valid(&"x".repeat(n))));
+
         // These blocks have the control characters and the invisible ones.
         let blocks = ['\0'..'\u{700}', '\u{2000}'..'\u{2100}', '\u{fe00}'..'\u{ffff}'];
-        let (mut was_valid, mut edges) = (false, Vec::new());
+        let mut was_valid = false;
+        let mut edges = Vec::new();
         for character in blocks.into_iter().flatten() {
             if was_valid != is_valid(&format!("x{character}x")) {
                 was_valid = !was_valid;
@@ -227,8 +250,10 @@ fn valid_texts() -> Vec<String> {
                 edges.push(format!("{word} {:x}", u32::from(character)));
             }
         }
+
         lines.push(line(format!("characters of {kind}"), edges.join(" ")));
     }
+
     lines
 }
 
@@ -240,6 +265,7 @@ fn label(line: &str) -> &str {
 fn released_values_are_unchanged() {
     let current = current();
     let current: BTreeSet<_> = current.lines().collect();
+
     for (release, file) in released(FILE) {
         let mut changes = String::new();
         for old in std::str::from_utf8(&file).unwrap().lines().filter(|old| !current.contains(old))
@@ -247,6 +273,7 @@ fn released_values_are_unchanged() {
             let new = current.iter().find(|new| label(new) == label(old));
             changes += &format!("  released: {old}\n  now:      {}\n", new.unwrap_or(&"absent"));
         }
+
         assert!(changes.is_empty(), "Values differ from release {release}.\n{changes}{ADVICE}");
     }
 }
@@ -255,6 +282,7 @@ fn released_values_are_unchanged() {
 fn every_limit_is_pinned_or_not_applied() {
     let words = |text: &'static str| text.split(|c: char| !c.is_alphanumeric() && c != '_');
     let known: BTreeSet<_> = words(include_str!("values.rs")).chain(words(NOT_APPLIED)).collect();
+
     for source in [include_str!("../../bounds.rs"), include_str!("../../../core/domain/limits.rs")]
     {
         for name in source.split(" const ").skip(1).filter_map(|rest| words(rest).next()) {

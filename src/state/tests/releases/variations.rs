@@ -26,18 +26,22 @@ pub(super) fn variations(before: &[StoredRecord], step: &Step) -> Vec<History> {
     let original = Original { before, step, command };
     let is_first =
         |kind: String| VARIED.lock().insert(format!("{:?} {kind}", step.command_number()));
-    let mut all = Vec::new();
+
+    let mut histories = Vec::new();
     if is_first(shape(step)) {
-        all.extend(original.around_deadlines());
+        histories.extend(original.around_deadlines());
     }
+
     let has_changed = outcome != Ok(Accepted::Done { changed: false });
-    let (actor, body) = (&original.command.actor, &original.command.body);
+    let actor = &original.command.actor;
+    let body = &original.command.body;
     let kind = (body.audit_action(), body.can_wait(), has_changed, is_machine(actor));
     if outcome.is_ok() && is_first(format!("{kind:?}")) {
-        all.push(original.by_other_callers());
-        all.extend(original.in_other_states());
+        histories.push(original.by_other_callers());
+        histories.extend(original.in_other_states());
     }
-    all
+
+    histories
 }
 
 const fn is_machine(actor: &Actor) -> bool {
@@ -70,31 +74,46 @@ impl Original<'_> {
         let sent_at = |ms: u64| {
             let mut branch = self.branch(&format!("at {ms} ms"));
             branch.apply(&Command { time: at(ms), ..self.command.clone() });
-            ((shape(&branch.history.steps[0]), branch.player.written_bytes()), branch.history)
+            branch
         };
+        let effect_at = |ms: u64| {
+            let branch = sent_at(ms);
+            (shape(&branch.history.steps[0]), branch.player.written_bytes())
+        };
+
         let mut early = self.branch("").player.meta().time.as_millis().saturating_add(1);
-        let (end, mut all) = (early.saturating_add(HORIZON_MS), Vec::new());
+        let end = early.saturating_add(HORIZON_MS);
+        let mut histories = Vec::new();
         for _ in 0..MAX_DEADLINES {
-            let (first, mut late) = (sent_at(early).0, end);
-            if first == sent_at(late).0 {
+            let first = effect_at(early);
+            let mut late = end;
+            if first == effect_at(late) {
                 break;
             }
+
             while late - early > 1 {
                 let middle = early.midpoint(late);
-                (early, late) =
-                    if sent_at(middle).0 == first { (middle, late) } else { (early, middle) };
+                if effect_at(middle) == first {
+                    early = middle;
+                } else {
+                    late = middle;
+                }
             }
-            all.extend([sent_at(early).1, sent_at(late).1]);
+
+            histories.extend([sent_at(early).history, sent_at(late).history]);
             early = late;
         }
-        all
+
+        histories
     }
 
     fn by_other_callers(&self) -> History {
-        let (mut branch, body) = (self.branch("by other callers"), &self.command.body);
+        let mut branch = self.branch("by other callers");
+        let body = &self.command.body;
         for actor in [operator("stranger"), agent(99), node(1)] {
             branch.send(actor, body.clone());
         }
+
         if !is_machine(&self.command.actor) {
             let roles = [Role::AdvancedHelpDesk, Role::Auditor, Role::Administrator];
             for role in roles {
@@ -105,21 +124,25 @@ impl Original<'_> {
                     LoginClaims { lacks_second_factor, is_self_service_only, ..in_groups(roles) };
                 branch.apply(&Command { claims, ..branch.command(person("login"), body.clone()) });
             }
+
             for role in [Role::AdvancedHelpDesk, Role::DataMigration] {
                 branch.agree(grant_for("limited", role, &["elsewhere"]));
             }
             branch.send(operator("limited"), body.clone());
+
             for role in Role::ALL.into_iter().filter(|role| *role != Role::Administrator) {
                 branch.agree(grant(role.as_str(), role));
                 branch.send(operator(role.as_str()), body.clone());
             }
         }
+
         branch.send(operator(ROOT), body.clone());
         branch.history
     }
 
     fn in_other_states(&self) -> Vec<History> {
-        let two = || vec![grant(RUTH, Role::Administrator), CommandBody::SetMode(Mode::TwoPerson)];
+        let two_person_mode =
+            || vec![grant(RUTH, Role::Administrator), CommandBody::SetMode(Mode::TwoPerson)];
         let mark = |transition| vec![change_state(1, transition)];
         let restore = CommandBody::Restore {
             details: AuditDetails::of(Detail::BackupTimeMs, 2),
@@ -128,13 +151,17 @@ impl Original<'_> {
         };
         let states = [
             ("retried", Vec::new()),
-            ("in two-person mode", two()),
-            ("in two-person mode, with a hold", [two(), mark(Transition::PlaceHold)].concat()),
+            ("in two-person mode", two_person_mode()),
+            (
+                "in two-person mode, with a hold",
+                [two_person_mode(), mark(Transition::PlaceHold)].concat(),
+            ),
             ("with a lost device", mark(Transition::MarkLost)),
             ("with a retired device", mark(Transition::Retire)),
             ("while sealed", vec![seal("incident")]),
             ("after a restore", vec![restore]),
         ];
+
         let vary = |(name, preparation): (&str, Vec<CommandBody>)| {
             let mut branch = self.branch(name);
             if preparation.is_empty() {
@@ -143,11 +170,14 @@ impl Original<'_> {
             for body in preparation {
                 branch.agree(body);
             }
-            let (salt, address) = (Salt([7; 16]), Some(std::net::IpAddr::from([192, 0, 2, 1])));
+
+            let salt = Salt([7; 16]);
+            let address = Some(std::net::IpAddr::from([192, 0, 2, 1]));
             branch.apply(&Command { salt, address, ..self.command.clone() });
             branch.approve_if_held();
             branch.history
         };
+
         states.into_iter().map(vary).collect()
     }
 }
@@ -164,14 +194,17 @@ impl Branch<'_> {
         let mut step = self.original.step.clone();
         step.index += self.history.steps.len() as u64;
         step.command = Some(codec::encode_command(command));
-        step.groups.extend(command.body.named_groups().iter().map(|one| one.as_str().to_owned()));
+        step.groups
+            .extend(command.body.named_groups().iter().map(|group| group.as_str().to_owned()));
+
         step.effect = self.player.play(&step).ok();
         self.history.steps.push(step);
     }
 
     fn command(&self, actor: Actor, body: CommandBody) -> Command {
         let request_id = request(u64::MAX - self.history.steps.len() as u64);
-        let (certificate, claims) = (None, LoginClaims::default());
+        let certificate = None;
+        let claims = LoginClaims::default();
         Command { actor, body, request_id, certificate, claims, ..self.original.command.clone() }
     }
 

@@ -33,14 +33,18 @@ fn for_each_item(mut visit: impl FnMut(Item<'_>, &str)) {
             }
         }
     }
+
     for (field, number, name) in codec::NUMBERED_VALUES {
         visit(Item::Number(field, *number), name);
     }
+
     let statuses = Vec::from_iter(ComplianceStatus::ALL.iter().map(|status| status.as_str()));
     visit(Item::Field("DayTotal.counts"), &statuses.join(" "));
+
     for table in Table::ALL {
         visit(Item::Table(table.tag()), "");
     }
+
     for detail in Detail::ALL {
         let list = if detail.is_list() { " list" } else { "" };
         let kind = format!("{}{list}", detail.kind().as_str());
@@ -49,14 +53,17 @@ fn for_each_item(mut visit: impl FnMut(Item<'_>, &str)) {
     for code in AuditCode::ALL {
         visit(Item::Code(code.as_str()), "");
     }
+
     for reason in REASONS {
         let text = if reason.text_required { "with text" } else { "" };
         visit(Item::Text("Reason.code", reason.code), text);
     }
+
     for destination in Destination::ALL {
         visit(Item::Text("ContinueErasure.feeds", destination.as_str()), "");
         visit(Item::Text("AuditArchive.feeds", destination.as_str()), "");
     }
+
     for setting in SETTINGS {
         let kind = if let SettingKind::Choice(words) = setting.kind {
             words.iter().for_each(|word| visit(Item::Choice(setting.name, word), ""));
@@ -64,12 +71,16 @@ fn for_each_item(mut visit: impl FnMut(Item<'_>, &str)) {
         } else {
             format!("{:?}", setting.kind)
         };
+
         // The position of a group selects its part of a `SettingsVersion`.
         let position = SettingGroup::ALL.iter().position(|group| *group == setting.group).unwrap();
-        let (group, default, class) = (setting.group.as_str(), setting.default, setting.class);
+        let group = setting.group.as_str();
+        let default = setting.default;
+        let class = setting.class;
         let definition = format!("{kind} = {default:?}, {class:?}, group {position} {group}");
         visit(Item::Setting(setting.name), &definition);
     }
+
     for rule in Rules::default().words().keys() {
         visit(Item::PolicyRule(rule), "");
         // Serde reveals the variants of an enum only in an error, where it quotes each one.
@@ -95,9 +106,10 @@ fn lines(active: StateVersion, additions: &Additions) -> BTreeSet<String> {
 fn differences(list: &str, additions: &Additions) -> Vec<String> {
     let (version, list) = list.strip_prefix(HEADING).unwrap().split_once('\n').unwrap();
     let released: BTreeSet<String> = list.lines().map(str::to_owned).collect();
-    let own = lines(StateVersion::new(version.parse().unwrap()), additions);
-    let lost = released.difference(&own).map(|line| format!("- {line}"));
-    lost.chain(own.difference(&released).map(|line| format!("+ {line}"))).collect()
+    let current = lines(StateVersion::new(version.parse().unwrap()), additions);
+
+    let lost = released.difference(&current).map(|line| format!("- {line}"));
+    lost.chain(current.difference(&released).map(|line| format!("+ {line}"))).collect()
 }
 
 #[test]
@@ -142,12 +154,18 @@ fn new_item_of_any_kind_is_caught_until_it_has_a_later_version() {
         Item::Choice("tpm", "with-pin"),
         Item::Table(90),
     ];
-    let all = current();
+    let complete = current();
     for item in NEW {
         let name = format!("{item:?}");
-        let list = Vec::from_iter(all.lines().filter(|line| !line.starts_with(&name))).join("\n");
-        let found = differences(&list, ADDITIONS);
-        assert!(found.len() == 1 && found[0].starts_with(&format!("+ {name}")), "{name} {found:?}");
+        let list =
+            Vec::from_iter(complete.lines().filter(|line| !line.starts_with(&name))).join("\n");
+
+        let changes = differences(&list, ADDITIONS);
+        assert!(
+            changes.len() == 1 && changes[0].starts_with(&format!("+ {name}")),
+            "{name} {changes:?}"
+        );
+
         for (version, expected) in [(StateVersion::NEWEST, 1), (StateVersion::NEWEST.next(), 0)] {
             let additions = [(version, std::slice::from_ref(item))];
             assert_eq!(differences(&list, &additions).len(), expected, "{name} at {version}");
@@ -157,9 +175,9 @@ fn new_item_of_any_kind_is_caught_until_it_has_a_later_version() {
 
 #[test]
 fn changed_default_range_or_class_of_a_setting_is_caught() {
-    let own = r#"Days(1, 3650) = "365", Two"#;
+    let definition = r#"Days(1, 3650) = "365", Two"#;
     for (from, to) in [("\"365", "\"366"), ("(1,", "(2,"), ("Two", "Alone")] {
-        let list = current().replacen(own, &own.replace(from, to), 1);
+        let list = current().replacen(definition, &definition.replace(from, to), 1);
         assert_eq!(differences(&list, ADDITIONS).len(), 2, "{to}");
     }
 }

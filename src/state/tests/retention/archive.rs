@@ -31,11 +31,14 @@ fn only_an_old_prefix_with_the_right_hash_is_dropped_and_the_rest_verifies() {
     let mut rig = rig_with_old_records();
     let old = rig.machine.meta().audit.sequence;
     rig.find(FindQuery::Protector(protector(2)));
-    let (archive, too_young) = (drop_up_to(&rig, old, &[]), drop_up_to(&rig, old + 1, &[]));
+    let archive = drop_up_to(&rig, old, &[]);
+
+    let too_young = drop_up_to(&rig, old + 1, &[]);
     refuse(&mut rig, too_young);
     refuse(&mut rig, AuditArchive { first: 2, ..archive.clone() });
     let forged = AuditPosition { sequence: old, hash: [1; 32] };
     refuse(&mut rig, AuditArchive { last: forged, ..archive.clone() });
+
     for expected in [CHANGED, UNCHANGED] {
         assert_eq!(step(&mut rig, RetentionStep::DropAudit(archive.clone())), expected);
     }
@@ -49,9 +52,11 @@ fn only_an_old_prefix_with_the_right_hash_is_dropped_and_the_rest_verifies() {
     assert_eq!((meta.audit_start(), rest[0].sequence), (archive.last, old + 1));
     assert_eq!(verify_chain(meta.audit_start(), &rest).unwrap(), meta.audit);
     assert_eq!(query::audit_records(rig.store(), 2, old, 99).unwrap(), []);
+
     let first = query::audit_span(rig.store(), at(1)..at(u64::MAX), meta.audit.sequence);
     let first = first.map(|span| span.start);
     assert_eq!(first.unwrap(), old + 1);
+
     assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
     rig.disclose(2, 0);
 }
@@ -61,9 +66,10 @@ fn dropping_stops_at_an_undelivered_record_a_hold_and_the_limit() {
     let mut rig = rig_with_old_records();
     let prefix = |rig: &Rig, feeds: &[Destination]| {
         let feeds = feeds.iter().copied().collect();
-        let found = query::droppable_prefix(rig.store(), &feeds, at(rig.now)).unwrap();
-        (found.records.len(), found.blocker)
+        let droppable = query::droppable_prefix(rig.store(), &feeds, at(rig.now)).unwrap();
+        (droppable.records.len(), droppable.blocker)
     };
+
     let syslog = [Destination::Syslog];
     rig.accept(node(1), CommandBody::NoteForwarded(Forwarded { syslog: 3, ..Default::default() }));
     assert_eq!(prefix(&rig, &syslog), (3, Some(ArchiveBlocker::Feed(Destination::Syslog))));
@@ -81,6 +87,7 @@ fn dropping_stops_at_an_undelivered_record_a_hold_and_the_limit() {
     rig.batch(vec![read; limits::MAX_ARCHIVED_RECORDS]);
     rig.now += 90 * DAY_MS;
     assert_eq!(prefix(&rig, &[]), (limits::MAX_ARCHIVED_RECORDS, None));
+
     rig.accept(operator(ROOT), set("retention.audit_days", "off"));
     assert_eq!(prefix(&rig, &[]), (0, None));
 }

@@ -28,9 +28,14 @@ fn delay_ms(body: &CommandBody) -> u64 {
     if *body == CommandBody::ApplyDueChanges { 8 * DAY_MS } else { 0 }
 }
 
-fn hold(d: u8) -> CommandBody {
-    let (transition, reason) = (Transition::PlaceHold, name("case 5"));
-    CommandBody::ChangeDeviceState(StateChange { device: device(d), transition, reason })
+fn hold(device_number: u8) -> CommandBody {
+    let transition = Transition::PlaceHold;
+    let reason = name("case 5");
+    CommandBody::ChangeDeviceState(StateChange {
+        device: device(device_number),
+        transition,
+        reason,
+    })
 }
 
 fn set_up() -> Vec<(Actor, CommandBody)> {
@@ -42,10 +47,12 @@ fn set_up() -> Vec<(Actor, CommandBody)> {
         // The approver of the erasure of a login must be known not to have that login.
         (operator(SECOND), link(&[operator(SECOND)])),
     ];
-    for d in [1, 2] {
-        let report = report_of(d, vec![compliance(d, EncryptionState::Encrypted)]);
-        commands.push((agent(d), CommandBody::Escrow(escrow_of(d, d, d, 0, 1))));
-        commands.push((agent(d), CommandBody::ReportCompliance(report)));
+
+    for number in [1, 2] {
+        let report = report_of(number, vec![compliance(number, EncryptionState::Encrypted)]);
+        commands
+            .push((agent(number), CommandBody::Escrow(escrow_of(number, number, number, 0, 1))));
+        commands.push((agent(number), CommandBody::ReportCompliance(report)));
     }
     commands
 }
@@ -78,6 +85,7 @@ fn finish(rig: &mut Rig) -> Erasure {
 fn verified_log(rig: &Rig) -> Vec<AuditRecord> {
     let records = query::audit_records(rig.store(), 0, u64::MAX, usize::MAX).unwrap();
     assert_eq!(verify_chain(AuditPosition::default(), &records), Ok(rig.machine.meta().audit));
+
     let mut erasures = ErasureVerifier::default();
     records.iter().try_for_each(|record| erasures.verify_next(record)).unwrap();
     assert_eq!(erasures.awaited(), None);
@@ -96,21 +104,24 @@ fn an_erasure_removes_the_user_and_her_login_but_not_who_helped_her() {
     let mut rig = rig();
     let helped = rig.run(operator(HUGO), disclose_of(1, 0, Some("eve"))).audit;
     rig.accept(person("s-1"), self_service_request(2, "eve", &[]));
-    let own = rig.last_audit().sequence;
+    let self_service = rig.last_audit().sequence;
     rig.accept(operator(ADA), disclose_of(2, 0, Some("bob")));
     let unrelated = rig.last_audit();
+
     begin(&mut rig, erase("eve", &[]));
     assert_eq!(query::erasures(rig.store()).unwrap()[0].stage, ErasureStage::Devices);
-    let done = finish(&mut rig);
-    assert_eq!((done.stage, done.erased, done.held), (ErasureStage::Finished, 4, 0));
+
+    let erasure = finish(&mut rig);
+    assert_eq!((erasure.stage, erasure.erased, erasure.held), (ErasureStage::Finished, 4, 0));
 
     let log = verified_log(&rig);
     let record = |sequence: u64| &log[sequence as usize - 1];
     let kept = record(helped.sequence);
     assert_eq!((kept.head(), &kept.actor, &kept.user), (helped, &Some(operator(HUGO)), &None));
     assert!(kept.host_name.is_empty() && kept.ticket.is_empty());
-    assert!(record(own).is_self_service() && record(own).actor.is_none());
+    assert!(record(self_service).is_self_service() && record(self_service).actor.is_none());
     assert_eq!(*record(unrelated.sequence), unrelated);
+
     assert_eq!(tables_with(&rig, "eve"), BTreeSet::new());
     assert_eq!(tables_with(&rig, "s-1"), [Table::Requests].into());
     let unknown = query::check_person_is_known(rig.store(), &person_of("eve")).unwrap();
@@ -120,13 +131,16 @@ fn an_erasure_removes_the_user_and_her_login_but_not_who_helped_her() {
 #[test]
 fn a_member_of_the_help_desk_is_not_erased_while_in_the_role_nor_for_two_years() {
     let mut rig = rig();
-    let (hugo, desk) = (person("s-7"), || in_groups([Role::HelpDesk]));
+    let hugo = person("s-7");
+    let desk = || in_groups([Role::HelpDesk]);
     rig.accept(operator(ROOT), grant_to_group(Role::HelpDesk));
     let keep = KeepSession { number: 0, digest: [1; 32], accounts: vec![user("hugo")] };
     rig.run_with_claims(hugo.clone(), desk(), CommandBody::KeepSession(keep)).unwrap();
+
     // He names his own account, which must not make the record erasable either.
     rig.run_with_claims(hugo.clone(), desk(), disclose_of(1, 0, Some("hugo"))).unwrap();
     let disclosure = rig.last_audit();
+
     let subject = query::with_known_logins(rig.store(), person_of("hugo")).unwrap();
     assert_eq!(subject.logins, [hugo.clone()].into());
     let refused = rig.refuse(operator(ROOT), erase("hugo", std::slice::from_ref(&hugo)));
@@ -136,6 +150,7 @@ fn a_member_of_the_help_desk_is_not_erased_while_in_the_role_nor_for_two_years()
     rig.now += (730 - 7) * DAY_MS - 1;
     begin(&mut rig, erase("hugo", &[]));
     assert!(finish(&mut rig).privileged >= 2 && verified_log(&rig).contains(&disclosure));
+
     let counts = query::preview_erasure(rig.store(), &subject).unwrap();
     assert_eq!(
         counts[&AuditAction::Disclose],
@@ -154,8 +169,10 @@ fn erasing_an_approver_keeps_recent_approvals_and_the_disclosures_that_used_them
     let mut rig = rig_with_details();
     rig.accept(operator(ROOT), revoke(ADA, Role::AdvancedHelpDesk));
     let before = verified_log(&rig);
+
     begin(&mut rig, erase(ADA, &[operator(ADA)]));
     finish(&mut rig);
+
     assert_eq!(verified_log(&rig)[..before.len()], before);
 }
 
@@ -165,8 +182,10 @@ fn an_erasure_and_a_shorter_minimum_age_never_take_effect_without_a_second_perso
     rig.enter_two_person_mode();
     rig.accept(operator(ROOT), erase("eve", &[]));
     rig.accept(operator(ROOT), edit("retention.privileged_caller_days", "90"));
+
     rig.now += 7 * DAY_MS;
     rig.accept(node(1), CommandBody::ApplyDueChanges);
+
     assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap(), []);
     assert_eq!(query::erasures(rig.store()).unwrap(), []);
     assert_eq!(
@@ -185,7 +204,9 @@ fn the_subject_of_an_erasure_cannot_approve_it() {
         };
         rig.refuse(operator(approver), CommandBody::ApproveChange(held.id))
     };
+
     assert_eq!(approval(ROOT, erase(SECOND, &[]), SECOND), Rejection::ErasureOfApprover);
+
     // Without a link, the login may be the approver's own.
     let unlinked = Rejection::CertificateNotLinked(operator(ROOT));
     assert_eq!(approval(SECOND, erase("eve", &[person("s-1")]), ROOT), unlinked);
@@ -200,19 +221,24 @@ fn a_login_is_erased_only_if_it_is_known_has_no_role_and_is_not_the_requester() 
     let mut rig = rig();
     rig.accept(operator(HUGO), disclose_of(1, 0, Some("eve")));
     let sequence = rig.last_audit().sequence as usize;
+
     let typo = DataSubject { logins: [operator("hugp")].into(), ..person_of(HUGO) };
     let unknown = query::check_person_is_known(rig.store(), &typo).unwrap();
     assert_eq!(unknown, Err(Rejection::UnknownLogin(operator("hugp"))));
+
     for login in [operator(HUGO), operator(ROOT)] {
         let refused = rig.refuse(operator(ROOT), erase(HUGO, std::slice::from_ref(&login)));
         assert_eq!(refused, Rejection::LoginInUse(login));
     }
+
     assert!(matches!(rig.refuse(operator(ADA), erase("eve", &[])), Rejection::NotGranted { .. }));
     assert!(matches!(rig.refuse(operator(ROOT), step()), Rejection::NotGranted { .. }));
+
     rig.accept(operator(ROOT), revoke(HUGO, Role::HelpDesk));
     wait_two_years(&mut rig);
     begin(&mut rig, erase(HUGO, &[operator(HUGO)]));
     finish(&mut rig);
+
     let record = &verified_log(&rig)[sequence - 1];
     assert_eq!((&record.actor, &record.user), (&None, &Some(user("eve"))));
     assert_eq!(tables_with(&rig, HUGO), [Table::Requests].into());
@@ -224,8 +250,10 @@ fn an_erasure_waits_for_the_feeds_and_keeps_records_under_a_legal_hold() {
     rig.accept(operator(HUGO), disclose_of(1, 0, Some("eve")));
     let held = rig.last_audit();
     rig.accept(operator(ROOT), hold(1));
+
     begin(&mut rig, erase("eve", &[]));
     let number = query::erasures(rig.store()).unwrap()[0].number;
+
     let feeds = [Destination::Syslog, Destination::Mail].into();
     let with_feeds = CommandBody::ContinueErasure { feeds };
     for (syslog, mail_pending, changed) in
@@ -235,6 +263,7 @@ fn an_erasure_waits_for_the_feeds_and_keeps_records_under_a_legal_hold() {
         rig.accept(node(1), CommandBody::NoteForwarded(reached));
         assert_eq!(rig.accept(node(2), with_feeds.clone()), Accepted::Done { changed });
     }
+
     assert_eq!(finish(&mut rig).held, 1);
     assert!(verified_log(&rig).contains(&held));
 }
@@ -245,16 +274,19 @@ fn steps_are_bounded_and_the_number_of_erasures_is_limited() {
     let refused = (operator("nobody"), disclose_of(1, 0, Some("eve")));
     rig.batch(std::iter::repeat_n(refused, limits::MAX_RECORDS_READ_PER_ERASURE_STEP));
     begin(&mut rig, erase("eve", &[]));
+
     for n in 1..limits::MAX_ERASURES {
         begin(&mut rig, erase(&format!("u{n}"), &[]));
     }
     assert_eq!(rig.refuse(operator(ROOT), erase("bob", &[])), Rejection::TooManyErasures(100));
+
     while query::erasures(rig.store()).unwrap()[0].stage != ErasureStage::Finished {
         rig.accept(node(1), step());
     }
     assert_eq!(query::erasures(rig.store()).unwrap()[0].erased, 1002);
     let most = verified_log(&rig).iter().map(|record| record.erased.subjects.len()).max();
     assert_eq!(most, Some(limits::MAX_RECORDS_ERASED_PER_STEP));
+
     begin(&mut rig, erase("bob", &[]));
     assert_eq!(query::erasures(rig.store()).unwrap().len(), limits::MAX_ERASURES);
 }
@@ -264,9 +296,11 @@ fn a_name_in_text_counts_only_as_a_whole_word_of_the_same_domain() {
     let domains: UserDomains = "corp.example=CORP".parse().unwrap();
     let ivan = DataSubject { logins: [operator("ip"), person("s-1")].into(), ..person_of("ivan") };
     let login = format!("approval 3 by {}", person("s-1"));
+
     for text in ["user CORP\\Ivan", "for ivan@corp.example.", "IVAN called", "to ip", &login] {
         assert!(ivan.is_named_in(text, &domains), "{text}");
     }
+
     for text in ["ivana", "ivan.petrov", "LAB\\ivan", "ivan@lab", "operator/ivan", "vip", "s-1"] {
         assert!(!ivan.is_named_in(text, &domains), "{text}");
     }
@@ -293,6 +327,7 @@ fn rig_with_details() -> Rig {
         rig.accept(operator(ROOT), body);
     }
     assert_eq!(rig.last_audit().action, AuditAction::SettingChange);
+
     rig.accept(node(1), enrol_of(1, 3, 3, 3));
     rig.accept(operator(HUGO), request_approval(1));
     rig.accept(operator(ADA), decide_approval(1, true));
@@ -303,10 +338,12 @@ fn rig_with_details() -> Rig {
 /// Erases a person, and returns the earlier records that have changed, as they were.
 fn erased_by(rig: &mut Rig, account: &str, logins: &[Actor]) -> Vec<AuditRecord> {
     let mut before = verified_log(rig);
+
     // Even the names in privileged actions can then be erased.
     wait_two_years(rig);
     begin(rig, erase(account, logins));
     finish(rig);
+
     let after = verified_log(rig);
     before.retain(|record| !after.contains(record));
     before
@@ -341,10 +378,12 @@ fn a_name_that_is_a_word_a_role_a_group_or_a_prefix_erases_no_unrelated_record()
 
 #[test]
 fn a_name_is_erased_from_every_personal_detail_and_the_other_details_stay() {
-    let (login, typed) = (operator("ivan"), || name("Ivan has left"));
+    let login = operator("ivan");
+    let typed = || name("Ivan has left");
     let from = SettingEdit::new("portal.help_desk", "ivan@corp").unwrap();
     let mut rig = rig();
     rig.accept(operator(ROOT), grant("ivan", Role::AdvancedHelpDesk));
+
     for body in [
         CommandBody::EditSettings([from].into()),
         CommandBody::ChangeDeviceState(StateChange {
@@ -355,6 +394,7 @@ fn a_name_is_erased_from_every_personal_detail_and_the_other_details_stay() {
     ] {
         rig.accept(operator(ROOT), body);
     }
+
     rig.accept(operator(HUGO), request_approval(1));
     rig.accept(login.clone(), decide_approval(1, true));
     rig.accept(operator(HUGO), disclose_by(1, 1));
@@ -366,8 +406,10 @@ fn a_name_is_erased_from_every_personal_detail_and_the_other_details_stay() {
 
     let erased = erased_by(&mut rig, "ivan", &[login]);
     assert_eq!(erased.len(), 9, "{erased:?}");
+
     let log = verified_log(&rig);
     assert!(!format!("{log:?}").to_lowercase().contains("ivan"), "{log:?}");
+
     let grant = &log[erased[0].sequence as usize - 1];
     assert_eq!(
         grant.details,
@@ -380,9 +422,11 @@ fn an_erasure_cancels_only_the_pending_changes_that_name_the_person() {
     for (account, pending) in [("data", 2), ("eve", 1)] {
         let mut rig = rig();
         begin(&mut rig, erase(account, &[]));
+
         for body in [erase("bob", &[]), erase("eve", &[person("s-9")])] {
             rig.accept(operator(ROOT), body);
         }
+
         finish(&mut rig);
         assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap().len(), pending, "{account}");
     }
@@ -394,6 +438,7 @@ fn an_erasure_cancels_a_pending_change_of_a_setting_whose_value_names_the_person
     let edits = [("self_service.users", "recent"), ("portal.notice", "Ivan is out")];
     let edits = edits.map(|(key, value)| SettingEdit::new(key, value).unwrap());
     rig.enter_two_person_mode();
+
     for (account, pending) in [("recent", 1), ("ivan", 0)] {
         let mut rig = rig.fork();
         begin(&mut rig, erase(account, &[]));
@@ -409,9 +454,11 @@ fn a_record_keeps_the_host_name_of_its_moment() {
     assert_eq!(rig.last_audit().host_name, name("pc-2"), "the first escrow names the device");
     rig.disclose(1, 0);
     let old = rig.last_audit();
+
     let renamed = ReportCompliance { host_name: name("new"), ..report_of(1, Vec::new()) };
     let rename = (agent(1), CommandBody::ReportCompliance(renamed));
     rig.batch([rename, (operator(ADA), disclose_of(1, 0, None))]);
+
     assert_eq!((&old.host_name, rig.last_audit().host_name), (&name("pc-1"), name("new")));
     assert!(verified_log(&rig).contains(&old));
 }
@@ -431,6 +478,7 @@ fn applied(commands: &[(Actor, CommandBody)], size: usize) -> Machine<MemoryStor
         };
         (Position { term: 1, index }, Entry::Command(codec::encode_command(&command)))
     });
+
     let mut machine = Machine::open(Arc::new(MemoryStore::default())).unwrap();
     for batch in entries.collect::<Vec<_>>().chunks(size) {
         machine.apply(batch.to_vec()).unwrap();
@@ -458,16 +506,20 @@ proptest! {
                 _ => (operator(ROOT), hold(1)),
             }
         }));
+
         let log = |machine: &Machine<MemoryStore>| {
             query::audit_records(machine.store().as_ref(), 0, u64::MAX, usize::MAX).unwrap()
         };
         let before = log(&applied(&commands, 1));
         let has_hold = before.iter().any(|record| record.action == AuditAction::HoldPlace);
+
         commands.push((operator(ROOT), erase("eve", &[person("s-1")])));
         commands.push((node(1), CommandBody::ApplyDueChanges));
         commands.extend(std::iter::repeat_n((node(1), step()), 20));
-        let (single, batched) = (applied(&commands, 1), applied(&commands, size));
+        let single = applied(&commands, 1);
+        let batched = applied(&commands, size);
         prop_assert_eq!(single.store().records(), batched.store().records());
+
         for (old, new) in before.iter().zip(log(&single)) {
             let may_erase = !(has_hold && old.device == Some(device(1)));
             // Her attempts to search for keys are privileged actions, although they were refused.
@@ -491,8 +543,10 @@ fn a_ticket_is_erased_only_if_it_names_the_user() {
             CommandBody::Disclose(Disclose { ticket: name(ticket), ..disclose }),
         );
     }
+
     begin(&mut rig, erase("eve", &[]));
     finish(&mut rig);
+
     let log = verified_log(&rig);
     let is_kept = tickets.map(|ticket| log.iter().any(|record| record.ticket.as_str() == ticket));
     assert_eq!(is_kept, [false, false, true, true, true, true]);

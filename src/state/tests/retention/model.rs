@@ -43,25 +43,36 @@ struct Model {
     deleted: bool,
 }
 
+/// A command, and the number of days that pass before it.
+struct DelayedCommand {
+    days: u64,
+    actor: Actor,
+    body: CommandBody,
+}
+
 impl Model {
-    /// Applies an operation, and returns its commands, each with the days that pass before it.
-    fn apply(&mut self, operation: Operation) -> Vec<(u64, Actor, CommandBody)> {
-        let by_root = |body| vec![(0, operator(ROOT), body)];
+    /// Applies an operation, and returns its commands.
+    fn apply(&mut self, operation: Operation) -> Vec<DelayedCommand> {
+        let at_once = |actor, body| vec![DelayedCommand { days: 0, actor, body }];
+        let by_root = |body| at_once(operator(ROOT), body);
+
         match operation {
             Operation::Retire => {
                 self.retired = true;
                 by_root(mark(1, Transition::Retire))
             }
             Operation::Report => {
-                (self.retired, self.days_left) = (false, None);
-                vec![(0, agent(1), CommandBody::ReportCompliance(report_of(1, Vec::new())))]
+                self.retired = false;
+                self.days_left = None;
+                at_once(agent(1), CommandBody::ReportCompliance(report_of(1, Vec::new())))
             }
             Operation::Disclose => {
                 self.days_left = None;
-                vec![(0, operator(ADA), disclose_of(2, 0, None))]
+                at_once(operator(ADA), disclose_of(2, 0, None))
             }
             Operation::Hold => {
-                (self.hold, self.days_left) = (true, None);
+                self.hold = true;
+                self.days_left = None;
                 by_root(mark(1, Transition::PlaceHold))
             }
             Operation::Delete => {
@@ -79,16 +90,23 @@ impl Model {
         }
     }
 
-    fn count(&mut self, times: u32, days: u64) -> Vec<(u64, Actor, CommandBody)> {
+    fn count(&mut self, times: u32, days: u64) -> Vec<DelayedCommand> {
         self.days_left = self.days_left.map(|left| left.saturating_sub(times));
         self.deleted = self.days_left == Some(0);
+
         let day = [
             (days, RetentionStep::CountDay),
             (0, RetentionStep::CountDay),
             (0, RetentionStep::AdvanceDeletion(device(1))),
         ];
         let steps = (0..times).flat_map(|_| day.clone());
-        steps.map(|(days, step)| (days, node(1), CommandBody::Retention(step))).collect()
+        steps
+            .map(|(days, step)| DelayedCommand {
+                days,
+                actor: node(1),
+                body: CommandBody::Retention(step),
+            })
+            .collect()
     }
 }
 
@@ -99,10 +117,13 @@ proptest! {
     fn a_key_is_deleted_only_after_thirty_undisturbed_counted_days(
         operations in prop::collection::vec(operation(), 1..20),
     ) {
-        let (mut single, mut batched, mut model) = (rig_with_keys(), rig_with_keys(), Model::default());
+        let mut single = rig_with_keys();
+        let mut batched = rig_with_keys();
+        let mut model = Model::default();
         let mut batch = Vec::new();
+
         for operation in operations {
-            for (days, actor, body) in model.apply(operation) {
+            for DelayedCommand { days, actor, body } in model.apply(operation) {
                 if days > 0 {
                     batched.batch(std::mem::take(&mut batch));
                     single.now += days * DAY_MS;
@@ -111,6 +132,7 @@ proptest! {
                 single.run(actor.clone(), body.clone());
                 batch.push((actor, body));
             }
+
             let key = query::key(single.store(), protector(2), KeyVersion::NONE).unwrap();
             prop_assert_eq!(key.is_none(), model.deleted);
             if model.deleted {
@@ -118,6 +140,7 @@ proptest! {
             }
             prop_assert_eq!(single.machine.meta().deletions, u64::from(model.days_left.is_some()));
         }
+
         batched.batch(batch);
         prop_assert_eq!(single.store().records(), batched.store().records());
     }

@@ -146,15 +146,20 @@ impl Model {
         let mut rig = Rig::ready();
         rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
         rig.accept(operator(ROOT), agent_ca(1, 0xca));
+
         rig.accept(operator(ROOT), grant(HELP_DESKS[0], Role::HelpDesk));
         for group in &HELP_DESKS[1..] {
             rig.accept(operator(ROOT), grant_for(group, Role::HelpDesk, &[group]));
         }
+
         let policy = set_policy(0, |parts| {
             parts.dual_control = [group_name(BOARD)].into();
-            (parts.requester_hour, parts.requester_day, parts.cluster_hour) = (999, 9999, 9999);
+            parts.requester_hour = 999;
+            parts.requester_day = 9999;
+            parts.cluster_hour = 9999;
         });
         rig.enact(policy);
+
         Self {
             backup: (rig.fork(), BTreeMap::new()),
             rig,
@@ -175,12 +180,14 @@ impl Model {
             if !is_decision {
                 self.act(*step);
             }
+
             let now = self.ask();
             for (key, people) in now.iter().filter(|_| !is_decision) {
                 self.check(*key, people, *step);
             }
             self.people = now;
         }
+
         self
     }
 
@@ -191,28 +198,30 @@ impl Model {
 
     fn check(&self, key: usize, now: &People, step: Step) {
         let origin = self.keys[key].origin.as_ref().map(|(agent, _)| agent);
+
         // The exception: the key's own device decides who its primary user is.
         for machine in &now.users {
             assert_eq!(Some(*machine), origin.map(|agent| agent.machine), "{step:?}, key {key}");
             assert_eq!(now.help_desks.get("all"), Some(&Access::Direct), "{step:?}, key {key}");
         }
-        for (who, access) in &now.help_desks {
+
+        for (help_desk, access) in &now.help_desks {
             let allowed = match (self.people.get(&key), origin) {
-                (Some(before), _) => before.help_desks.get(who).copied(),
+                (Some(before), _) => before.help_desks.get(help_desk).copied(),
                 // The key is new, or a restore has lost it and its machine has sent it again.
-                (None, Some(agent)) => self.entitlement(agent, who),
+                (None, Some(agent)) => self.entitlement(agent, help_desk),
                 (None, None) => None,
             };
-            assert!(Some(*access) <= allowed, "{step:?} gave {who} {access:?} to key {key}");
+            assert!(Some(*access) <= allowed, "{step:?} gave {help_desk} {access:?} to key {key}");
         }
     }
 
     /// Returns the most access that a member of the help desk may have to a key of this agent.
-    fn entitlement(&self, agent: &Agent, who: &str) -> Option<Access> {
+    fn entitlement(&self, agent: &Agent, help_desk: &str) -> Option<Access> {
         let machine = &self.machines[agent.machine];
-        let is_assigned = self.assigned_to(device(agent.device)).contains(who);
+        let is_assigned = self.assigned_to(device(agent.device)).contains(help_desk);
         let access = if machine.needs_approval { Access::WithApproval } else { Access::Direct };
-        (who == "all" || is_assigned || machine.groups.contains(who)).then_some(access)
+        (help_desk == "all" || is_assigned || machine.groups.contains(help_desk)).then_some(access)
     }
 
     fn assigned_to(&self, id: DeviceId) -> BTreeSet<Group> {
@@ -223,36 +232,52 @@ impl Model {
     fn ask(&self) -> BTreeMap<usize, People> {
         let store = self.rig.store();
         let is_stored = |key: &Key| query::sealed_key(store, key.at).unwrap().is_some();
-        let stored: Vec<_> = self.keys.iter().enumerate().filter(|one| is_stored(one.1)).collect();
+        let stored: Vec<_> =
+            self.keys.iter().enumerate().filter(|(_, key)| is_stored(key)).collect();
         if stored.is_empty() {
             return BTreeMap::new();
         }
-        let CommandBody::Disclose(any) = disclose_of(0, 0, Some("eve")) else { unreachable!() };
-        let questions = || stored.iter().flat_map(|key| HELP_DESKS.map(|who| (*key, who)));
-        let answers = self.rig.fork().batch(questions().flat_map(|((_, Key { at, .. }), who)| {
-            let disclose = Disclose { protector: at.protector, version: at.version, ..any.clone() };
-            let find = CommandBody::FindKeys(FindQuery::Protector(at.protector));
-            [find, CommandBody::Disclose(disclose)].map(|body| (operator(who), body))
-        }));
-        let mut all = BTreeMap::<usize, People>::new();
-        for (((number, _), who), answers) in questions().zip(answers.chunks(2)) {
+
+        let CommandBody::Disclose(template) = disclose_of(0, 0, Some("eve")) else {
+            unreachable!()
+        };
+        let questions =
+            || stored.iter().flat_map(|key| HELP_DESKS.map(|help_desk| (*key, help_desk)));
+        let answers =
+            self.rig.fork().batch(questions().flat_map(|((_, Key { at, .. }), help_desk)| {
+                let disclose =
+                    Disclose { protector: at.protector, version: at.version, ..template.clone() };
+                let find = CommandBody::FindKeys(FindQuery::Protector(at.protector));
+                [find, CommandBody::Disclose(disclose)].map(|body| (operator(help_desk), body))
+            }));
+
+        let mut people = BTreeMap::<usize, People>::new();
+        for (((number, _), help_desk), answers) in questions().zip(answers.chunks(2)) {
             let access = match &answers[1] {
                 Ok(_) => Some(Access::Direct),
                 Err(Rejection::ApprovalRequired) => Some(Access::WithApproval),
                 Err(Rejection::OutsideGroups) => None,
                 Err(other) => panic!("{other}"),
             };
-            let found = matches!(&answers[0], Ok(Accepted::Found { keys, .. }) if !keys.is_empty());
-            assert_eq!(found, access.is_some(), "the search and the disclosure disagree");
-            all.entry(number).or_default().help_desks.extend(access.map(|access| (who, access)));
+
+            let is_found =
+                matches!(&answers[0], Ok(Accepted::Found { keys, .. }) if !keys.is_empty());
+            assert_eq!(is_found, access.is_some(), "the search and the disclosure disagree");
+            people
+                .entry(number)
+                .or_default()
+                .help_desks
+                .extend(access.map(|access| (help_desk, access)));
         }
+
         for machine in 0..self.machines.len() {
             for key in query::self_service_keys(store, &[user_of(machine)], &[], &[]).unwrap() {
-                let number = self.keys.iter().position(|one| one.at.protector == key.protector);
-                all.entry(number.unwrap()).or_default().users.insert(machine);
+                let number = self.keys.iter().position(|known| known.at.protector == key.protector);
+                people.entry(number.unwrap()).or_default().users.insert(machine);
             }
         }
-        all
+
+        people
     }
 
     /// Applies a decision of an administrator. Returns false if the step is none.
@@ -260,28 +285,31 @@ impl Model {
         let add = |device, group| CommandBody::AddToGroup { device, group: group_name(group) };
         let body = match step {
             Step::Import(host) => {
-                let (p, host_name) = (self.next_serial(), name(&format!("pc-{host}")));
-                let key = ImportedKey { host_name, ..imported(imported_id(host), p, p) };
+                let serial = self.next_serial();
+                let host_name = name(&format!("pc-{host}"));
+                let key = ImportedKey { host_name, ..imported(imported_id(host), serial, serial) };
+
                 self.rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
-                let at = KeyRef { protector: protector(p), version: KeyVersion::IMPORTED };
+
+                let at = KeyRef { protector: protector(serial), version: KeyVersion::IMPORTED };
                 self.keys.push(Key { at, origin: None });
                 return true;
             }
-            Step::Merge { host, device: d } => {
+            Step::Merge { host, device: number } => {
                 let groups = self.assigned_to(imported_id(host));
-                self.assigned.entry(device(d)).or_default().extend(groups);
+                self.assigned.entry(device(number)).or_default().extend(groups);
                 CommandBody::MergeDevice {
                     old: imported_id(host),
-                    new: device(d),
+                    new: device(number),
                     automatic: false,
                 }
             }
-            Step::Assign { device: d, group } => {
-                self.assigned.entry(device(d)).or_default().insert(group);
-                if query::is_device_unplaced(self.rig.store(), device(d)).unwrap() {
-                    self.waive_approvals(d);
+            Step::Assign { device: number, group } => {
+                self.assigned.entry(device(number)).or_default().insert(group);
+                if query::is_device_unplaced(self.rig.store(), device(number)).unwrap() {
+                    self.waive_approvals(number);
                 }
-                add(device(d), group)
+                add(device(number), group)
             }
             Step::AssignImported { host, group } => {
                 self.assigned.entry(imported_id(host)).or_default().insert(group);
@@ -298,6 +326,7 @@ impl Model {
                 let machine = &mut self.machines[agent.machine];
                 machine.groups.insert(group);
                 machine.needs_approval &= group == BOARD;
+
                 CommandBody::RegisterDevice(Registration {
                     key_ids: Default::default(),
                     host_name: Default::default(),
@@ -309,6 +338,7 @@ impl Model {
             }
             _ => return false,
         };
+
         if let Ok(Accepted::Held(held)) = self.rig.run(operator(ROOT), body).outcome {
             self.rig.accept(operator(RUTH), CommandBody::ApproveChange(held.id));
         }
@@ -337,8 +367,9 @@ impl Model {
             }
             Step::Escrow { agent, volume } => self.escrow(agent, volume),
             Step::Resend => {
-                let all: Vec<_> = self.keys.iter().filter_map(|key| key.origin.clone()).collect();
-                for (agent, escrow) in all {
+                let origins: Vec<_> =
+                    self.keys.iter().filter_map(|key| key.origin.clone()).collect();
+                for (agent, escrow) in origins {
                     drop(self.send(agent, CommandBody::Escrow(escrow)));
                 }
             }
@@ -353,14 +384,16 @@ impl Model {
                 self.report(agent, 3, volumes.collect());
             }
             Step::ClaimBoot(agent) => self.check_boot_claim(agent),
-            Step::MergeMatch { host, device: d } => {
-                let (old, new) = (imported_id(host), device(d));
+            Step::MergeMatch { host, device: number } => {
+                let old = imported_id(host);
+                let new = device(number);
                 self.rig
                     .run(operator(ROOT), CommandBody::MergeDevice { old, new, automatic: true });
             }
             Step::Wait => self.rig.now += DAY_MS,
             Step::Backup => self.backup = (self.rig.fork(), self.people.clone()),
             Step::Restore => self.restore(),
+
             _ => unreachable!("{step:?} is a decision"),
         }
     }
@@ -369,43 +402,59 @@ impl Model {
     /// the requester could already obtain without an approval.
     fn check_boot_claim(&mut self, agent: usize) {
         let original = self.rig.fork();
-        let needed = |v: u8| VolumeCompliance {
-            boot_order: v.into(),
+        let needed = |number: u8| VolumeCompliance {
+            boot_order: number.into(),
             recovery_keys_complete: false,
-            ..compliance(v, EncryptionState::Encrypted)
+            ..compliance(number, EncryptionState::Encrypted)
         };
         self.report(agent, 3, (1..=4).map(needed).collect());
-        let CommandBody::Disclose(any) = disclose_of(0, 0, Some("eve")) else { unreachable!() };
+
+        let CommandBody::Disclose(template) = disclose_of(0, 0, Some("eve")) else {
+            unreachable!()
+        };
         let machine = |key: &Key| key.origin.as_ref().map(|(agent, _)| agent.machine);
-        for (asked, who) in self.keys.iter().flat_map(|key| HELP_DESKS.map(|who| (key, who))) {
-            let KeyRef { protector, version } = asked.at;
-            let body = CommandBody::Disclose(Disclose { protector, version, ..any.clone() });
-            let outcome = self.rig.run(operator(who), body).outcome;
+        for (requested, help_desk) in
+            self.keys.iter().flat_map(|key| HELP_DESKS.map(|help_desk| (key, help_desk)))
+        {
+            let KeyRef { protector, version } = requested.at;
+            let body = CommandBody::Disclose(Disclose { protector, version, ..template.clone() });
+            let outcome = self.rig.run(operator(help_desk), body).outcome;
+
             let Ok(Accepted::Disclosed { keys, .. }) = outcome else { continue };
             for key in &keys {
-                let n = self.keys.iter().position(|one| one.at.protector == key.protector).unwrap();
-                assert_eq!(self.people[&n].help_desks.get(who), Some(&Access::Direct), "key {n}");
-                assert_eq!(machine(&self.keys[n]), machine(asked), "key {n}");
-                assert!(keys.len() == 1 || machine(asked).is_some(), "key {n} is imported");
+                let n =
+                    self.keys.iter().position(|known| known.at.protector == key.protector).unwrap();
+                assert_eq!(
+                    self.people[&n].help_desks.get(help_desk),
+                    Some(&Access::Direct),
+                    "key {n}"
+                );
+                assert_eq!(machine(&self.keys[n]), machine(requested), "key {n}");
+                assert!(keys.len() == 1 || machine(requested).is_some(), "key {n} is imported");
             }
         }
+
         self.rig = original;
     }
 
     fn restore(&mut self) {
         let now = self.rig.now;
-        (self.rig, self.people) = (self.backup.0.fork(), self.backup.1.clone());
+        self.rig = self.backup.0.fork();
+        self.people = self.backup.1.clone();
         self.rig.now = now;
-        let (details, state_time) = (note("from a backup"), self.rig.machine.meta().time);
+
+        let details = note("from a backup");
+        let state_time = self.rig.machine.meta().time;
         self.rig.accept(operator(ROOT), CommandBody::Restore { details, state_time, devices: 0 });
         self.rig.accept(operator(ROOT), confirm_restore());
     }
 
     fn enrol(&mut self, token: Group, uuid: u8) {
-        let (n, d) = (self.next_serial(), self.machines.len() as u8 + 1);
-        self.rig.accept(operator(ROOT), issue_for(n, group(token, 1)));
-        self.rig.accept(node(1), enrol_on(firmware(uuid), n, d, n));
-        self.add_machine(issued_certificate(n).unwrap(), [token].into(), token == BOARD);
+        let serial = self.next_serial();
+        let device_number = self.machines.len() as u8 + 1;
+        self.rig.accept(operator(ROOT), issue_for(serial, group(token, 1)));
+        self.rig.accept(node(1), enrol_on(firmware(uuid), serial, device_number, serial));
+        self.add_machine(issued_certificate(serial).unwrap(), [token].into(), token == BOARD);
     }
 
     fn add_machine(
@@ -421,28 +470,36 @@ impl Model {
 
     fn renew(&mut self, agent: usize) {
         let Some(old) = self.agent(agent) else { return };
-        let (n, d) = (self.next_serial(), old.device);
-        if self.send(old, renew_of(d, n, n, 0)).is_ok() {
-            let certificate = issued_certificate(n).unwrap();
-            self.agents.push(Agent { machine: old.machine, device: d, certificate });
+
+        let serial = self.next_serial();
+        let device_number = old.device;
+
+        if self.send(old, renew_of(device_number, serial, serial, 0)).is_ok() {
+            let certificate = issued_certificate(serial).unwrap();
+            self.agents.push(Agent { machine: old.machine, device: device_number, certificate });
         }
     }
 
     fn report(&mut self, agent: usize, host: u8, volumes: Vec<VolumeCompliance>) {
         let Some(agent) = self.agent(agent) else { return };
-        let (host_name, users) = (name(&format!("pc-{host}")), vec![user_of(agent.machine)]);
+
+        let host_name = name(&format!("pc-{host}"));
+        let users = vec![user_of(agent.machine)];
         let report = ReportCompliance { host_name, users, ..report_of(agent.device, volumes) };
         self.send(agent, CommandBody::ReportCompliance(report)).unwrap();
     }
 
-    fn escrow(&mut self, agent: usize, v: u8) {
+    fn escrow(&mut self, agent: usize, volume_number: u8) {
         let Some(agent) = self.agent(agent) else { return };
+
         let known = query::device(self.rig.store(), device(agent.device)).unwrap();
-        let newest = known.and_then(|known| known.volume(volume(v))?.key);
-        let (p, expected) = (self.next_serial(), newest.map_or(0, |key| key.version.get()));
-        let escrow = escrow_of(agent.device, v, p, expected, p);
+        let newest = known.and_then(|known| known.volume(volume(volume_number))?.key);
+        let serial = self.next_serial();
+        let expected = newest.map_or(0, |key| key.version.get());
+        let escrow = escrow_of(agent.device, volume_number, serial, expected, serial);
+
         if self.send(agent, CommandBody::Escrow(escrow.clone())).is_ok() {
-            let at = KeyRef { protector: protector(p), version: version(expected + 1) };
+            let at = KeyRef { protector: protector(serial), version: version(expected + 1) };
             self.keys.push(Key { at, origin: Some((agent, escrow)) });
         }
     }

@@ -1,5 +1,6 @@
-//! A model of physical machines and disks. It knows which passwords open which disk, and checks that
-//! no stored copy of one is disclosed without an approval while the disk's machine is restricted.
+//! A model of physical machines and disks. It knows which passwords open which disk, and checks
+//! that no stored copy of one is disclosed without an approval while the disk's machine is
+//! restricted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,10 +93,16 @@ impl World {
             policy.cluster_hour = 9999;
         }));
 
-        let disk = |v| Disk { machine: v % MACHINES, passwords: vec![v], ..Disk::default() };
-        let disks = (1..=DISKS).map(|v| (v, disk(v))).collect();
+        let disk = |number| Disk {
+            machine: number % MACHINES,
+            passwords: vec![number],
+            ..Disk::default()
+        };
+        let disks = (1..=DISKS).map(|number| (number, disk(number))).collect();
         let mut world = Self { rig, machines: BTreeMap::new(), disks, serial: DISKS };
-        (0..MACHINES).for_each(|machine| world.install(machine));
+        for machine in 0..MACHINES {
+            world.install(machine);
+        }
         world
     }
 
@@ -107,52 +114,69 @@ impl World {
 
     fn report(&mut self, machine: u8) {
         let attached = self.disks.iter().filter(|(_, disk)| disk.machine == machine);
-        let volumes = attached.map(|(v, disk)| data_disk(*v, &disk.passwords)).collect();
-        let d = self.machines[&machine].record;
-        let report = ReportCompliance { host_name: name(&host(machine)), ..report_of(d, volumes) };
-        self.rig.accept(agent(d), CommandBody::ReportCompliance(report));
+        let volumes = attached.map(|(number, disk)| data_disk(*number, &disk.passwords)).collect();
+
+        let device_number = self.machines[&machine].record;
+        let report = ReportCompliance {
+            host_name: name(&host(machine)),
+            ..report_of(device_number, volumes)
+        };
+        self.rig.accept(agent(device_number), CommandBody::ReportCompliance(report));
     }
 
-    fn apply(&mut self, v: u8, event: Event) {
-        let disk = self.disks.get_mut(&v).unwrap();
+    fn apply(&mut self, disk_number: u8, event: Event) {
+        let disk = self.disks.get_mut(&disk_number).unwrap();
         let machine = disk.machine;
-        let d = self.machines[&machine].record;
+        let device_number = self.machines[&machine].record;
         let rig = &mut self.rig;
 
         match event {
             Event::Import(named) => {
-                import(rig, key_named(&host(named), v));
-                disk.copies.insert((v, KeyVersion::IMPORTED));
+                import(rig, key_named(&host(named), disk_number));
+                disk.copies.insert((disk_number, KeyVersion::IMPORTED));
             }
             Event::ImportWithoutId => {
-                import(rig, key_named(&format!("HOST-{machine}"), v + DERIVED));
-                disk.copies.insert((v + DERIVED, KeyVersion::IMPORTED));
+                import(rig, key_named(&format!("HOST-{machine}"), disk_number + DERIVED));
+                disk.copies.insert((disk_number + DERIVED, KeyVersion::IMPORTED));
             }
             Event::Correct(named) => {
-                for (p, _) in disk.copies.iter().filter(|copy| copy.1 == KeyVersion::IMPORTED) {
-                    correct(rig, &key_named(&host(named), *p));
+                for (key_id, _) in disk.copies.iter().filter(|copy| copy.1 == KeyVersion::IMPORTED)
+                {
+                    correct(rig, &key_named(&host(named), *key_id));
                 }
             }
             Event::MergeImports(named) => {
                 let old = DeviceId::of_name(&host(named));
-                let merge = CommandBody::MergeDevice { old, new: device(d), automatic: true };
+                let merge =
+                    CommandBody::MergeDevice { old, new: device(device_number), automatic: true };
                 rig.run(operator(ROOT), merge);
             }
             _ if self.machines[&machine].is_lost => {}
             Event::Escrow => {
                 self.serial += 1;
-                let current = record(rig, d).volume(volume(v)).unwrap().key_version();
-                let receipt = rig.escrow(escrow_of(d, v, self.serial, current.get(), 1));
+                let current =
+                    record(rig, device_number).volume(volume(disk_number)).unwrap().key_version();
+                let receipt = rig.escrow(escrow_of(
+                    device_number,
+                    disk_number,
+                    self.serial,
+                    current.get(),
+                    1,
+                ));
+
                 disk.passwords.push(self.serial);
                 disk.copies.insert((self.serial, receipt.version));
                 self.report(machine);
             }
             Event::EscrowForeign => {
-                disk.copies.insert((v, rig.escrow(foreign_copy(d, v, v)).version));
+                disk.copies.insert((
+                    disk_number,
+                    rig.escrow(foreign_copy(device_number, disk_number, disk_number)).version,
+                ));
             }
             Event::MoveTo(target) => {
                 // Only a name connects a key without an id to its disk.
-                let has_ids = disk.copies.iter().all(|(p, _)| *p < DERIVED);
+                let has_ids = disk.copies.iter().all(|(key_id, _)| *key_id < DERIVED);
                 if has_ids && !self.machines[&target].is_lost {
                     disk.machine = target;
                     self.report(machine);
@@ -160,14 +184,21 @@ impl World {
                 }
             }
             Event::Reinstall => {
-                rig.enact(mark(d, Transition::Retire));
+                rig.enact(mark(device_number, Transition::Retire));
                 self.install(machine);
             }
-            Event::Withdraw => report(rig, d, vec![data_disk(v, &[])]),
+            Event::Withdraw => report(rig, device_number, vec![data_disk(disk_number, &[])]),
             Event::DualControl | Event::Lose => {
                 let is_lost = matches!(event, Event::Lose);
-                rig.enact(if is_lost { lose(device(d)) } else { add_to_group(d, "vip") });
-                self.machines.insert(machine, Computer { record: d, is_restricted: true, is_lost });
+                rig.enact(if is_lost {
+                    lose(device(device_number))
+                } else {
+                    add_to_group(device_number, "vip")
+                });
+                self.machines.insert(
+                    machine,
+                    Computer { record: device_number, is_restricted: true, is_lost },
+                );
             }
         }
     }
@@ -178,10 +209,11 @@ impl World {
         for disk in
             self.disks.values_mut().filter(|disk| is_any_restricted || disk.disclosures.is_empty())
         {
-            for (p, version) in &disk.copies {
-                let applied = self.rig.run(operator(ADA), disclose_of(*p, version.get(), None));
+            for (key_id, version) in &disk.copies {
+                let applied =
+                    self.rig.run(operator(ADA), disclose_of(*key_id, version.get(), None));
                 if self.machines[&disk.machine].is_restricted || applied.outcome.is_err() {
-                    assert_eq!(applied.outcome, Err(Rejection::ApprovalRequired), "key {p}");
+                    assert_eq!(applied.outcome, Err(Rejection::ApprovalRequired), "key {key_id}");
                 } else {
                     disk.disclosures.insert(applied.audit.sequence);
                 }

@@ -43,6 +43,7 @@ fn event() -> impl Strategy<Value = Event> {
         Just(ProtectorKind::Luks2RecoveryKey),
         Just(ProtectorKind::SnapdRecoveryKey),
     ];
+
     (step, DEVICES, VOLUMES, kind).prop_map(|(step, device, volume, kind)| Event {
         step,
         device,
@@ -58,7 +59,7 @@ fn apply(rig: &mut Rig, event: Event, key_id: u8) {
         Step::Escrow { by_operator } => {
             let record = record(rig, event.device);
             let version =
-                record.volume(volume(event.volume)).map_or(0, |it| it.key_version().get());
+                record.volume(volume(event.volume)).map_or(0, |known| known.key_version().get());
             let escrow = escrow_of(event.device, event.volume, key_id, version, key_id);
             let author = if by_operator { operator(MIA) } else { agent(event.device) };
 

@@ -2,13 +2,16 @@
 
 use super::*;
 
-pub(super) fn data_disk(v: u8, keys: &[u8]) -> VolumeCompliance {
+pub(super) fn data_disk(volume_number: u8, keys: &[u8]) -> VolumeCompliance {
     let recovery_keys = keys.iter().copied().map(protector).collect();
-    VolumeCompliance { recovery_keys, ..compliance(v, EncryptionState::Encrypted) }
+    VolumeCompliance { recovery_keys, ..compliance(volume_number, EncryptionState::Encrypted) }
 }
 
-pub(super) fn key_named(host: &str, p: u8) -> ImportedKey {
-    ImportedKey { host_name: name(host), ..imported(DeviceId::of_name(host), p, p) }
+pub(super) fn key_named(host: &str, key_number: u8) -> ImportedKey {
+    ImportedKey {
+        host_name: name(host),
+        ..imported(DeviceId::of_name(host), key_number, key_number)
+    }
 }
 
 pub(super) fn import(rig: &mut Rig, key: ImportedKey) {
@@ -26,8 +29,14 @@ pub(super) fn lose(device: DeviceId) -> CommandBody {
     CommandBody::ChangeDeviceState(change)
 }
 
-pub(super) fn foreign_copy(d: u8, v: u8, p: u8) -> Escrow {
-    escrow_of(d, v, p, KeyVersion::before_foreign(d.into()).get(), p)
+pub(super) fn foreign_copy(device_number: u8, volume_number: u8, key_number: u8) -> Escrow {
+    escrow_of(
+        device_number,
+        volume_number,
+        key_number,
+        KeyVersion::before_foreign(device_number.into()).get(),
+        key_number,
+    )
 }
 
 pub(super) fn evidence(rig: &Rig, id: DeviceId) -> query::DeviceEvidence {
@@ -38,8 +47,8 @@ fn end_claim(claimant: u8, owner: Option<u8>) -> CommandBody {
     CommandBody::EndClaim { claimant: device(claimant), device: owner.map(device) }
 }
 
-fn delete(d: u8) -> CommandBody {
-    CommandBody::DeleteDevice { device: device(d), reason: name("scrapped") }
+fn delete(device_number: u8) -> CommandBody {
+    CommandBody::DeleteDevice { device: device(device_number), reason: name("scrapped") }
 }
 
 fn has_self_service(rig: &Rig) -> bool {
@@ -63,7 +72,7 @@ fn reinstalled() -> Rig {
 fn old_record_does_not_bypass_a_restriction_of_the_reinstalled_machine() {
     for restriction in [mark(2, Transition::MarkLost), add_to_group(2, "vip")] {
         let mut rig = reinstalled();
-        rig.enact(set_policy(0, |all| all.dual_control = [group_name("vip")].into()));
+        rig.enact(set_policy(0, |policy| policy.dual_control = [group_name("vip")].into()));
         rig.enact(mark(1, Transition::Retire));
         assert!(has_self_service(&rig) && !needs_approval(&mut rig, 1));
 
@@ -102,6 +111,7 @@ fn false_claim_gives_no_access_is_shown_and_is_ended_by_two_administrators() {
 
         assert_pending(&mut rig, end_claim(2, owner));
         assert!(needs_approval(&mut rig, 1));
+
         approve_last(&mut rig);
         assert!(has_self_service(&rig));
         assert_eq!(rig.agree(end_claim(2, owner)), Accepted::Done { changed: false });
@@ -116,9 +126,10 @@ fn false_claim_gives_no_access_is_shown_and_is_ended_by_two_administrators() {
 fn ended_claim_stays_ended_and_does_not_count_towards_the_limit() {
     let mut rig = with_vip();
     rig.escrow(escrow_of(2, 2, 2, 0, 2));
-    for d in 10..75 {
+
+    for device_number in 10..75 {
         assert!(!restrictions(&rig, 2).truncated);
-        report(&mut rig, d, vec![data_disk(d, &[2])]);
+        report(&mut rig, device_number, vec![data_disk(device_number, &[2])]);
     }
     assert!(needs_approval(&mut rig, 2));
 
@@ -134,11 +145,13 @@ fn first_1024_claims_of_a_device_are_kept() {
     for (earlier, is_kept) in [(1022, true), (1023, false)] {
         let mut rig = with_vip();
         rig.escrow(escrow_of(2, 2, 2, 0, 2));
+
         let ids: Vec<_> = (1..=earlier).map(uuid::Uuid::from_u128).map(ProtectorId::new).collect();
         for chunk in ids.chunks(32).chain([&[protector(2)][..], &[]]) {
             let recovery_keys = chunk.iter().copied().collect();
             report(&mut rig, 1, vec![VolumeCompliance { recovery_keys, ..data_disk(1, &[]) }]);
         }
+
         assert_eq!(needs_approval(&mut rig, 2), is_kept);
     }
 }
@@ -162,6 +175,7 @@ fn registered_claims_do_not_count_towards_the_limit() {
 fn search_for_held_keys_reports_that_it_has_reached_its_limit() {
     let rig = reinstalled();
     let search = |limit| query::held_keys(rig.store(), &[record(&rig, 2)], limit).unwrap();
+
     assert!(search(1).is_incomplete);
     assert!(!search(limits::MAX_HELD_KEYS).is_incomplete);
 }
@@ -203,9 +217,9 @@ fn disclosed_import_is_replaced_on_the_volume_that_reports_it_without_a_merge() 
     for is_reported_first in [true, false] {
         let mut rig = Rig::ready();
         import(&mut rig, key_named("pc-2", 9));
-        for d in [1, 2] {
-            rig.escrow(escrow_of(d, d, d, 0, d));
-            report(&mut rig, d, vec![data_disk(d, &[d])]);
+        for number in [1, 2] {
+            rig.escrow(escrow_of(number, number, number, 0, number));
+            report(&mut rig, number, vec![data_disk(number, &[number])]);
         }
 
         if is_reported_first {
@@ -324,6 +338,7 @@ fn unreportable_key_is_not_deleted_until_its_volume_has_another() {
 
     let delete = CommandBody::DeleteDevice { device: old, reason: name("scrapped") };
     assert_eq!(rig.refuse(operator(ROOT), delete.clone()), Rejection::DeletionKeyInUse(device(2)));
+
     rig.escrow(escrow_of(2, 5, 2, 0, 2));
     rig.accept(operator(ROOT), delete);
 }
@@ -413,9 +428,9 @@ fn registered_name_restricts_a_later_import_and_a_mark_lists_merged_imports() {
     assert_eq!(rig.last_audit().details.all(Detail::KeyIds), [protector(1).to_string()]);
 }
 
-fn registration(d: u8) -> Registration {
+fn registration(device_number: u8) -> Registration {
     Registration {
-        device: device(d),
+        device: device(device_number),
         group: None,
         certificate: None,
         firmware_uuid: None,
@@ -448,8 +463,8 @@ fn reinstallation_whose_reports_a_restore_has_lost_holds_the_earlier_keys_until_
 fn holder_without_key_ids_is_not_hidden_by_many_devices_with_its_volume() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
-    for d in 10..80 {
-        report(&mut rig, d, vec![data_disk(1, &[])]);
+    for device_number in 10..80 {
+        report(&mut rig, device_number, vec![data_disk(1, &[])]);
     }
     let locked = VolumeCompliance { recovery_keys_complete: false, ..data_disk(1, &[]) };
     report(&mut rig, 200, vec![locked]);
@@ -471,8 +486,9 @@ fn key_of_a_lost_holder_is_kept_until_that_device_is_retired() {
 }
 
 /// Marks device 2 as lost, after it has reported a volume whose key ids it cannot list.
-fn lose_with_locked_disk(rig: &mut Rig, v: u8) {
-    let locked = VolumeCompliance { recovery_keys_complete: false, ..data_disk(v, &[]) };
+fn lose_with_locked_disk(rig: &mut Rig, volume_number: u8) {
+    let locked =
+        VolumeCompliance { recovery_keys_complete: false, ..data_disk(volume_number, &[]) };
     report(rig, 2, vec![locked]);
     rig.enact(lose(device(2)));
 }
@@ -522,7 +538,8 @@ fn false_copy_of_a_foreign_key_does_not_reveal_the_requester() {
     }
 }
 
-/// Asserts that the evidence of device 2 and the record of its mark name key 9, as its restrictions do.
+/// Asserts that the evidence of device 2 and the record of its mark name key 9, as its restrictions
+/// do.
 fn assert_lost_device_holds_key_9(rig: &mut Rig) {
     assert_eq!(rig.last_audit().details.all(Detail::KeyIds), [protector(9).to_string()]);
     assert_eq!(evidence(rig, device(2)).disclosures.len(), 1);
@@ -567,9 +584,9 @@ fn import_stays_with_the_first_8_volumes_on_which_it_was_reported() {
         report(&mut rig, 1, Vec::new());
         rig.enact(CommandBody::MergeDevice { old: key.device, new: device(1), automatic: false });
 
-        for v in 1..=10 {
-            report(&mut rig, 1, vec![data_disk(v, &[99])]);
-            report(&mut rig, 1, vec![data_disk(v, &[])]);
+        for volume_number in 1..=10 {
+            report(&mut rig, 1, vec![data_disk(volume_number, &[99])]);
+            report(&mut rig, 1, vec![data_disk(volume_number, &[])]);
         }
         lose_with_locked_disk(&mut rig, lost_volume);
         assert_eq!(needs_approval(&mut rig, 99), is_kept);

@@ -1,14 +1,16 @@
-//! Tests that an imported record restricts the keys that are stored for its disk under other records.
+//! Tests that an imported record restricts the keys that are stored for its disk under other
+//! records.
 
 use super::holders::{correct, data_disk, evidence, foreign_copy, import, key_named, lose};
 use super::*;
 
-/// Returns key 9 of the computer `host`, imported with volume `v` if there is one.
-fn key_9(host: &str, v: Option<u8>) -> ImportedKey {
-    ImportedKey { source_volume: v.map(volume), ..key_named(host, 9) }
+/// Returns key 9 of the computer `host`, imported with the volume if there is one.
+fn key_9(host: &str, volume_number: Option<u8>) -> ImportedKey {
+    ImportedKey { source_volume: volume_number.map(volume), ..key_named(host, 9) }
 }
 
-/// Lets device 1, which is named pc-1, escrow key 1 for volume 1 and report `listed` on that volume.
+/// Lets device 1, which is named pc-1, escrow key 1 for volume 1 and report `listed` on that
+/// volume.
 fn enrol(rig: &mut Rig, listed: &[u8]) {
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     report(rig, 1, vec![data_disk(1, listed)]);
@@ -22,6 +24,7 @@ fn imported_record_restricts_the_agents_key_without_a_merge() {
         listed: &'static [u8],
         is_restricted: bool,
     }
+
     let cases = [
         Case { host: "old", source_volume: Some(1), listed: &[1], is_restricted: true },
         Case { host: "old", source_volume: Some(7), listed: &[1, 9], is_restricted: true },

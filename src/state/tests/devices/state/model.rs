@@ -20,6 +20,14 @@ enum Operation {
     Disclose,
 }
 
+/// A change that waits for a second administrator.
+#[derive(Debug)]
+struct Proposal {
+    number: u64,
+    transition: Transition,
+    day: u32,
+}
+
 #[derive(Debug, Default)]
 struct Model {
     day: u32,
@@ -28,8 +36,7 @@ struct Model {
     lost: bool,
     hold: bool,
     proposals: u64,
-    /// The number, the transition and the day of each pending change.
-    pending: Vec<(u64, Transition, u32)>,
+    pending: Vec<Proposal>,
 }
 
 impl Model {
@@ -45,7 +52,9 @@ impl Model {
     }
 
     fn apply(&mut self, operation: Operation) -> Result<(), &'static str> {
-        let (newest, today) = (self.proposals, self.day);
+        let newest = self.proposals;
+        let today = self.day;
+
         match operation {
             Operation::Change(Retire) if self.retired => return Err("ALREADY_RETIRED"),
             Operation::Change(MarkLost) if self.lost => return Err("ALREADY_LOST"),
@@ -56,23 +65,33 @@ impl Model {
             Operation::Change(MarkLost) => self.lost = true,
             Operation::Change(PlaceHold) => self.hold = true,
             Operation::Change(lifting) => {
-                if self.pending.iter().all(|change| change.1 != lifting) {
+                if self.pending.iter().all(|change| change.transition != lifting) {
                     self.proposals += 1;
-                    self.pending.push((self.proposals, lifting, today));
+                    self.pending.push(Proposal {
+                        number: self.proposals,
+                        transition: lifting,
+                        day: today,
+                    });
                 }
             }
             Operation::Approve
-                if self.pending.iter().all(|change| change.0 != newest || change.2 < today) =>
+                if self
+                    .pending
+                    .iter()
+                    .all(|change| change.number != newest || change.day < today) =>
             {
                 return Err("UNKNOWN_CHANGE");
             }
             Operation::Approve => self.release(newest),
-            Operation::ApplyDue => self.pending.retain(|change| change.2 == today),
+            Operation::ApplyDue => self.pending.retain(|change| change.day == today),
             Operation::RetireSilent => {
                 self.retired |= today - self.last_contact >= RETIRE_AFTER_DAYS;
             }
             Operation::CheckIn if self.lost => return Err("CERTIFICATE_DENIED"),
-            Operation::CheckIn => (self.retired, self.last_contact) = (false, today),
+            Operation::CheckIn => {
+                self.retired = false;
+                self.last_contact = today;
+            }
             Operation::Disclose if self.lost => return Err("APPROVAL_REQUIRED"),
             Operation::Disclose => {}
         }
@@ -80,7 +99,9 @@ impl Model {
     }
 
     fn release(&mut self, number: u64) {
-        for (_, transition, _) in self.pending.extract_if(.., |one| one.0 == number) {
+        for Proposal { transition, .. } in
+            self.pending.extract_if(.., |change| change.number == number)
+        {
             self.lost &= transition != MarkFound;
             self.hold &= transition != LiftHold;
         }
@@ -89,6 +110,7 @@ impl Model {
 
 fn operation() -> impl Strategy<Value = Operation> {
     use Operation::*;
+
     let changes = [Retire, MarkLost, MarkFound, PlaceHold, LiftHold].map(Change);
     let others = [Approve, ApplyDue, RetireSilent, CheckIn, Disclose];
     prop::sample::select([changes, others].concat())
@@ -102,12 +124,15 @@ proptest! {
     fn states_follow_the_model_however_the_log_is_batched(
         days in prop::collection::vec(prop::collection::vec(operation(), 0..5), 1..20),
     ) {
-        let (mut single, mut batched, mut model) = (rig(), rig(), Model::default());
-        model.proposals = single.machine.meta().changes_proposed;
+        let mut single = rig();
+        let mut batched = rig();
+        let proposals = single.machine.meta().changes_proposed;
+        let mut model = Model { proposals, ..Model::default() };
         for rig in [&mut single, &mut batched] {
             let period = format!("device.retire_after_days={RETIRE_AFTER_DAYS}");
             rig.accept(operator(ROOT), crate::tests::cluster::settings::edit(&period));
         }
+
         for operations in days {
             let mut commands = Vec::new();
             for operation in operations {
@@ -116,15 +141,18 @@ proptest! {
                 let outcome = single.run(actor, body).outcome;
                 let outcome = outcome.map(drop).map_err(|rejection| rejection.reason());
                 prop_assert_eq!(outcome, model.apply(operation), "{:?}", operation);
+
                 let Device { retired, lost, hold, .. } = record(&single, 1);
                 let marks = [retired, lost, hold].map(|mark| mark.is_some());
                 prop_assert_eq!(marks, [model.retired, model.lost, model.hold]);
             }
+
             batched.batch(commands);
             single.now += u64::from(STEP_DAYS) * DAY_MS;
             batched.now += u64::from(STEP_DAYS) * DAY_MS;
             model.day += STEP_DAYS;
         }
+
         prop_assert_eq!(single.store().records(), batched.store().records());
     }
 }

@@ -43,32 +43,32 @@ impl Model {
         &main.into_iter().find(|people| !people.is_empty()).unwrap_or_default() - &self.removed
     }
 
-    fn keys_of(&self, who: usize) -> Vec<ProtectorId> {
-        let all = (self.first_key[who].max(1)..=self.keys).rev().map(protector);
-        all.filter(|_| self.entitled().contains(&who)).take(20).collect()
+    fn keys_of(&self, person: usize) -> Vec<ProtectorId> {
+        let keys = (self.first_key[person].max(1)..=self.keys).rev().map(protector);
+        keys.filter(|_| self.entitled().contains(&person)).take(20).collect()
     }
 
-    fn count(&self, who: usize, window: usize) -> usize {
-        self.days.iter().rev().take(window).filter(|day| day.contains(&who)).count()
+    fn count(&self, person: usize, window: usize) -> usize {
+        self.days.iter().rev().take(window).filter(|day| day.contains(&person)).count()
     }
 
-    fn knows(&self, who: usize) -> bool {
+    fn knows(&self, person: usize) -> bool {
         let sets = [&self.configured, &self.assigned, &self.removed];
-        sets.into_iter().chain(&self.days).any(|set| set.contains(&who))
+        sets.into_iter().chain(&self.days).any(|set| set.contains(&person))
     }
 
     fn is_shared(&self) -> bool {
         self.has_had_self_service
             || !self.removed.is_empty()
-            || (0..PEOPLE).filter(|who| self.knows(*who)).count() > 1
+            || (0..PEOPLE).filter(|person| self.knows(*person)).count() > 1
     }
 
-    fn qualifies(&self, who: usize) -> bool {
-        let days = self.count(who, 30);
+    fn qualifies(&self, person: usize) -> bool {
+        let days = self.count(person, 30);
         days >= if self.is_shared() { 10 } else { 3 }
-            && (0..PEOPLE).all(|other| other == who || days >= 2 * self.count(other, 30))
-            && self.primary != Some(who)
-            && !self.removed.contains(&who)
+            && (0..PEOPLE).all(|other| other == person || days >= 2 * self.count(other, 30))
+            && self.primary != Some(person)
+            && !self.removed.contains(&person)
             && self.configured.is_empty()
             && self.assigned.is_empty()
     }
@@ -83,52 +83,63 @@ impl Model {
                 }
             }
             Step::Configure(people) => self.report(rig, people, &BTreeSet::new()),
-            Step::Assign(who) => {
-                let body = assign(&format!("p{who}@corp.example"));
-                if self.assigned.insert(who) | self.removed.remove(&who) {
+            Step::Assign(person) => {
+                let body = assign(&format!("p{person}@corp.example"));
+                if self.assigned.insert(person) | self.removed.remove(&person) {
                     approve(rig, body);
                 } else {
                     assert_eq!(rig.accept(operator(ROOT), body), Accepted::Done { changed: false });
                 }
-                self.first_key[who] = 0;
+                self.first_key[person] = 0;
             }
-            Step::Remove(who) => {
-                let outcome = rig.run(operator(ROOT), remove(&format!("corp\\P{who}"))).outcome;
-                assert_eq!(outcome.is_ok(), self.knows(who), "{outcome:?}");
+            Step::Remove(person) => {
+                let outcome = rig.run(operator(ROOT), remove(&format!("corp\\P{person}"))).outcome;
+                assert_eq!(outcome.is_ok(), self.knows(person), "{outcome:?}");
                 if outcome.is_ok() {
-                    self.removed.insert(who);
+                    self.removed.insert(person);
                 }
             }
         }
     }
 
     fn report(&mut self, rig: &mut Rig, configured: BTreeSet<usize>, active: &BTreeSet<usize>) {
-        let (before, primary, today) = (self.entitled(), self.primary, self.days.len());
+        let before = self.entitled();
+        let primary = self.primary;
+        let today = self.days.len();
+
         self.configured = configured;
-        self.announced = self.announced.filter(|(who, _)| self.qualifies(*who));
-        if let Some((who, _)) = self.announced.take_if(|(_, day)| *day <= today) {
-            self.primary = Some(who);
+        self.announced = self.announced.filter(|(person, _)| self.qualifies(*person));
+        if let Some((person, _)) = self.announced.take_if(|(_, day)| *day <= today) {
+            self.primary = Some(person);
         } else if self.announced.is_none() {
             let due = today + if self.is_shared() { 7 } else { 1 };
-            self.announced = active.iter().find(|who| self.qualifies(**who)).map(|who| (*who, due));
+            self.announced =
+                active.iter().find(|person| self.qualifies(**person)).map(|person| (*person, due));
         }
+
         let mut added = &self.entitled() - &before;
         if self.primary != primary && !self.is_shared() {
             added.clear();
         }
         self.has_had_self_service |= !self.entitled().is_empty();
 
-        let names: Vec<_> = self.configured.iter().map(|who| format!("CORP\\p{who}")).collect();
+        let names: Vec<_> =
+            self.configured.iter().map(|person| format!("CORP\\p{person}")).collect();
         let names: Vec<_> = names.iter().map(String::as_str).collect();
-        let total = |who| u32::try_from(self.count(who, usize::MAX)).unwrap();
-        let logins = active.iter().map(|who| login(&format!("CORP\\p{who}"), 1, total(*who)));
+        let total = |person| u32::try_from(self.count(person, usize::MAX)).unwrap();
+        let logins =
+            active.iter().map(|person| login(&format!("CORP\\p{person}"), 1, total(*person)));
+
         let response = rig.accept(agent(1), report_with(1, &names, logins.collect()));
         let Accepted::Reported { rotation_due, .. } = response else { panic!("{response:?}") };
         assert_eq!(rotation_due.is_empty(), added.is_empty());
+
         if !added.is_empty() {
             self.keys += 1;
             rig.escrow(escrow_of(1, 1, self.keys, u32::from(self.keys) - 1, self.keys));
-            added.into_iter().for_each(|who| self.first_key[who] = self.keys);
+            for person in added {
+                self.first_key[person] = self.keys;
+            }
         }
     }
 }
@@ -136,7 +147,7 @@ impl Model {
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let people = |most| prop::collection::btree_set(0..PEOPLE, 0..=most);
     let step = prop_oneof![
-        12 => (0..PEOPLE, 1..30_u32).prop_map(|(who, days)| Step::Work([who].into(), days)),
+        12 => (0..PEOPLE, 1..30_u32).prop_map(|(person, days)| Step::Work([person].into(), days)),
         4 => (people(2), 1..20_u32).prop_map(|(people, days)| Step::Work(people, days)),
         2 => people(2).prop_map(Step::Configure),
         2 => people(0).prop_map(Step::Configure),
@@ -151,12 +162,14 @@ proptest! {
 
     #[test]
     fn self_service_follows_the_model(steps in steps()) {
-        let (mut rig, mut model) = (rig(), Model { keys: 1, ..Model::default() });
+        let mut rig = rig();
+        let mut model = Model { keys: 1, ..Model::default() };
+
         for step in steps {
             model.run(&mut rig, step);
-            for who in 0..PEOPLE {
-                let found = own_keys(&rig, &format!("CORP\\p{who}"), &["CORP"]);
-                prop_assert_eq!(found, model.keys_of(who));
+            for person in 0..PEOPLE {
+                let keys = own_keys(&rig, &format!("CORP\\p{person}"), &["CORP"]);
+                prop_assert_eq!(keys, model.keys_of(person));
             }
         }
     }

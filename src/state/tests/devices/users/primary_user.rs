@@ -55,29 +55,37 @@ impl Laptop {
     fn work(&mut self, days: u32, accounts: &[&'static str]) {
         for _ in 0..days {
             self.pass(DAY_MS);
-            accounts.iter().for_each(|account| drop(self.claim(account, 1)));
+            for account in accounts {
+                self.claim(account, 1);
+            }
         }
     }
 
     /// Returns the events of the primary user since the last call.
     fn events(&mut self) -> Vec<(AuditCode, String)> {
-        let all = query::audit_records(self.rig.store(), self.audited + 1, u64::MAX, 999).unwrap();
+        let records =
+            query::audit_records(self.rig.store(), self.audited + 1, u64::MAX, 999).unwrap();
         self.audited = self.rig.last_audit().sequence;
-        let own = all.into_iter().filter(|record| record.action == AuditAction::PrimaryUser);
-        own.map(|one| (one.details.code(Detail::Event).unwrap(), one.user.unwrap().to_string()))
+
+        let events = records.into_iter().filter(|record| record.action == AuditAction::PrimaryUser);
+        events
+            .map(|record| {
+                (record.details.code(Detail::Event).unwrap(), record.user.unwrap().to_string())
+            })
             .collect()
     }
 
     #[track_caller]
     fn expect(&mut self, events: &[(AuditCode, &str)]) {
-        let events: Vec<_> = events.iter().map(|(code, who)| (*code, (*who).to_owned())).collect();
+        let events: Vec<_> =
+            events.iter().map(|(code, account)| (*code, (*account).to_owned())).collect();
         assert_eq!(self.events(), events);
     }
 
     fn days(&self, account: &str) -> u32 {
-        let all = query::device_users(self.rig.store(), device(1), &[], &[], at(self.rig.now));
-        let mut users = all.unwrap().unwrap().into_iter();
-        users.find(|one| one.entry.user.to_string() == account).unwrap().active_days
+        let listed = query::device_users(self.rig.store(), device(1), &[], &[], at(self.rig.now));
+        let mut users = listed.unwrap().unwrap().into_iter();
+        users.find(|user| user.entry.user.to_string() == account).unwrap().active_days
     }
 
     fn pending(&self) -> Vec<query::PrimaryUserChange> {
@@ -98,12 +106,15 @@ fn only_user_needs_three_days_and_one_of_delay_and_gets_the_existing_key() {
     let mut laptop = Laptop::new();
     laptop.work(2, &[IVAN]);
     laptop.expect(&[]);
+
     laptop.work(1, &[IVAN]);
     laptop.expect(&[(PrimaryUserAnnounced, IVAN)]);
+
     laptop.pass(DAY_MS - 1);
     let waiting = laptop.claim(IVAN, 0);
     assert!(matches!(waiting, Accepted::Reported { digest: None, .. }), "no check-in may follow");
     assert_eq!(laptop.keys(IVAN), []);
+
     laptop.pass(1);
     assert!(matches!(laptop.claim(IVAN, 0), Accepted::Reported { digest: Some(_), .. }));
     laptop.expect(&[(PrimaryUserBegan, IVAN)]);
@@ -117,6 +128,7 @@ fn shared_device_without_a_clear_lead_has_no_primary_user() {
     laptop.work(10, &[IVAN, EVE]);
     laptop.work(9, &[EVE]);
     laptop.expect(&[]);
+
     laptop.work(1, &[EVE]);
     laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserNotice, IVAN)]);
 }
@@ -127,11 +139,14 @@ fn first_primary_user_gets_the_longer_rule_if_the_device_knows_another_user() {
     laptop.claim(IVAN, 0);
     laptop.work(9, &[EVE]);
     laptop.expect(&[]);
+
     laptop.work(7, &[EVE]);
     laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserNotice, IVAN)]);
+
     laptop.work(1, &[EVE]);
     laptop.expect(&[(PrimaryUserBegan, EVE)]);
     assert!(laptop.is_rotation_due() && laptop.keys(EVE).is_empty());
+
     laptop.rig.escrow(escrow_of(1, 1, 2, 1, 2));
     assert_eq!(laptop.keys(EVE), [protector(2)]);
 }
@@ -143,6 +158,7 @@ fn login_of_another_user_withdraws_an_announcement_under_the_shorter_rule() {
     laptop.claim(EVE, 12);
     laptop.claim(IVAN, 0);
     laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserWithdrawn, EVE)]);
+
     laptop.work(7, &[EVE]);
     laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserNotice, IVAN)]);
 }
@@ -151,9 +167,11 @@ fn login_of_another_user_withdraws_an_announcement_under_the_shorter_rule() {
 fn owner_keeps_self_service_during_a_long_absence_and_occasional_use_by_a_colleague() {
     let mut laptop = Laptop::of_ivan();
     assert_eq!(laptop.days(IVAN), 20);
+
     laptop.claim(EVE, 0);
     laptop.pass(200 * DAY_MS);
     laptop.work(9, &[EVE]);
+
     laptop.expect(&[]);
     assert_eq!([laptop.days(IVAN), laptop.days(EVE)], [0, 9]);
     assert_eq!([laptop.keys(IVAN), laptop.keys(EVE)], [vec![protector(1)], vec![]]);
@@ -164,11 +182,15 @@ fn replacement_is_announced_and_delayed_and_gives_only_the_rotated_key() {
     let mut laptop = Laptop::of_ivan();
     laptop.work(19, &[EVE]);
     laptop.expect(&[]);
+
     laptop.work(1, &[EVE]);
     laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserEnding, IVAN)]);
-    let (user, replaced) = (user("eve"), Some(user("ivan")));
+
+    let replaced = Some(user("ivan"));
+    let user = user("eve");
     let due_at = at(laptop.rig.now + 7 * DAY_MS);
     assert_eq!(laptop.pending(), [query::PrimaryUserChange { user, replaced, due_at }]);
+
     laptop.work(6, &[EVE]);
     assert_eq!([laptop.keys(IVAN), laptop.keys(EVE)], [vec![protector(1)], vec![]]);
     assert!(!laptop.is_rotation_due());
@@ -177,8 +199,10 @@ fn replacement_is_announced_and_delayed_and_gives_only_the_rotated_key() {
     laptop.expect(&[(PrimaryUserBegan, EVE), (PrimaryUserEnded, IVAN)]);
     assert!(laptop.is_rotation_due() && laptop.pending().is_empty());
     assert_eq!(laptop.keys(EVE), []);
+
     laptop.rig.escrow(escrow_of(1, 1, 2, 1, 2));
     assert_eq!([laptop.keys(IVAN), laptop.keys(EVE)], [vec![], vec![protector(2)]]);
+
     let old = crate::tests::recovery::self_service::self_service_request(1, "eve", &[]);
     let refused = send_with_roles(&mut laptop.rig, person("eve"), &[], 1, old);
     assert_eq!(refused, Err(Rejection::UnknownKey));
@@ -191,13 +215,16 @@ fn announced_change_ends_if_the_owner_returns_or_an_administrator_intervenes() {
         |laptop| drop(laptop.rig.accept(operator(ROOT), remove(EVE))),
         |laptop| approve(&mut laptop.rig, assign(IVAN)),
     ];
+
     for intervene in interventions {
         let mut laptop = Laptop::of_ivan();
         laptop.pass(40 * DAY_MS);
         laptop.work(10, &[EVE]);
         laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserEnding, IVAN)]);
+
         intervene(&mut laptop);
         assert_eq!(laptop.pending(), []);
+
         laptop.work(10, &[IVAN]);
         laptop.expect(&[(PrimaryUserWithdrawn, EVE)]);
         assert_eq!([laptop.keys(IVAN), laptop.keys(EVE)], [vec![protector(1)], vec![]]);
@@ -211,6 +238,7 @@ fn device_gains_no_more_days_than_have_passed_but_keeps_those_that_it_was_offlin
         laptop.claim(EVE, 1000);
     }
     assert_eq!(laptop.days(EVE), 1);
+
     laptop.pass(21 * DAY_MS);
     laptop.claim(IVAN, 15);
     assert_eq!([laptop.days(IVAN), laptop.days(EVE)], [9 + 15, 2]);
@@ -221,10 +249,12 @@ fn device_gains_no_more_days_than_have_passed_but_keeps_those_that_it_was_offlin
 fn wrong_clock_of_the_servers_adds_no_day_and_shortens_no_delay() {
     let mut laptop = Laptop::new();
     laptop.work(3, &[IVAN]);
+
     for _ in 0..40 {
         laptop.rig.now += DAY_MS;
         laptop.claim(IVAN, 1);
     }
+
     laptop.expect(&[(PrimaryUserAnnounced, IVAN)]);
     assert_eq!((laptop.days(IVAN), laptop.keys(IVAN)), (3, vec![]));
 }
@@ -244,10 +274,13 @@ fn recent_or_configured_user_whom_the_device_adds_gets_only_the_rotated_key() {
             assert!(!laptop.is_rotation_due(), "a login without an active day changes nothing");
             laptop.claim(EVE, 1);
         }
+
         assert!(laptop.is_rotation_due() && laptop.keys(EVE).is_empty());
+
         laptop.rig.escrow(escrow_of(1, 1, 2, 1, 2));
         assert_eq!(laptop.keys(EVE), [protector(2)]);
         assert_eq!(laptop.keys(IVAN), [protector(2), protector(1)]);
+
         approve(&mut laptop.rig, assign(EVE));
         assert_eq!(laptop.keys(EVE), [protector(2), protector(1)]);
     }

@@ -2,22 +2,25 @@
 
 use super::*;
 
-/// Sends a command of device `d` with a certificate.
-fn send(rig: &mut Rig, (d, certificate): (u8, u8), body: CommandBody) {
-    if query::device(rig.store(), device(d)).unwrap().is_none() {
-        rig.accept(operator(ROOT), register(d, "berlin"));
+/// Sends a command of a device with a certificate.
+fn send(rig: &mut Rig, device_number: u8, certificate: u8, body: CommandBody) {
+    if query::device(rig.store(), device(device_number)).unwrap().is_none() {
+        rig.accept(operator(ROOT), register(device_number, "berlin"));
         // A first contact with a certificate that was never enrolled would leave it unplaced.
-        rig.accept(agent(d), report(d, &[], &[]));
+        rig.accept(agent(device_number), report(device_number, &[], &[]));
     }
+
     rig.now += 1;
-    rig.send_with(agent(d), issued_certificate(certificate), rig.now, body).outcome.unwrap();
+    rig.send_with(agent(device_number), issued_certificate(certificate), rig.now, body)
+        .outcome
+        .unwrap();
 }
 
 /// Reports a configured user, and escrows a key with the certificate's number.
-fn install(rig: &mut Rig, (d, certificate): (u8, u8), account: &str) {
-    send(rig, (d, certificate), report(d, &[account], &[]));
-    let escrow = escrow_of(d, certificate, certificate, 0, certificate);
-    send(rig, (d, certificate), CommandBody::Escrow(escrow));
+fn install(rig: &mut Rig, device_number: u8, certificate: u8, account: &str) {
+    send(rig, device_number, certificate, report(device_number, &[account], &[]));
+    let escrow = escrow_of(device_number, certificate, certificate, 0, certificate);
+    send(rig, device_number, certificate, CommandBody::Escrow(escrow));
 }
 
 fn keys(rig: &Rig) -> Vec<ProtectorId> {
@@ -29,13 +32,15 @@ fn removal_covers_every_spelling_whatever_a_decoy_reports() {
     // The decoy's second domain makes a name without a domain ambiguous.
     for (real, typed) in [("CORP\\ivan", "ivan"), ("ivan", "ivan@corp.example")] {
         let mut rig = rig();
-        install(&mut rig, (1, 2), real);
-        send(&mut rig, (3, 3), report(3, &[typed, "OTHER\\x"], &[]));
+        install(&mut rig, 1, 2, real);
+        send(&mut rig, 3, 3, report(3, &[typed, "OTHER\\x"], &[]));
         assert_eq!(keys(&rig), [protector(2)]);
+
         assert_eq!(rig.accept(operator(ROOT), remove(typed)), Accepted::Done { changed: true });
         assert_eq!(shown(&rig), [""; 0]);
         assert_eq!(rig.accept(operator(ROOT), remove(typed)), Accepted::Done { changed: false });
-        install(&mut rig, (1, 4), "corp\\IVAN");
+
+        install(&mut rig, 1, 4, "corp\\IVAN");
         assert_eq!(keys(&rig), []);
     }
 }
@@ -44,11 +49,14 @@ fn removal_covers_every_spelling_whatever_a_decoy_reports() {
 fn assignment_undoes_a_removal_until_the_next_removal() {
     let mut rig = rig();
     rig.accept(agent(1), report(1, &["CORP\\ivan"], &[]));
-    install(&mut rig, (1, 2), "CORP\\ivan");
+    install(&mut rig, 1, 2, "CORP\\ivan");
     rig.accept(operator(ROOT), remove("CORP\\ivan"));
+
     approve(&mut rig, assign("ivan@corp.example"));
     assert_eq!(keys(&rig), [protector(1), protector(2)]);
+
     assert_eq!(rig.accept(operator(ROOT), remove("CORP\\ivan")), Accepted::Done { changed: true });
+
     rig.enter_two_person_mode();
     assert!(matches!(rig.accept(operator(ROOT), assign("ivan@corp.example")), Accepted::Held(_)));
     rig.accept(operator(ROOT), remove("IVAN"));
@@ -60,12 +68,16 @@ fn assignment_undoes_a_removal_until_the_next_removal() {
 fn removal_follows_a_merge_in_either_order() {
     let merge = || CommandBody::MergeDevice { old: device(2), new: device(1), automatic: false };
     let from_old = CommandBody::RemoveUser(UserRemoval { device: device(2), user: user("ivan") });
+
     for commands in [[merge(), remove("ivan")], [remove("ivan"), merge()], [from_old, merge()]] {
         let mut rig = rig();
-        install(&mut rig, (1, 2), "CORP\\ivan");
-        install(&mut rig, (2, 3), "CORP\\ivan");
+        install(&mut rig, 1, 2, "CORP\\ivan");
+        install(&mut rig, 2, 3, "CORP\\ivan");
         assert_eq!(keys(&rig).len(), 2);
-        commands.into_iter().for_each(|body| drop(rig.accept(operator(ROOT), body)));
+
+        for body in commands {
+            rig.accept(operator(ROOT), body);
+        }
         assert_eq!(keys(&rig), []);
     }
 }
@@ -78,9 +90,11 @@ fn at_most_256_users_are_removed_from_a_device() {
         rig.accept(agent(1), report(1, &[&account], &[]));
         rig.accept(operator(ROOT), remove(&account));
     }
+
     log_in(&mut rig, "CORP\\ivan");
     let full = Rejection::TooManyRemovedUsers(256);
     assert_eq!(rig.refuse(operator(ROOT), remove("CORP\\ivan")), full);
+
     run_erasure(&mut rig, "u7");
     rig.accept(operator(ROOT), remove("CORP\\ivan"));
 }
@@ -90,15 +104,17 @@ fn removal_and_assignment_pass_to_later_records_until_the_inheritance_ends() {
     let uuid = FirmwareUuid::new(device(1).uuid());
     // The later device has the firmware UUID or the disk of device 1.
     let links = [(uuid, 2, uuid.as_volume()), (firmware(2), 1, volume(1))];
+
     for decision in [remove("CORP\\ivan"), assign("CORP\\olga")] {
         for (uuid, disk, link) in links {
             let mut rig = rig();
             rig.accept(operator(ROOT), agent_ca(1, 0xca));
             rig.accept(operator(ROOT), issue_for(1, group("berlin", 9)));
             rig.accept(node(1), enrol_on(uuid, 1, 2, 2));
-            send(&mut rig, (2, 2), report(2, &["CORP\\ivan"], &[]));
-            send(&mut rig, (2, 2), CommandBody::Escrow(escrow_of(2, disk, 2, 0, 2)));
+            send(&mut rig, 2, 2, report(2, &["CORP\\ivan"], &[]));
+            send(&mut rig, 2, 2, CommandBody::Escrow(escrow_of(2, disk, 2, 0, 2)));
             assert_eq!(keys(&rig), [protector(2)]);
+
             let end = CommandBody::EndInheritance { volume: link, device: Some(device(2)) };
             for (body, expected) in [(decision.clone(), vec![]), (end, vec![protector(2)])] {
                 if let Accepted::Held(held) = rig.accept(operator(ROOT), body) {
