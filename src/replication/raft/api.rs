@@ -59,12 +59,14 @@ pub enum PeerRefusal {
     OtherNode(NodeId),
     /// The call is for another incarnation of this node's data directory.
     #[error(
-        "the call is for an earlier incarnation of this node; the node lost its data and must be replaced"
+        "the call is for an earlier incarnation of this node; the node lost its data and must be \
+         replaced"
     )]
     OtherIncarnation,
     /// The sender's incarnation differs from the one in the membership.
     #[error(
-        "node {0} has another incarnation than the membership says; it lost its data and must be replaced"
+        "node {0} has another incarnation than the membership says; it lost its data and must be \
+         replaced"
     )]
     SenderIncarnation(NodeId),
     /// The call does not specify which incarnation of this node it is for.
@@ -241,17 +243,20 @@ pub enum Refusal {
     TooLarge,
     /// The command contains something that the active state version lacks.
     #[error(
-        "this needs a newer state version than the cluster has: upgrade all servers, then run `holdfast cluster finish-upgrade`"
+        "this needs a newer state version than the cluster has: upgrade all servers, then run \
+         `holdfast cluster finish-upgrade`"
     )]
     UpgradeUnfinished,
     /// The leader cannot decode the command.
     #[error(
-        "the leader can't decode the command: finish any upgrade that `holdfast cluster status` shows, or else report a bug"
+        "the leader can't decode the command: finish any upgrade that `holdfast cluster status` \
+         shows, or else report a bug"
     )]
     Unreadable,
     /// The command raises the state version, and the given member has not confirmed its support.
     #[error(
-        "node {0} does not answer, or its program is too old for this: start or upgrade that server, and remove it only if it is lost"
+        "node {0} does not answer, or its program is too old for this: start or upgrade that \
+         server, and remove it only if it is lost"
     )]
     OldMember(NodeId),
 }
@@ -279,8 +284,8 @@ pub enum RaftError {
     NotCaughtUp { node: NodeId, why: String },
     /// The node id cannot be reused, because it belonged to a member that was removed.
     #[error(
-        "node id {0} belonged to a server that was removed from this cluster, and is never given again; \
-         take an id that was never used"
+        "node id {0} belonged to a server that was removed from this cluster, and is never given \
+         again; take an id that was never used"
     )]
     RemovedId(NodeId),
     /// The node has stopped. Contains a human-readable reason.
@@ -292,7 +297,7 @@ impl RaftError {
     /// Returns a human-readable reason, without the prefix that refers to a membership change.
     pub(super) fn into_reason(self) -> String {
         match self {
-            Self::Membership(what) => what,
+            Self::Membership(reason) => reason,
             error => error.to_string(),
         }
     }

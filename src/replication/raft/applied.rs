@@ -23,11 +23,11 @@ pub(crate) type IndexedDigest = (u64, [u8; 32]);
 pub(crate) struct DigestRing(VecDeque<IndexedDigest>);
 
 impl DigestRing {
-    pub(crate) fn push(&mut self, at: IndexedDigest) {
+    pub(crate) fn push(&mut self, digest: IndexedDigest) {
         if self.0.len() == MAX_DIGESTS {
             self.0.pop_front();
         }
-        self.0.push_back(at);
+        self.0.push_back(digest);
     }
 
     pub(crate) fn digests(&self) -> impl Iterator<Item = IndexedDigest> {
@@ -93,10 +93,16 @@ impl AppliedState {
         if self.meta.read().denials == 0 {
             return Ok(false);
         }
+
         let denial = holdfast_state::query::denial_of(&*self.state_store, &Actor::Node(id), None);
         denial.map(|denial| denial.is_some()).inspect_err(|error| {
             if !matches!(error, StoreError::Closed) {
-                tracing::error!(%error, node = id.get(), event = "raft.deny_list_unreadable", "the deny-list can't be read");
+                tracing::error!(
+                    %error,
+                    node = id.get(),
+                    event = "raft.deny_list_unreadable",
+                    "the deny-list can't be read"
+                );
             }
         })
     }
@@ -115,9 +121,11 @@ impl AppliedState {
     /// index.
     pub(crate) fn digests(&self) -> Vec<IndexedDigest> {
         let mut digests: Vec<_> = self.ring.lock().digests().collect();
+
         let meta = self.meta();
-        let now = meta.position.map(|position| (position.index, meta.state_digest()));
-        digests.extend(now.filter(|now| digests.last() != Some(now)));
+        let current = meta.position.map(|position| (position.index, meta.state_digest()));
+        digests.extend(current.filter(|current| digests.last() != Some(current)));
+
         digests
     }
 
@@ -127,6 +135,7 @@ impl AppliedState {
         if let Some(index) = index.filter(|index| index.is_multiple_of(DIGEST_STRIDE)) {
             self.ring.lock().push((index, meta.state_digest()));
         }
+
         *self.meta.write() = meta.clone();
         self.index.send_replace(index);
     }
@@ -143,6 +152,7 @@ mod tests {
         meta.denials += 1;
         let applied = AppliedState::new(store.clone(), meta.version, meta);
         assert!(matches!(applied.is_denied(NodeId::new(2)), Ok(false)));
+
         store.close_clean().unwrap();
         assert!(matches!(applied.is_denied(NodeId::new(2)), Err(StoreError::Closed)));
     }
@@ -153,6 +163,7 @@ mod tests {
         for n in 0..100 {
             ring.push((n * DIGEST_STRIDE, [0; 32]));
         }
+
         let indexes: Vec<_> = ring.digests().map(|(index, _)| index / DIGEST_STRIDE).collect();
         assert_eq!(indexes, (36..100).collect::<Vec<_>>());
     }

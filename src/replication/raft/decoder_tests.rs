@@ -67,8 +67,9 @@ fn append_request_decoder_survives_arbitrary_bytes() {
         prev_log_id: Some(pb::LogId { term: 3, index: u64::MAX }),
         ..append(vec![])
     };
+
     survives(vec![message.encode_to_vec(), last.encode_to_vec()], |bytes| {
-        decoded(bytes, |m: pb::AppendRequest| append_from_wire(m, NOW).is_ok())
+        decoded(bytes, |request: pb::AppendRequest| append_from_wire(request, NOW).is_ok())
     });
 }
 
@@ -80,13 +81,15 @@ fn vote_and_response_decoders_survive_arbitrary_bytes() {
         transfer_from: Some(vote()),
     };
     survives(vec![request.encode_to_vec()], |bytes| {
-        decoded(bytes, |m: pb::VoteRequest| vote_request_from_wire(m, NOW).is_ok())
+        decoded(bytes, |request: pb::VoteRequest| vote_request_from_wire(request, NOW).is_ok())
     });
+
     let response =
         pb::VoteResponse { vote: Some(vote()), granted: true, last_log_id: request.last_log_id };
     survives(vec![response.encode_to_vec()], |bytes| {
-        decoded(bytes, |m: pb::VoteResponse| vote_response_from_wire(m, NOW).is_ok())
+        decoded(bytes, |response: pb::VoteResponse| vote_response_from_wire(response, NOW).is_ok())
     });
+
     let results = [
         pb::append_response::Result::Conflict(pb::AppendConflict {
             log_id: Some(pb::LogId { term: 3, index: 7 }),
@@ -97,7 +100,9 @@ fn vote_and_response_decoders_survive_arbitrary_bytes() {
     ];
     let results = results.map(|result| pb::AppendResponse { result: Some(result) });
     survives(results.iter().map(Message::encode_to_vec).collect(), |bytes| {
-        decoded(bytes, |m: pb::AppendResponse| append_result_from_wire(m, NOW).is_ok())
+        decoded(bytes, |response: pb::AppendResponse| {
+            append_result_from_wire(response, NOW).is_ok()
+        })
     });
 }
 
@@ -107,6 +112,7 @@ fn membership_and_snapshot_header_decoders_survive_arbitrary_bytes() {
     survives(vec![encode_stored_membership(&stored).to_vec()], |bytes| {
         decode_stored_membership(bytes).is_ok()
     });
+
     let header = pb::SnapshotHeader {
         vote: Some(vote()),
         last_log_id: Some(pb::LogId { term: 3, index: 7 }),
@@ -115,8 +121,9 @@ fn membership_and_snapshot_header_decoders_survive_arbitrary_bytes() {
         state_version: 1,
     };
     survives(vec![header.encode_to_vec()], |bytes| {
-        decoded(bytes, |m: pb::SnapshotHeader| snapshot_header_from_wire(m, NOW).is_ok())
+        decoded(bytes, |header: pb::SnapshotHeader| snapshot_header_from_wire(header, NOW).is_ok())
     });
+
     let changes = [
         Change::AddLearner(member(4)),
         Change::Promote(NodeId::new(4)),
@@ -126,7 +133,7 @@ fn membership_and_snapshot_header_decoders_survive_arbitrary_bytes() {
     ];
     let changes = changes.iter().map(|change| change_to_wire(change).encode_to_vec());
     survives(changes.collect(), |bytes| {
-        decoded(bytes, |m: pb::MembershipRequest| change_from_wire(m).is_ok())
+        decoded(bytes, |request: pb::MembershipRequest| change_from_wire(request).is_ok())
     });
 }
 
@@ -167,6 +174,7 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         ("forward", forward.encode_to_vec()),
         ("root-key", pb::GetRootKeyRequest { public_key: vec![7; 1216].into() }.encode_to_vec()),
     ];
+
     let root_key = pb::GetRootKeyResponse {
         encapsulated_key: vec![7; 1120].into(),
         ciphertext: vec![8; 48].into(),
@@ -197,6 +205,7 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         ("status", report.encode_to_vec()),
         ("root-key", root_key.encode_to_vec()),
     ];
+
     let requests = requests.map(|(name, bytes)| ("peer_request", name.to_owned(), bytes));
     let answers = answers.map(|(name, bytes)| ("peer_answer", name.to_owned(), bytes));
     requests.into_iter().chain(answers).collect()
@@ -217,6 +226,7 @@ fn command_and_answer() -> (bytes::Bytes, bytes::Bytes) {
         time: Timestamp::from_millis(5),
         body: CommandBody::BeginBackup(0),
     });
+
     let mut machine = Machine::open(std::sync::Arc::new(MemoryStore::default())).unwrap();
     let entry = (Position { term: 1, index: 1 }, Entry::Command(command.clone()));
     (command, codec::encode_applied(&machine.apply([entry]).unwrap()[0]))

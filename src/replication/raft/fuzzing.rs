@@ -37,8 +37,9 @@ pub fn request(bytes: &[u8]) -> bool {
         accepted(bytes, |message: pb::VoteRequest| {
             let Ok(request) = vote_request_from_wire(message, NOW) else { return false };
             let sent = vote_request_to_wire(&request);
-            let read = vote_request_from_wire(sent, NOW).map(|read| vote_request_to_wire(&read));
-            assert_eq!(read, Ok(sent));
+            let decoded =
+                vote_request_from_wire(sent, NOW).map(|decoded| vote_request_to_wire(&decoded));
+            assert_eq!(decoded, Ok(sent));
             true
         }),
         accepted(bytes, |message: pb::SnapshotChunk| {
@@ -63,6 +64,7 @@ pub fn request(bytes: &[u8]) -> bool {
         accepted(bytes, |message: pb::ForwardRequest| {
             let time = codec::command_time(&message.command);
             let command = codec::decode_command(&message.command);
+
             // The timestamp that a leader checks before proposing must equal the one that apply
             // will see.
             command.is_ok_and(|command| {
@@ -71,9 +73,15 @@ pub fn request(bytes: &[u8]) -> bool {
             })
         }),
         accepted(bytes, |message: pb::StatusRequest| {
-            let (mailed, all) = (Announcements::default(), message.announcements.into_iter());
-            mailed.merge(all.map(|one| (one.kind, one.node_id, one.count)));
+            let mailed = Announcements::default();
+            let announcements = message.announcements.into_iter();
+            mailed.merge(
+                announcements.map(|announcement| {
+                    (announcement.kind, announcement.node_id, announcement.count)
+                }),
+            );
             mailed.open().into_iter().for_each(|key| mailed.record(key, false));
+
             assert!(mailed.open().is_empty());
             !mailed.export().is_empty()
         }),
@@ -81,6 +89,7 @@ pub fn request(bytes: &[u8]) -> bool {
             let state = DiskCopyState::default();
             state.set_copy(true);
             state.on_survey(&message, uuid::Uuid::nil());
+
             assert!(!state.may_vote_for(None) && !state.may_follow(0));
             state.may_follow(message.rollback_term)
         }),
@@ -107,7 +116,7 @@ pub fn answer(bytes: &[u8]) -> bool {
         accepted(bytes, |message: pb::ForwardResponse| {
             let Ok(applied) = forward::decode_response(message) else { return false };
             let sent = codec::encode_applied(&applied);
-            assert!(codec::decode_applied(&sent).is_ok_and(|read| read == applied));
+            assert!(codec::decode_applied(&sent).is_ok_and(|decoded| decoded == applied));
             true
         }),
         accepted(bytes, |message: pb::CompareResponse| {
@@ -118,7 +127,7 @@ pub fn answer(bytes: &[u8]) -> bool {
         accepted(bytes, |message: pb::GetRootKeyResponse| {
             let Ok(given) = root_key::decode_response(message) else { return false };
             let sent = root_key::encode_response(&given);
-            assert!(root_key::decode_response(sent).is_ok_and(|read| read == given));
+            assert!(root_key::decode_response(sent).is_ok_and(|decoded| decoded == given));
             true
         }),
         accepted(bytes, |message: pb::ReadIndexResponse| {

@@ -33,6 +33,7 @@ pub(crate) fn start(node: &Node, saved: Option<SavedAddresses>) {
     if let Some(saved) = saved {
         tokio::spawn(names::watch(node.clone(), saved));
     }
+
     tokio::spawn(watch_raft(node.clone()));
     tokio::spawn(election::watch(node.clone()));
     tokio::spawn(heartbeat::watch(node.clone()));
@@ -55,21 +56,24 @@ async fn watch_raft(node: Node) {
     let mut candidate_term = 0;
     loop {
         let (role, term, failure) = {
-            let now = metrics.current_and_mark_seen();
+            let current = metrics.current_and_mark_seen();
             (
-                role(&now),
-                now.current_term,
-                now.running_state.as_ref().err().map(ToString::to_string),
+                role(&current),
+                current.current_term,
+                current.running_state.as_ref().err().map(ToString::to_string),
             )
         };
+
         if role == MemberRole::Candidate && term != candidate_term {
             candidate_term = term;
             node.0.elections.fetch_add(1, Ordering::Relaxed);
         }
+
         if let Some(failure) = failure.filter(|_| !node.0.draining.load(Ordering::Relaxed)) {
             node.fail(&failure);
             return;
         }
+
         if metrics.changed().await.is_err() {
             if !node.0.draining.load(Ordering::Relaxed) {
                 node.fail("the consensus has ended");

@@ -68,6 +68,7 @@ pub(crate) struct ChangeOutcome {
 
 pub(crate) fn change_to_wire(change: &Change) -> pb::MembershipRequest {
     use pb::membership_request::Change as Wire;
+
     let change = match change {
         Change::AddLearner(member) => Wire::AddLearner(member_to_wire(member)),
         Change::Promote(id) => Wire::Promote(id.get()),
@@ -80,15 +81,16 @@ pub(crate) fn change_to_wire(change: &Change) -> pb::MembershipRequest {
 
 pub(crate) fn change_from_wire(request: pb::MembershipRequest) -> Result<Change, RaftError> {
     use pb::membership_request::Change as Wire;
-    let bad = |error: &dyn std::fmt::Display| RaftError::Membership(error.to_string());
-    let read = |member| member_from_wire(member).map_err(|error| bad(&error));
-    Ok(match request.change.ok_or_else(|| bad(&"no change is given"))? {
-        Wire::AddLearner(member) => Change::AddLearner(read(member)?),
+    let invalid = |error: &dyn std::fmt::Display| RaftError::Membership(error.to_string());
+    let decode_member = |member| member_from_wire(member).map_err(|error| invalid(&error));
+
+    Ok(match request.change.ok_or_else(|| invalid(&"no change is given"))? {
+        Wire::AddLearner(member) => Change::AddLearner(decode_member(member)?),
         Wire::Promote(id) => Change::Promote(NodeId::new(id)),
         Wire::Remove(id) => Change::Remove(NodeId::new(id)),
         Wire::TransferTo(0) => Change::Transfer(None),
         Wire::TransferTo(id) => Change::Transfer(Some(NodeId::new(id))),
-        Wire::Relocate(member) => Change::Relocate(read(member)?),
+        Wire::Relocate(member) => Change::Relocate(decode_member(member)?),
     })
 }
 
@@ -108,9 +110,11 @@ impl LeaderLink {
             if leader.id == self.id() {
                 return self.change_here(change).await;
             }
+
             let mut client = self.peers.client(&leader, ConnectionClass::Control)?;
             let mut request = tonic::Request::new(change_to_wire(&change));
             request.set_timeout(CHANGE_TIMEOUT);
+
             match client.membership(request).await {
                 Ok(response) => {
                     let response = response.into_inner();
@@ -147,25 +151,31 @@ impl LeaderLink {
             }
             .map(|id| ChangeOutcome { position: Some(position(&id)), leader: Some(self.id()) })
         };
+
         tokio::time::timeout(CHANGE_TIMEOUT, work).await.unwrap_or(Err(RaftError::OutcomeUnknown))
     }
 
     async fn add_learner(&self, member: Member) -> Result<LogId, RaftError> {
         // The checked conditions must still hold when the change is proposed.
         let _one_at_a_time = self.membership_lock.lock().await;
-        let (known, at) = {
+
+        let (known, log_id) = {
             let metrics = self.raft.current_metrics();
             let membership = &metrics.membership_config;
             (membership.get_node(&member.id.get()).cloned(), *membership.log_id())
         };
+
         self.check_membership_size(&member)?;
-        match (known, at) {
+        match (known, log_id) {
             // Idempotent retry after a lost response.
-            (Some(known), Some(at)) if known.incarnation == member.incarnation => return Ok(at),
+            (Some(known), Some(log_id)) if known.incarnation == member.incarnation => {
+                return Ok(log_id);
+            }
             (Some(known), _) => {
-                let (id, address) = (known.id, known.peer_address);
-                let what = format!("node {id} is another member already, at {address}");
-                return Err(RaftError::Membership(what));
+                let id = known.id;
+                let address = known.peer_address;
+                let reason = format!("node {id} is another member already, at {address}");
+                return Err(RaftError::Membership(reason));
             }
             (None, _) => {
                 // The log may hold a removal or a new state version that is not applied yet, from
@@ -173,14 +183,16 @@ impl LeaderLink {
                 let read = self.read_index_as_leader().await.ok_or(RaftError::NoLeader)?;
                 let since = self.raft.current_metrics().last_log_index.unwrap_or(0).max(read.index);
                 self.check_not_removed(member.id, since).await?;
+
                 let supported_version =
                     self.peers.hello(member.id, &member.peer_address).await?.supported_version;
-                let known = self.applied.version().check(supported_version);
-                known.map_err(|newer| {
+                let supported = self.applied.version().check(supported_version);
+                supported.map_err(|newer| {
                     RaftError::Membership(format!("node {}: {newer}", member.id))
                 })?;
             }
         }
+
         self.peers.new_learners.send_if_modified(|waiting| waiting.insert(member.id));
         self.raft.add_learner(member).await
     }
@@ -188,12 +200,14 @@ impl LeaderLink {
     /// Rejects a member that would make the membership too large for a log entry, because openraft
     /// treats a failed append as fatal. Half of an entry is reserved for further changes.
     pub(super) fn check_membership_size(&self, member: &Member) -> Result<(), RaftError> {
-        let bytes = membership_to_wire(self.raft.current_metrics().membership_config.membership());
-        if bytes.encoded_len().saturating_add(member_to_wire(member).encoded_len())
-            > MAX_ENTRY_BYTES / 2
-        {
+        let membership =
+            membership_to_wire(self.raft.current_metrics().membership_config.membership());
+        let size_bytes =
+            membership.encoded_len().saturating_add(member_to_wire(member).encoded_len());
+        if size_bytes > MAX_ENTRY_BYTES / 2 {
             return Err(RaftError::Membership("the addresses of the members are too long".into()));
         }
+
         Ok(())
     }
 
@@ -202,6 +216,7 @@ impl LeaderLink {
     async fn check_not_removed(&self, id: NodeId, since: u64) -> Result<(), RaftError> {
         let mut applied = self.applied.subscribe();
         applied.wait_for(|applied| *applied >= Some(since)).await.map_err(stopped)?;
+
         if self.applied.meta().removed.contains(&id) {
             return Err(RaftError::RemovedId(id));
         }
@@ -209,16 +224,19 @@ impl LeaderLink {
     }
 
     async fn promote(&self, id: NodeId) -> Result<LogId, RaftError> {
-        if let Some(at) = self.voter_since(id) {
-            return Ok(at);
+        if let Some(log_id) = self.voter_since(id) {
+            return Ok(log_id);
         }
+
         self.wait_for_catch_up(id).await?;
+
         let _one_at_a_time = self.membership_lock.lock().await;
         let change = MembershipChange::AddVoterIds(BTreeSet::from([id.get()]));
         self.check_majority(|voters, _| {
             voters.insert(id.get());
         })
         .await?;
+
         self.raft.change_members(change).await
     }
 
@@ -227,13 +245,15 @@ impl LeaderLink {
         let mut metrics_watch = self.raft.watch_metrics();
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let required = self.raft.current_metrics().last_log_index.unwrap_or(0);
-        while let Some(why) = self.promotion_blocker(id, required).await? {
+
+        while let Some(reason) = self.promotion_blocker(id, required).await? {
             if Instant::now() >= deadline {
-                return Err(RaftError::NotCaughtUp { node: id, why });
+                return Err(RaftError::NotCaughtUp { node: id, why: reason });
             }
             metrics_watch.changed_within(CATCH_UP_POLL_INTERVAL).await?;
             tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
         }
+
         Ok(())
     }
 
@@ -251,18 +271,20 @@ impl LeaderLink {
         let Some(matched) = matched else {
             return Ok(Some("has not acknowledged any entries yet".to_owned()));
         };
+
         let entries =
             self.raft.current_metrics().last_log_index.unwrap_or(0).saturating_sub(matched);
         if matched < required || entries > MAX_PROMOTION_LAG {
             return Ok(Some(format!("is {entries} entries behind")));
         }
-        let own = self.applied.meta().position.map_or(0, |position| position.index);
+
+        let own_index = self.applied.meta().position.map_or(0, |position| position.index);
         Ok(match super::health::status::query(&self.peers, &member).await {
             Ok(report) => {
-                let left = own.saturating_sub(report.applied_index);
-                (left > MAX_PROMOTION_LAG).then(|| format!("has {left} entries to apply"))
+                let unapplied = own_index.saturating_sub(report.applied_index);
+                (unapplied > MAX_PROMOTION_LAG).then(|| format!("has {unapplied} entries to apply"))
             }
-            Err(why) => Some(format!("did not report its progress ({why})")),
+            Err(reason) => Some(format!("did not report its progress ({reason})")),
         })
     }
 
@@ -311,11 +333,13 @@ impl LeaderLink {
             .map(|(id, _)| id)
             .chain([metrics.id])
             .collect();
+
         change(&mut voters, &mut answering);
         match voter_blocking_majority(&voters, &answering) {
             None => Ok(()),
             Some(silent) => Err(RaftError::Membership(format!(
-                "no majority would be left that answers: node {silent} does not; bring it back or remove it first"
+                "no majority would be left that answers: node {silent} does not; bring it back or \
+                 remove it first"
             ))),
         }
     }
@@ -329,28 +353,34 @@ impl LeaderLink {
         let Some(member) = member else {
             return Err(RaftError::Membership(format!("node {id} is not a member; add it first")));
         };
-        let matched =
-            metrics.replication.as_ref().and_then(|all| all.get(&id.get()).copied()).flatten();
+
+        let matched = metrics
+            .replication
+            .as_ref()
+            .and_then(|by_member| by_member.get(&id.get()).copied())
+            .flatten();
         Ok((member.clone(), matched.map(|matched| matched.index)))
     }
 
     async fn remove(&self, id: NodeId) -> Result<LogId, RaftError> {
         let _one_at_a_time = self.membership_lock.lock().await;
-        let (member, voters, at) = {
+        let (is_member, voters, log_id) = {
             let metrics = self.raft.current_metrics();
             let membership = &metrics.membership_config;
             let voters: BTreeSet<u64> = membership.voter_ids().collect();
             (membership.get_node(&id.get()).is_some(), voters, *membership.log_id())
         };
+
         let is_voter = voters.contains(&id.get());
-        if !member {
+        if !is_member {
             // Idempotent retry after a lost response, unless the node was never a member.
-            let checked = self.check_not_removed(id, at.map_or(0, |at| at.index)).await;
+            let checked = self.check_not_removed(id, log_id.map_or(0, |log_id| log_id.index)).await;
             let removed = matches!(checked, Err(RaftError::RemovedId(_)));
-            return at
+            return log_id
                 .filter(|_| removed)
                 .ok_or_else(|| RaftError::Membership(format!("node {id} is not a member")));
         }
+
         if is_voter && voters.len() == 1 {
             return Err(RaftError::Membership("the last voter can't be removed".into()));
         }
@@ -360,6 +390,7 @@ impl LeaderLink {
             })
             .await?;
         }
+
         let ids = BTreeSet::from([id.get()]);
         let change = if is_voter {
             MembershipChange::RemoveVoters(ids)

@@ -102,8 +102,8 @@ impl Node {
     pub async fn failed(&self) -> String {
         let mut failed = self.0.failed.subscribe();
         // The sender lives as long as this node.
-        match failed.wait_for(Option::is_some).await.map(|why| why.clone()) {
-            Ok(Some(why)) => why,
+        match failed.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
+            Ok(Some(reason)) => reason,
             Ok(None) | Err(_) => std::future::pending().await,
         }
     }
@@ -128,20 +128,23 @@ impl Node {
         Box::pin(async move {
             self.check_running()?;
             self.check_disk_space()?;
+
             #[cfg(feature = "inject-bugs")]
             if let Some(applied) =
                 super::writes::premature_ack::answer(&self.0.link, &command).await
             {
                 return Ok(applied);
             }
+
             self.0.link.propose(codec::encode_command(&command)).await
         })
     }
 
     pub fn check_running(&self) -> Result<(), RaftError> {
-        if let Some(why) = self.0.failed.borrow().as_ref() {
-            return Err(RaftError::Stopped(why.clone()));
+        if let Some(reason) = self.0.failed.borrow().as_ref() {
+            return Err(RaftError::Stopped(reason.clone()));
         }
+
         if self.0.draining.load(Ordering::Relaxed) {
             Err(RaftError::Refused(Refusal::Draining))
         } else if self.0.applied.was_removed(self.0.identity.id) {
@@ -183,13 +186,17 @@ impl Node {
             if self.0.applied.index() < Some(read.index) {
                 self.check_disk_space()?;
             }
+
             let mut disk_stalled = self.0.link.disk_stalled.subscribe();
             tokio::select! {
                 biased;
                 applied = self.wait_applied(read.index, READ_TIMEOUT) => applied?,
                 // Nothing is applied during a disk stall, so another server will respond sooner.
-                Ok(_) = disk_stalled.wait_for(|stalled| *stalled) => return Err(RaftError::NoLeader),
+                Ok(_) = disk_stalled.wait_for(|stalled| *stalled) => {
+                    return Err(RaftError::NoLeader);
+                }
             }
+
             Ok(self.0.applied.index().unwrap_or(0))
         })
     }
@@ -238,7 +245,9 @@ impl Node {
     /// Fails if the file cannot be written. The previous content then remains.
     pub async fn write_file(&self, name: &'static str, content: Vec<u8>) -> std::io::Result<()> {
         let directory = &self.0.data_dir;
-        let (fs, path) = (directory.fs().clone(), directory.path().join(name));
+        let fs = directory.fs().clone();
+        let path = directory.path().join(name);
+
         let written =
             holdfast_core::runtime::blocking(move || fs.write_atomically(&path, &content));
         written.await.map_err(|_| std::io::Error::other("the write was aborted"))?
@@ -246,7 +255,8 @@ impl Node {
 
     /// Reads a file that [`Self::write_file`] has written.
     pub async fn read_file(&self, name: &'static str) -> std::io::Result<Vec<u8>> {
-        let (fs, path) = (self.0.data_dir.fs().clone(), self.0.data_dir.path().join(name));
+        let fs = self.0.data_dir.fs().clone();
+        let path = self.0.data_dir.path().join(name);
         let read = holdfast_core::runtime::blocking(move || fs.read_file(&path));
         read.await.map_err(|_| std::io::Error::other("the read was aborted"))?
     }
@@ -257,13 +267,13 @@ impl Node {
     }
 
     /// Marks the node as permanently failed. The first reason is kept, and a WAL failure takes
-    /// precedence over `why`.
-    pub fn fail(&self, why: &str) {
-        let storage = self.0.link.wal.failure().map(|error| error.to_string());
+    /// precedence over `reason`.
+    pub fn fail(&self, reason: &str) {
+        let wal_failure = self.0.link.wal.failure().map(|error| error.to_string());
         self.0.failed.send_if_modified(|failed| {
-            let first = failed.is_none();
-            failed.get_or_insert_with(|| storage.unwrap_or_else(|| why.to_owned()));
-            first
+            let is_first = failed.is_none();
+            failed.get_or_insert_with(|| wal_failure.unwrap_or_else(|| reason.to_owned()));
+            is_first
         });
     }
 

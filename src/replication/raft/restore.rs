@@ -56,7 +56,8 @@ pub enum RestoreError {
     Recovery(#[from] RecoveryError),
     /// Neither a snapshot nor the state store of a data directory reaches the beginning of its log.
     #[error(
-        "this data directory has no intact snapshot or state store that fits its log: keep the directory, and use the disk of another server or a backup"
+        "this data directory has no intact snapshot or state store that fits its log: keep the \
+         directory, and use the disk of another server or a backup"
     )]
     IncompleteDataDir,
     /// The restored state cannot be read or written, or is newer than this binary supports.
@@ -73,12 +74,14 @@ pub enum RestoreError {
     Size,
     /// The backup cannot be read to its end.
     #[error(
-        "the backup is damaged or cut off: use another copy of it, or an older backup (`holdfast backup list`)"
+        "the backup is damaged or cut off: use another copy of it, or an older backup (`holdfast \
+         backup list`)"
     )]
     Unreadable(#[source] io::Error),
     /// There is not enough free disk space to restore the backup.
     #[error(
-        "{needed} bytes are needed where it is restored (TMPDIR, if it is only verified or rehearsed), and {free} are free"
+        "{needed} bytes are needed where it is restored (TMPDIR, if it is only verified or \
+         rehearsed), and {free} are free"
     )]
     InsufficientSpace {
         /// Bytes needed for the snapshot and the state store.
@@ -88,15 +91,15 @@ pub enum RestoreError {
     },
     /// The backup has the records of 0.1.0, which only the later previews convert.
     #[error(
-        "the backup is of the preview 0.1.0: restore it with the preview 0.2.0 (commit bcf11e0d) first, and then upgrade from that \
-         (see \"Upgrade from a preview\" in the manual)"
+        "the backup is of the preview 0.1.0: restore it with the preview 0.2.0 (commit bcf11e0d) \
+         first, and then upgrade from that (see \"Upgrade from a preview\" in the manual)"
     )]
     FirstPreview,
     /// The backup belongs to another cluster.
-    #[error("the backup is of cluster {found}, not of cluster {expected}")]
+    #[error("the backup is of cluster {actual}, not of cluster {expected}")]
     OtherCluster {
         /// The cluster id in the backup.
-        found: ClusterId,
+        actual: ClusterId,
         /// The configured cluster id.
         expected: ClusterId,
     },
@@ -105,8 +108,8 @@ pub enum RestoreError {
     Empty,
     /// The node id was already used by a server of the cluster.
     #[error(
-        "node id {id} belonged to a server of this cluster, which may still run, and is never given again: issue a certificate for node {free}, and set \
-         node_id = {free}"
+        "node id {id} belonged to a server of this cluster, which may still run, and is never \
+         given again: issue a certificate for node {free}, and set node_id = {free}"
     )]
     UsedId {
         /// The configured node id.
@@ -135,9 +138,9 @@ pub struct RestoreTarget {
 
 /// Returns a random node id for the first server of a restored cluster.
 ///
-/// The id cannot be derived from the backup: another restore of that backup, and servers that joined
-/// after it was taken, would get the same ids. The id ends in 001, so that 998 servers can follow it
-/// before their ids reach those of another restore.
+/// The id cannot be derived from the backup: another restore of that backup, and servers that
+/// joined after it was taken, would get the same ids. The id ends in 001, so that 998 servers can
+/// follow it before their ids reach those of another restore.
 pub fn restored_node_id() -> NodeId {
     let block = holdfast_core::runtime::random_uuid().as_u64_pair().1 % 999_999 + 1;
     NodeId::new(block * 1000 + 1)
@@ -164,7 +167,8 @@ impl PendingRestore {
         target: RestoreTarget,
         (size, content): (u64, &mut dyn Read),
     ) -> Result<Self, RestoreError> {
-        // This refusal comes first, because 0.2.0 could not use a directory that this program began.
+        // This refusal comes first, because 0.2.0 could not use a directory that this program
+        // began.
         let mut start = [0; START_OF_0_1.len()];
         let start_read = content.read_exact(&mut start);
         if start == START_OF_0_1 {
@@ -178,10 +182,12 @@ impl PendingRestore {
 
         let snapshots = Snapshots::open(fs.clone(), &data_dir.snapshots())?;
         // Allow for the state store, and for the snapshot that is built from it.
-        let (needed, free) = (size.saturating_mul(3), snapshots.free_bytes()?);
+        let needed = size.saturating_mul(3);
+        let free = snapshots.free_bytes()?;
         if free < needed {
             return Err(RestoreError::InsufficientSpace { needed, free });
         }
+
         let state_store = StateStore::open(&data_dir.state_store(), StateStoreOptions::default())?;
         let records = load(&state_store, &target, size, &mut start.as_slice().chain(content))?;
         let state_store = Arc::new(state_store);
@@ -217,11 +223,15 @@ impl PendingRestore {
         let mut machine = Machine::open_for_restore(Arc::clone(&recorded))?;
         let last = machine.meta().position.ok_or(RestoreError::Empty)?;
         let first = Position { term: last.term, index: last.index.saturating_add(1) };
+
         let now = commands.last().map_or(machine.meta().time, |last| last.time);
         let root_key = RootKeyId::of(backup_key.authority().root_check());
         let supersede = self.supersede(machine.meta(), root_key, now)?;
-        let commands =
-            commands.iter().chain([&supersede]).map(|one| Entry::Command(encode_unproposed(one)));
+
+        let commands = commands
+            .iter()
+            .chain([&supersede])
+            .map(|command| Entry::Command(encode_unproposed(command)));
         let entries = std::iter::once(self.membership(first)?).chain(commands);
         let positions = (first.index..).map(|index| Position { index, ..first });
         for applied in machine.apply(positions.zip(entries))? {
@@ -233,6 +243,7 @@ impl PendingRestore {
         let changes = std::mem::take(&mut *recorded.changes.lock());
         self.snapshots.build_from(&self.state_store, base, changes, progress)?;
         self.begin_log(state_meta.position.unwrap_or(last))?;
+
         self.state_store.close_clean()?;
         self.data_dir.store_backup_key(backup_key)?;
         self.data_dir.set_log_version(state_meta.version)?;
@@ -262,6 +273,7 @@ impl PendingRestore {
             })
         });
         let servers = servers.collect::<io::Result<_>>()?;
+
         Ok(Command {
             salt: holdfast_core::runtime::random_salt(),
             address: None,
@@ -282,6 +294,7 @@ impl PendingRestore {
             client_address: client_address.clone(),
             incarnation: self.data_dir.identity().incarnation,
         };
+
         let members = BTreeMap::from([(id.get(), member)]);
         let membership = Membership::new(vec![BTreeSet::from([id.get()])], members);
         let membership = membership.map_err(io::Error::other)?;
@@ -293,10 +306,12 @@ impl PendingRestore {
     /// that no earlier term can follow.
     fn begin_log(&self, last: Position) -> Result<(), RestoreError> {
         let wal = Wal::open(self.fs.clone(), &self.data_dir.wal(), WalOptions::default())?;
-        done(|done| wal.purge(last, done))?;
+        wait_until_durable(|done| wal.purge(last, done))?;
+
         let vote =
             Vote { term: last.term, voted_for: Some(self.target.id.get()), committed: false };
-        done(|done| wal.save_vote(vote, done))?;
+        wait_until_durable(|done| wal.save_vote(vote, done))?;
+
         wal.close();
         Ok(())
     }
@@ -337,7 +352,9 @@ pub(super) fn encode_unproposed(command: &Command) -> Bytes {
 }
 
 /// Submits a WAL request and blocks until it is durable.
-fn done(submit: impl FnOnce(DurableCallback) -> Result<(), WalError>) -> Result<(), WalError> {
+fn wait_until_durable(
+    submit: impl FnOnce(DurableCallback) -> Result<(), WalError>,
+) -> Result<(), WalError> {
     let (sender, receiver) = mpsc::channel();
     submit(Box::new(move |result| drop(sender.send(result))))?;
     receiver.recv().map_err(|_| WalError::Closed)?.map_err(WalError::Poisoned)
@@ -351,26 +368,29 @@ fn load(
     size: u64,
     content: &mut dyn Read,
 ) -> Result<BTreeMap<Table, u64>, RestoreError> {
-    let of_backup = |error| match error {
+    let backup_error = |error| match error {
         SnapshotError::Io(error) => RestoreError::Unreadable(error),
         other => other.into(),
     };
     let reader = SnapshotReader::new(Box::new(&mut *content), size, Path::new("in the backup"));
-    let reader = reader.map_err(of_backup)?;
+    let reader = reader.map_err(backup_error)?;
+
     let meta = reader.state_meta();
     meta.version.check(StateVersion::NEWEST)?;
-    let found = meta.cluster.ok_or(RestoreError::Empty)?;
-    if found != target.cluster {
-        return Err(RestoreError::OtherCluster { found, expected: target.cluster });
+    let actual = meta.cluster.ok_or(RestoreError::Empty)?;
+    if actual != target.cluster {
+        return Err(RestoreError::OtherCluster { actual, expected: target.cluster });
     }
     if meta.members.iter().chain(&meta.removed).any(|id| *id == target.id) {
         return Err(RestoreError::UsedId { id: target.id, free: restored_node_id() });
     }
+
     let mut counts = BTreeMap::new();
     let loaded = reader.stage_in(store, &mut |records, _| {
         records.iter().for_each(|(table, _)| *counts.entry(*table).or_default() += 1);
     });
-    store.switch_to(loaded.map_err(of_backup)?)?;
+    store.switch_to(loaded.map_err(backup_error)?)?;
+
     // Reading to the end also authenticates the backup's last chunk.
     match content.read(&mut [0]).map_err(RestoreError::Unreadable)? {
         0 => Ok(counts),
@@ -412,9 +432,11 @@ pub fn salvage(fs: Fs, from: &Path, work: &Path) -> Result<Salvaged, RestoreErro
     if DataDir::is_half_restored(&fs, from)? {
         return Err(LayoutError::Restoring { path: from.to_owned() }.into());
     }
+
     for part in ["wal", "snapshots"] {
         copy(&fs, &from.join(part), &work.join(part))?;
     }
+
     let options = WalOptions { must_exist: true, ..WalOptions::default() };
     let (wal, damage) = match Wal::open(fs.clone(), &work.join("wal"), options.clone()) {
         Err(damage @ WalError::Damaged { .. }) => {
@@ -423,8 +445,10 @@ pub fn salvage(fs: Fs, from: &Path, work: &Path) -> Result<Salvaged, RestoreErro
         }
         opened => (opened?, None),
     };
+
     let snapshots = Snapshots::open(fs.clone(), &work.join("snapshots"))?;
-    let (options, bounds) = (StateStoreOptions::default(), bounds_of(&wal));
+    let options = StateStoreOptions::default();
+    let bounds = bounds_of(&wal);
     let open = |name| recovery::open_state_store(&work.join(name), options, bounds, &snapshots);
     let opened = match open("state") {
         // The state store is the last resort, because the snapshots are authoritative.
@@ -434,12 +458,14 @@ pub fn salvage(fs: Fs, from: &Path, work: &Path) -> Result<Salvaged, RestoreErro
         }
         opened => opened,
     };
+
     let state_store = Arc::new(opened.map_err(|error| match error {
         RecoveryError::Unrecoverable { .. } | RecoveryError::LogShortened { .. } => {
             RestoreError::IncompleteDataDir
         }
         other => other.into(),
     })?);
+
     let mut machine = Machine::open(Arc::clone(&state_store))?;
     loop {
         let next = machine.meta().position.map_or(0, |last| last.index.saturating_add(1));
@@ -449,6 +475,7 @@ pub fn salvage(fs: Fs, from: &Path, work: &Path) -> Result<Salvaged, RestoreErro
         }
         machine.apply(entries.into_iter().map(from_log).collect::<io::Result<Vec<_>>>()?)?;
     }
+
     let keyring = query::keyring(&*state_store)?.ok_or(RestoreError::Empty)?;
     Ok(Salvaged {
         snapshot: snapshots.build(&state_store)?,
@@ -468,9 +495,11 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
+
     for entry in entries {
         let entry = entry?;
-        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        let source = entry.path();
+        let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             copy_tree(&source, &target)?;
         } else {
@@ -478,6 +507,7 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
             io::copy(&mut std::fs::File::open(source)?, &mut std::fs::File::create(target)?)?;
         }
     }
+
     Ok(())
 }
 
@@ -486,7 +516,9 @@ fn copy(fs: &Fs, from: &Path, to: &Path) -> io::Result<()> {
     for name in fs.read_dir(from)? {
         let source = fs.open(&from.join(&name), OpenMode::Read)?;
         let copy = fs.open(&to.join(&name), OpenMode::CreateNew)?;
-        let (length, mut offset) = (source.len()?, 0);
+
+        let length = source.len()?;
+        let mut offset = 0;
         while offset < length {
             let rest = usize::try_from(length - offset).unwrap_or(STEP_BYTES);
             let mut chunk = vec![0; rest.min(STEP_BYTES)];
@@ -495,5 +527,6 @@ fn copy(fs: &Fs, from: &Path, to: &Path) -> io::Result<()> {
             offset += chunk.len() as u64;
         }
     }
+
     Ok(())
 }

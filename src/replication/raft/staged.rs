@@ -83,6 +83,7 @@ impl TestHooks {
         if !self.enabled.load(Ordering::Relaxed) {
             return None;
         }
+
         self.proposed.lock().push(codec::decode_command(command).unwrap());
         let log = *self.log.lock();
         let applied = match log {
@@ -91,6 +92,7 @@ impl TestHooks {
                 for other in others {
                     link.commit(&other).await.outcome.unwrap();
                 }
+
                 self.tamper.lock().as_ref()?;
                 link.raft.write(command.clone()).await.ok().unwrap()
             }
@@ -105,6 +107,7 @@ impl TestHooks {
             }
             Log::Stalls | Log::StallsWrites => std::future::pending().await,
         };
+
         let tamper = self.tamper.lock().clone();
         Some(Ok(match tamper {
             Some(tamper) => tamper(applied).await,
@@ -118,10 +121,12 @@ impl TestHooks {
         if matches!(log, Log::NoLeader | Log::Stalls) {
             return Err(AttemptError::Final(RaftError::NoLeader));
         }
+
         let missed_writes = std::mem::take(&mut *self.missed_writes.lock());
         for command in missed_writes {
             link.commit(&command).await.outcome.unwrap();
         }
+
         Ok(())
     }
 }

@@ -64,9 +64,10 @@ pub enum StartError {
     Tls(#[from] holdfast_core::tls::TlsError),
     /// I7: the node was a member and its log is gone.
     #[error(
-        "node {0} was a member of the cluster, but its log is gone. It must not come back under this id: \
-         it may have acknowledged entries that it no longer has. Remove it from the cluster, and add it again with an \
-         empty data directory under a new id (see \"Replace a server\" in the manual)"
+        "node {0} was a member of the cluster, but its log is gone. It must not come back under \
+         this id: it may have acknowledged entries that it no longer has. Remove it from the \
+         cluster, and add it again with an empty data directory under a new id (see \"Replace a \
+         server\" in the manual)"
     )]
     LogLost(NodeId),
     /// The Raft timing settings contradict each other.
@@ -97,7 +98,7 @@ fn storage_options(
         cut_at_damage: false,
         inline: simulated,
     };
-    let view = StateStoreOptions {
+    let state_store = StateStoreOptions {
         overlay_bytes: in_memory(sizes.overlay_bytes),
         overlay_age: sizes.overlay_age,
         cache_bytes: sizes.state_store_cache_bytes,
@@ -105,7 +106,8 @@ fn storage_options(
         newest_version: supported_version,
         ..StateStoreOptions::default()
     };
-    (wal, view)
+
+    (wal, state_store)
 }
 
 /// Opens the WAL, and marks the node as a member if it has voted or has entries (I7).
@@ -135,6 +137,7 @@ async fn peers(
         }
         Some(dial) => dial,
     };
+
     Ok(Arc::new(Peers::new(identity, dial, clock.clone())))
 }
 
@@ -168,6 +171,7 @@ impl Node {
         if !(cfg!(any(test, feature = "testing")) || holdfast_core::runtime::simulated()) {
             return Err(StartError::Raft("not running in a simulation".to_owned()));
         }
+
         Self::start_boxed(fs.into(), options, clock, Some(dial)).await
     }
 
@@ -191,34 +195,45 @@ impl Node {
         let freezer = Freezer::default();
         let fs = freezer.write_barrier.wrap(fs);
         let data_dir = DataDir::open_or_create(fs.clone(), &options.data_dir, expected)?;
+
         let log_version = Mutex::new(data_dir.log_version()?);
         let copied = data_dir.is_frozen().map_err(LayoutError::from)?;
         let incarnation = data_dir.identity().incarnation;
         let identity = Identity { cluster: options.cluster, id: options.id, incarnation };
+
         let joined = data_dir.joined().is_set()?;
         let (wal_options, store_options) =
             storage_options(&options.sizes, joined, options.supported_version, simulated.is_some());
         tracing::info!(path = %options.data_dir.display(), "opening the log and the state store");
         let wal = open_wal(&data_dir, wal_options)?;
+
         let snapshots = Arc::new(Snapshots::open(fs.clone(), &data_dir.snapshots())?);
         let newest_version = snapshots.current().map(|newest| newest.meta().version);
-        newest_version.map(|version| version.check(options.supported_version)).transpose()?;
-        let (bounds, dir) = (bounds_of(&wal), data_dir.state_store());
+        if let Some(version) = newest_version {
+            version.check(options.supported_version)?;
+        }
+
+        let bounds = bounds_of(&wal);
+        let dir = data_dir.state_store();
         let view = Arc::new(match &simulated {
             None => recovery::open_state_store(&dir, store_options, bounds, &snapshots),
             Some(_) => recovery::open_state_store_in_memory(store_options, bounds, &snapshots),
         }?);
         let (machine, applied) =
             StateMachine::open(view, snapshots.clone(), &wal, options.supported_version)?;
+
         let names = simulated.is_none().then(|| SavedAddresses::load(fs, data_dir.path()));
         let peers = peers(identity, &options, &clock, simulated).await?;
+
         let config = configure(&options.times, &options.sizes).map_err(StartError::Times)?;
         let log = LogStore::new(wal.clone(), data_dir.joined());
         let raft = Consensus::start(options.id, config, Network::new(peers.clone()), log, machine);
         let raft = raft.await.map_err(StartError::Raft)?;
+
         raft.set_voting(!copied);
         peers.disk_copy.set_copy(copied);
         wire_up_peers(&peers, &raft, &applied, data_dir.addresses()?);
+
         let time = TimeGuard::new(clock);
         let link = Arc::new(LeaderLink::new(raft, peers, wal, applied.clone(), time));
         let node = Self(Arc::new(Inner {
@@ -249,6 +264,7 @@ impl Node {
             faults: Faults::default(),
             freezer,
         }));
+
         guard::start(&node, names);
         Ok(node)
     }
@@ -275,10 +291,13 @@ fn wire_up_peers(
     }));
     peers.set_deny_list_source(applied.clone());
     peers.set_address_book(AddressBook::new(raft.watch_metrics(), addresses));
+
     peers.set_revert_callback(Box::new({
-        let (raft, peers) = (raft.clone(), Arc::downgrade(peers));
+        let raft = raft.clone();
+        let peers = Arc::downgrade(peers);
         move |member| {
-            let (raft, peers) = (raft.clone(), peers.clone());
+            let raft = raft.clone();
+            let peers = peers.clone();
             tokio::spawn(async move {
                 if raft.allow_revert(member).await
                     && let Some(peers) = peers.upgrade()

@@ -14,15 +14,21 @@ impl Node {
     /// Stops accepting proposals, and transfers leadership if this node is the leader.
     pub async fn drain(&self) {
         self.0.draining.store(true, Ordering::Relaxed);
+
         let leads = self.0.link.leader().is_some_and(|leader| leader.id == self.0.identity.id);
         if !leads {
             return;
         }
+
         tokio::select! {
             biased;
             handed = self.0.link.change_here(Change::Transfer(None)) => {
                 if let Err(error) = handed {
-                    tracing::warn!(%error, event = "raft.shutdown_transfer_failed", "transferring leadership failed");
+                    tracing::warn!(
+                        %error,
+                        event = "raft.shutdown_transfer_failed",
+                        "transferring leadership failed"
+                    );
                 }
             }
             () = self.wait_until_stepped_down() => {}
@@ -38,6 +44,7 @@ impl Node {
                 return;
             }
         }
+
         tokio::time::sleep(self.extend_for_distance(ELECTION_GRACE_DELAY)).await;
     }
 
@@ -45,16 +52,24 @@ impl Node {
     pub async fn shutdown(&self) {
         self.thaw().await;
         super::guard::moved::persist_addresses(self).await;
+
         if let Err(error) = self.0.link.raft.shutdown().await {
-            tracing::error!(%error, event = "raft.shutdown_failed", "the consensus did not shut down cleanly");
+            tracing::error!(
+                %error,
+                event = "raft.shutdown_failed",
+                "the consensus did not shut down cleanly"
+            );
         }
-        let (view, wal) = (self.0.applied.state_store.clone(), self.0.link.wal.clone());
+
+        let view = self.0.applied.state_store.clone();
+        let wal = self.0.link.wal.clone();
         let closed = holdfast_core::runtime::blocking(move || {
             let closed = view.close_clean();
             wal.close();
             closed
         })
         .await;
+
         match closed {
             Ok(Ok(())) => {
                 // A thread that waits for a hung mount can keep the process and its locks after the
@@ -63,10 +78,18 @@ impl Node {
                 tracing::info!("the data directory was closed cleanly");
             }
             Ok(Err(error)) => {
-                tracing::error!(%error, event = "raft.state_store_close_failed", "the state store could not be closed; it will be checked at the next start")
+                tracing::error!(
+                    %error,
+                    event = "raft.state_store_close_failed",
+                    "the state store could not be closed; it will be checked at the next start"
+                )
             }
             Err(error) => {
-                tracing::error!(%error, event = "raft.data_dir_close_failed", "the data directory could not be closed")
+                tracing::error!(
+                    %error,
+                    event = "raft.data_dir_close_failed",
+                    "the data directory could not be closed"
+                )
             }
         }
     }

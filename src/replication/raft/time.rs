@@ -94,9 +94,11 @@ impl TimeGuard {
         let monotonic = self.started.elapsed().saturating_add(self.clock.skipped());
         let monotonic_ms = i128::try_from(monotonic.as_millis()).unwrap_or_default();
         let seen_ms = i128::from(applied_ms) - monotonic_ms;
+
         let mut known_ms = self.elapsed_offset_ms.lock();
         let offset_ms = known_ms.map_or(seen_ms, |known| known.max(seen_ms));
         *known_ms = Some(offset_ms);
+
         let wall =
             self.now().as_millis().saturating_add(self.correction_ms.load(Ordering::Relaxed));
         holdfast_state::ClockReading {
@@ -141,10 +143,11 @@ impl TimeGuard {
         if self.clock_is_ahead() {
             return Err(Refusal::ClockAhead);
         }
+
         // To a clock that is far behind, all other clocks appear to be ahead. The majority's time
         // is used in that case.
-        let behind = self.behind_ms.load(Ordering::Relaxed);
-        let now = Timestamp::from_millis(self.now().as_millis().saturating_add(behind));
+        let behind_ms = self.behind_ms.load(Ordering::Relaxed);
+        let now = Timestamp::from_millis(self.now().as_millis().saturating_add(behind_ms));
         match codec::command_time(command) {
             Some(time) if is_far_ahead(time, now) => Err(Refusal::ClockAhead),
             _ => Ok(()),
@@ -162,30 +165,37 @@ impl TimeGuard {
     pub(crate) fn compare(&self, others: &[Timestamp], members: usize, recorded: Timestamp) {
         let reading = ClockReading::take(&self.clock);
         let now = reading.wall;
+
         let later: Vec<_> =
             others.iter().copied().filter(|other| is_far_ahead(*other, now)).collect();
         // The replicated time may itself be ahead by up to the tolerated skew.
-        let least = Timestamp::from_millis(recorded.as_millis().saturating_sub(MAX_CLOCK_SKEW_MS));
-        let agree =
+        let lower_bound =
+            Timestamp::from_millis(recorded.as_millis().saturating_sub(MAX_CLOCK_SKEW_MS));
+        let another_agrees =
             others.iter().any(|other| !is_far_ahead(*other, now) && !is_far_ahead(now, *other));
         let is_outvoted = later.len() > members / 2;
-        let right = if is_outvoted {
+        let correct_time = if is_outvoted {
             later.into_iter().min()
         } else {
-            Some(least).filter(|least| !agree && is_far_ahead(*least, now))
+            Some(lower_bound)
+                .filter(|lower_bound| !another_agrees && is_far_ahead(*lower_bound, now))
         };
-        let behind = right.map_or(0, |right| right.as_millis().saturating_sub(now.as_millis()));
-        self.behind_ms.store(behind, Ordering::Relaxed);
-        self.correction_ms.store(if is_outvoted { behind } else { 0 }, Ordering::Relaxed);
-        let behind = others.iter().filter(|other| is_far_ahead(now, **other)).count();
+
+        let behind_ms = correct_time
+            .map_or(0, |correct_time| correct_time.as_millis().saturating_sub(now.as_millis()));
+        self.behind_ms.store(behind_ms, Ordering::Relaxed);
+        self.correction_ms.store(if is_outvoted { behind_ms } else { 0 }, Ordering::Relaxed);
+
+        let clocks_behind = others.iter().filter(|other| is_far_ahead(now, **other)).count();
         // A missing answer does not show that the clock was corrected, so the alarm continues while
         // all answers disagree. A clock that is far behind the replicated time is not believed: its
         // node does not lead either, and one of the two must.
         let disagrees =
-            |other: &Timestamp| is_far_ahead(now, *other) && !is_far_ahead(least, *other);
+            |other: &Timestamp| is_far_ahead(now, *other) && !is_far_ahead(lower_bound, *other);
         let is_still_ahead = self.clock_is_ahead() && members > 1 && others.iter().all(disagrees);
-        let is_ahead = behind > members / 2 || is_still_ahead;
+        let is_ahead = clocks_behind > members / 2 || is_still_ahead;
         self.clock_is_ahead.store(is_ahead, Ordering::Relaxed);
+
         // This wakes the waiting proposals, so it must follow the updates above.
         self.last_compared.send_replace(reading);
     }
@@ -258,6 +268,7 @@ mod tests {
             let monotonic = earlier.monotonic + Duration::from_millis(MINUTE);
             ClockReading { wall: Timestamp::from_millis(wall), monotonic }.has_jumped_since(earlier)
         };
+
         let expected = NOW + MINUTE;
         assert!(!a_minute_later(expected + 10_000) && !a_minute_later(expected - 10_000));
         assert!(a_minute_later(expected + 10_001) && a_minute_later(expected - 10_001));
@@ -267,18 +278,23 @@ mod tests {
     async fn elapsed_time_continues_from_the_highest_applied_value() {
         let guard = guard();
         assert_eq!(guard.reading(5 * MINUTE).elapsed_ms, 5 * MINUTE);
+
         tokio::time::advance(Duration::from_millis(MINUTE)).await;
         assert_eq!(guard.reading(5 * MINUTE).elapsed_ms, 6 * MINUTE);
         assert_eq!(guard.reading(9 * MINUTE).elapsed_ms, 9 * MINUTE);
+
         tokio::time::advance(Duration::from_millis(MINUTE)).await;
         assert_eq!(guard.reading(0).elapsed_ms, 10 * MINUTE);
     }
 
     #[test]
     fn only_a_majority_corrects_the_reading_of_a_clock_that_is_behind() {
-        let (guard, right) = (guard(), Timestamp::from_millis(NOW + 60 * MINUTE));
+        let guard = guard();
+        let right = Timestamp::from_millis(NOW + 60 * MINUTE);
+
         guard.compare(&[], 1, right);
         assert_eq!(guard.reading(0).wall.as_millis(), NOW);
+
         guard.compare(&[right, right], 3, right);
         assert_eq!(guard.reading(0).wall, right);
     }
@@ -308,6 +324,7 @@ mod tests {
         parts.requester_hour = 1;
         let wrapped = || Wrapped(Bytes::from_static(b"wrapped"));
         let device = DeviceId::from_bytes([1; 16]);
+
         let bootstrap = Bootstrap {
             cluster: ClusterId::from_bytes([9; 16]),
             administrator: "root".parse().unwrap(),
@@ -323,6 +340,7 @@ mod tests {
             disclosure_policy: DisclosurePolicy::new(parts).unwrap(),
             version: holdfast_state::StateVersion::NEWEST,
         };
+
         let key = Sealed {
             epoch: Epoch::new(1),
             encapsulated_key: vec![4; 32].into(),
@@ -340,13 +358,8 @@ mod tests {
             host_name: Text::default(),
             users: Vec::new(),
         };
-        let (role, reach) = (Role::HelpDesk, DeviceScope::ALL);
-        let grant = CommandBody::Grant {
-            grantee: HUGO.parse().unwrap(),
-            role,
-            reach,
-            name: Default::default(),
-        };
+
+        let grant = CommandBody::Grant { grantee: HUGO.parse().unwrap(), role: Role::HelpDesk, reach: DeviceScope::ALL, name: Default::default() };
         vec![
             (operator("root"), CommandBody::Bootstrap(bootstrap)),
             (operator("root"), grant),
@@ -381,8 +394,10 @@ mod tests {
                 time,
                 body,
             };
+
             let bytes = codec::encode_command(&command);
             self.guard.check(&bytes)?;
+
             let index = self.machine.meta().position.map_or(1, |last| last.index + 1);
             let applied =
                 self.machine.apply([(Position { term: 1, index }, Entry::Command(bytes))]);
@@ -397,29 +412,38 @@ mod tests {
         for (actor, body) in set_up() {
             leader.propose(actor, body, NOW).unwrap().unwrap();
         }
+
         leader.propose(operator(HUGO), disclose(), NOW).unwrap().unwrap();
-        let is_far_ahead = leader.propose(operator(HUGO), disclose(), NOW + 60 * MINUTE);
-        assert_eq!(is_far_ahead, Err(Refusal::ClockAhead));
+        let result = leader.propose(operator(HUGO), disclose(), NOW + 60 * MINUTE);
+        assert_eq!(result, Err(Refusal::ClockAhead));
+
         for time in [NOW - 60 * MINUTE, NOW, NOW + 10 * MINUTE, NOW - 60 * MINUTE, NOW] {
             let refused = leader.propose(operator(HUGO), disclose(), time).unwrap();
             assert!(matches!(refused, Err(Rejection::QuotaExceeded { .. })), "{refused:?}");
         }
+
         let time = leader.machine.meta().time.as_millis();
         assert_eq!(time, NOW + 10 * MINUTE, "one clock moves it this far at most");
     }
 
     #[test]
     fn a_node_far_ahead_of_a_majority_proposes_nothing_until_its_clock_is_set() {
-        let (guard, now) = (guard(), Timestamp::from_millis(NOW));
+        let guard = guard();
+        let now = Timestamp::from_millis(NOW);
         let past = Timestamp::from_millis(NOW - 11 * MINUTE);
+
         guard.compare(&[past, now], 3, now);
         assert_eq!(guard.check(&command(NOW)), Ok(()), "two of three agree with this node");
+
         guard.compare(&[past], 3, now);
         assert_eq!(guard.check(&command(NOW)), Ok(()), "one against one says nothing");
+
         guard.compare(&[past, past], 3, now);
         assert_eq!(guard.check(&command(NOW)), Err(Refusal::ClockAhead));
+
         guard.compare(&[now, now], 3, now);
         assert_eq!(guard.check(&command(NOW)), Ok(()));
+
         guard.compare(&[past, past], 3, now);
         guard.compare(&[], 1, now);
         assert_eq!(guard.check(&command(NOW)), Ok(()), "the only voter's clock is the majority's");
@@ -427,23 +451,29 @@ mod tests {
 
     #[test]
     fn node_far_behind_detects_it_and_checks_commands_against_majority_time() {
-        let (guard, now) = (guard(), Timestamp::from_millis(NOW));
+        let guard = guard();
+        let now = Timestamp::from_millis(NOW);
         let right = Timestamp::from_millis(NOW + 11 * MINUTE);
+
         guard.compare(&[right], 3, now);
         assert!(!guard.clock_is_behind(), "one against one says nothing");
         assert_eq!(guard.check(&command(right.as_millis())), Err(Refusal::ClockAhead));
+
         guard.compare(&[right, right], 3, now);
         assert!(guard.clock_is_behind() && !guard.clock_is_ahead());
         assert_eq!(guard.check(&command(right.as_millis())), Ok(()));
         let wrong = command(right.as_millis() + 10 * MINUTE + 1);
         assert_eq!(guard.check(&wrong), Err(Refusal::ClockAhead), "the others' clocks count then");
+
         // Without peers, the node knows only the recorded time, which may come from clocks that
         // were ahead.
         guard.compare(&[], 3, Timestamp::from_millis(NOW + 20 * MINUTE));
         assert!(!guard.clock_is_behind());
+
         let recorded = Timestamp::from_millis(NOW + 20 * MINUTE + 1);
         guard.compare(&[], 3, recorded);
         assert!(guard.clock_is_behind());
+
         guard.compare(&[now], 3, recorded);
         assert!(
             !guard.clock_is_behind(),

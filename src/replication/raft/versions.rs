@@ -25,17 +25,24 @@ impl LeaderLink {
             Ok(Some(raised)) => return Box::pin(self.confirm_support(raised)).await.map(Some),
             Err(error) => error,
         };
-        // A new leader may not have applied the entry with which its predecessor raised the version.
+
+        // A new leader may not have applied the entry with which its predecessor raised the
+        // version.
         let read = Box::pin(self.read_index_as_leader()).await.ok_or(AttemptError::NotProposed)?;
         let mut applied = self.applied.subscribe();
         let is_current = applied.wait_for(|applied| *applied >= Some(read.index)).await.is_ok();
         if !is_current || self.applied.version() != active {
             return Err(AttemptError::NotProposed);
         }
+
         let refusal = if error.is_newer() {
             Refusal::UpgradeUnfinished
         } else {
-            tracing::warn!(%error, event = "raft.command_unreadable", "a command can't be decoded, and was not proposed");
+            tracing::warn!(
+                %error,
+                event = "raft.command_unreadable",
+                "a command can't be decoded, and was not proposed"
+            );
             Refusal::Unreadable
         };
         Err(AttemptError::Final(RaftError::Refused(refusal)))
@@ -48,12 +55,13 @@ impl LeaderLink {
     ) -> Result<MutexGuard<'_, ()>, AttemptError> {
         // The proposal is retried instead of waiting, because its clock reading would become stale.
         let no_joins = self.membership_lock.try_lock().map_err(|_| AttemptError::NotProposed)?;
+
         let term = || self.raft.current_metrics().current_term;
-        let asked_in = term();
+        let initial_term = term();
         match self.member_without_support(version).await {
             Some(node) => Err(AttemptError::Final(RaftError::Refused(Refusal::OldMember(node)))),
             // Another leader may have added a member in the meantime.
-            None if term() != asked_in => Err(AttemptError::NotProposed),
+            None if term() != initial_term => Err(AttemptError::NotProposed),
             None => Ok(no_joins),
         }
     }
@@ -64,7 +72,8 @@ impl LeaderLink {
             let metrics = self.raft.current_metrics();
             metrics.membership_config.nodes().map(|(_, member)| member.clone()).collect()
         };
-        let asked = members.iter().map(|member| async {
+
+        let queries = members.iter().map(|member| async {
             let supported_version = if member.id == self.id() {
                 self.applied.supported_version
             } else {
@@ -72,7 +81,8 @@ impl LeaderLink {
             };
             (supported_version >= version).then_some(member.id)
         });
-        let supporting = futures::future::join_all(asked).await;
+        let supporting = futures::future::join_all(queries).await;
+
         members.iter().map(|member| member.id).find(|id| !supporting.contains(&Some(*id)))
     }
 }

@@ -27,6 +27,14 @@ struct MemberAddress {
     overridden: Option<String>,
 }
 
+/// A member's address as a membership in the log records it.
+#[derive(Debug, Clone, Copy)]
+pub struct LoggedAddress<'a> {
+    /// The log index of the membership.
+    pub log_index: u64,
+    pub address: &'a str,
+}
+
 /// The contents of the `ADDRESSES` file: each member's peer address and any administrator's
 /// override.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,6 +52,7 @@ impl Addresses {
         if !fs.exists(&file)? {
             return Ok(None);
         }
+
         let addresses = match read_checked(fs, &file) {
             Ok(text) => read(&text),
             Err(LayoutError::Damaged { .. }) => None,
@@ -72,41 +81,48 @@ impl Addresses {
         true
     }
 
-    /// Returns the addresses updated to the membership of the log entry at index `at`. They are
+    /// Returns the addresses updated to the membership of the log entry at `log_index`. They are
     /// unchanged if a later membership is already known or `members` is empty.
     #[must_use]
     pub fn with_membership<'a>(
         &self,
-        at: u64,
+        log_index: u64,
         members: impl IntoIterator<Item = (NodeId, &'a str)>,
     ) -> Self {
         let by_node = members.into_iter().map(|(id, recorded)| {
-            let set = self.override_for(id, recorded).map(str::to_owned);
-            (id, MemberAddress { recorded: recorded.to_owned(), overridden: set })
+            let overridden = self.override_for(id, recorded).map(str::to_owned);
+            (id, MemberAddress { recorded: recorded.to_owned(), overridden })
         });
         let by_node: BTreeMap<_, _> = by_node.collect();
-        if at < self.log_index || by_node.is_empty() {
+
+        if log_index < self.log_index || by_node.is_empty() {
             self.clone()
         } else {
-            Self { log_index: at, by_node }
+            Self { log_index, by_node }
         }
     }
 
     /// Returns a member's current address, given its address in the committed membership and in the
-    /// log's latest membership, each with its log index. Returns `None` while the member is moving:
-    /// the latest membership has a different address and may still be rolled back.
+    /// log's latest membership. Returns `None` while the member is moving: the latest membership
+    /// has a different address and may still be rolled back.
     pub fn current_address(
         &self,
         id: NodeId,
-        committed: (u64, &str),
-        last: (u64, &str),
+        committed: LoggedAddress<'_>,
+        last: LoggedAddress<'_>,
     ) -> Option<String> {
-        let known = self.by_node.get(&id).filter(|_| committed.0 < self.log_index);
-        let (at, recorded) =
-            known.map_or(committed, |member| (self.log_index, member.recorded.as_str()));
-        let moving = last.0 > at && last.1 != recorded;
-        let set = self.override_for(id, recorded);
-        set.or((!moving).then_some(recorded)).map(str::to_owned)
+        let known = self.by_node.get(&id).filter(|_| committed.log_index < self.log_index);
+        let recorded = known.map_or(committed, |member| LoggedAddress {
+            log_index: self.log_index,
+            address: &member.recorded,
+        });
+        let is_moving = last.log_index > recorded.log_index && last.address != recorded.address;
+
+        match self.override_for(id, recorded.address) {
+            Some(overridden) => Some(overridden.to_owned()),
+            None if is_moving => None,
+            None => Some(recorded.address.to_owned()),
+        }
     }
 }
 
@@ -116,7 +132,11 @@ impl DataDir {
     pub fn addresses(&self) -> Result<Addresses, LayoutError> {
         match Addresses::read(self.fs(), self.path()) {
             Err(error @ LayoutError::Addresses { .. }) => {
-                tracing::error!(%error, event = "data_dir.addresses_damaged", "the saved addresses of the members can't be read: using those in the log");
+                tracing::error!(
+                    %error,
+                    event = "data_dir.addresses_damaged",
+                    "the saved addresses of the members can't be read: using those in the log"
+                );
                 Ok(Addresses::default())
             }
             read => Ok(read?.unwrap_or_default()),
@@ -126,10 +146,12 @@ impl DataDir {
     /// Saves the member addresses durably.
     pub fn save_addresses(&self, addresses: &Addresses) -> std::io::Result<()> {
         let mut text = format!("entry {}\n", addresses.log_index);
-        for (id, MemberAddress { recorded, overridden: set }) in &addresses.by_node {
-            let set = set.as_ref().map(|set| format!(" {set}")).unwrap_or_default();
-            text.push_str(&format!("{id} {recorded}{set}\n"));
+        for (id, MemberAddress { recorded, overridden }) in &addresses.by_node {
+            let suffix =
+                overridden.as_ref().map(|address| format!(" {address}")).unwrap_or_default();
+            text.push_str(&format!("{id} {recorded}{suffix}\n"));
         }
+
         let text = with_checksum(text);
         self.fs().write_atomically(&self.path().join(FILE), &text)
     }
@@ -137,8 +159,9 @@ impl DataDir {
 
 fn read(text: &str) -> Option<Addresses> {
     let mut lines = text.lines();
-    let at = lines.next()?.strip_prefix("entry ")?.parse().ok()?;
-    Some(Addresses { log_index: at, by_node: lines.map(read_line).collect::<Option<_>>()? })
+    let log_index = lines.next()?.strip_prefix("entry ")?.parse().ok()?;
+    let by_node = lines.map(read_line).collect::<Option<_>>()?;
+    Some(Addresses { log_index, by_node })
 }
 
 fn read_line(line: &str) -> Option<(NodeId, MemberAddress)> {
@@ -161,8 +184,12 @@ mod tests {
     const ONE: NodeId = NodeId::new(1);
     const TWO: NodeId = NodeId::new(2);
 
+    const fn logged(log_index: u64, address: &str) -> LoggedAddress<'_> {
+        LoggedAddress { log_index, address }
+    }
+
     /// Returns a member's address when no membership change is in progress.
-    fn stable_address(addresses: &Addresses, id: NodeId, committed: (u64, &str)) -> String {
+    fn stable_address(addresses: &Addresses, id: NodeId, committed: LoggedAddress<'_>) -> String {
         addresses.current_address(id, committed, committed).unwrap()
     }
 
@@ -174,68 +201,80 @@ mod tests {
             addresses.set_override(ONE, "new-1:7402") && addresses.set_override(TWO, "old-2:7402")
         );
         assert!(!addresses.set_override(NodeId::new(3), "new-3:7402"), "it is not a member");
+
         let same = addresses.with_membership(8, members);
-        assert_eq!(stable_address(&same, ONE, (8, "old-1:7402")), "new-1:7402");
+        assert_eq!(stable_address(&same, ONE, logged(8, "old-1:7402")), "new-1:7402");
         assert_eq!(
-            stable_address(&same, TWO, (8, "old-2:7402")),
+            stable_address(&same, TWO, logged(8, "old-2:7402")),
             "old-2:7402",
             "nothing changed there"
         );
+
         // Check after the move is recorded, and again after a move back to the original address.
-        for (at, now) in [(9, "new-1:7402"), (10, "old-1:7402")] {
-            addresses = addresses.with_membership(at, [(ONE, now)]);
-            assert_eq!(stable_address(&addresses, ONE, (at, now)), now);
+        for (log_index, address) in [(9, "new-1:7402"), (10, "old-1:7402")] {
+            addresses = addresses.with_membership(log_index, [(ONE, address)]);
+            assert_eq!(stable_address(&addresses, ONE, logged(log_index, address)), address);
         }
     }
 
     #[test]
     fn i7_member_has_no_address_while_its_move_is_uncommitted() {
-        let (old, new) = ((7, "old:7402"), (9, "new:7402"));
-        let mut addresses = Addresses::default().with_membership(old.0, [(ONE, old.1)]);
+        let old = logged(7, "old:7402");
+        let new = logged(9, "new:7402");
+        let mut addresses =
+            Addresses::default().with_membership(old.log_index, [(ONE, old.address)]);
         assert_eq!(addresses.current_address(ONE, old, new), None);
+
         assert_eq!(
-            addresses.current_address(ONE, old, (9, old.1)).unwrap(),
-            old.1,
+            addresses.current_address(ONE, old, logged(9, old.address)).unwrap(),
+            old.address,
             "another one moves"
         );
-        let moved = addresses.with_membership(new.0, [(ONE, new.1)]);
+
+        let moved = addresses.with_membership(new.log_index, [(ONE, new.address)]);
         assert_eq!(
             moved.current_address(ONE, old, new).unwrap(),
-            new.1,
+            new.address,
             "known from before a restart"
         );
-        assert_eq!(moved.current_address(ONE, old, old).unwrap(), new.1);
+        assert_eq!(moved.current_address(ONE, old, old).unwrap(), new.address);
+
         // If most servers have moved, there might be no quorum without this override.
-        addresses.set_override(ONE, new.1);
-        assert_eq!(addresses.current_address(ONE, old, new).unwrap(), new.1);
+        addresses.set_override(ONE, new.address);
+        assert_eq!(addresses.current_address(ONE, old, new).unwrap(), new.address);
     }
 
     #[test]
     fn log_replay_does_not_revert_to_older_addresses() {
         let mut addresses = Addresses::default().with_membership(7, [(ONE, "new:7402")]);
         addresses.set_override(ONE, "newest:7402");
-        let older = (3, "old:7402");
-        assert_eq!(addresses.with_membership(3, [(ONE, older.1)]), addresses);
+        let older = logged(3, "old:7402");
+
+        assert_eq!(addresses.with_membership(3, [(ONE, older.address)]), addresses);
         assert_eq!(
             addresses.with_membership(7, []),
             addresses,
             "at its start it knows no membership yet"
         );
+
         assert_eq!(stable_address(&addresses, ONE, older), "newest:7402");
         assert_eq!(stable_address(&addresses, TWO, older), "old:7402");
     }
 
     #[test]
     fn addresses_round_trip_and_damage_is_reported() {
-        let (fs, path) = (Fs::from(SimFs::new()), Path::new("/data"));
+        let fs = Fs::from(SimFs::new());
+        let path = Path::new("/data");
         let expected = ExpectedIdentity { cluster: ClusterId::from_bytes([1; 16]), node: ONE };
         let directory = DataDir::open_or_create(fs.clone(), path, expected).unwrap();
         assert_eq!(Addresses::read(&fs, path).unwrap(), None);
+
         let mut written =
             Addresses::default().with_membership(7, [(ONE, "[::1]:7402"), (TWO, "host-2:7402")]);
         written.set_override(TWO, "host-2.example.org:7402");
         directory.save_addresses(&written).unwrap();
         assert_eq!(Addresses::read(&fs, path).unwrap(), Some(written));
+
         let lines = ["1 host:1\n", "entry 1\n1\n", "entry 1\n1 host:1 host:2 host:3\n"];
         let malformed = lines.map(|line| with_checksum(line.to_owned()));
         for text in malformed.into_iter().chain([b"1 host:1\ncrc32c 00000000\n".to_vec()]) {

@@ -51,7 +51,8 @@ pub enum BackupError {
     Renamed,
     /// The backup names another root key than the given one.
     #[error(
-        "it needs root key {needed}, and the given one is {given}: use the root key that was current when the backup was created"
+        "it needs root key {needed}, and the given one is {given}: use the root key that was \
+         current when the backup was created"
     )]
     OtherRootKey {
         /// The root key that the manifest names.
@@ -61,7 +62,8 @@ pub enum BackupError {
     },
     /// The header is not signed with a key that the root key has certified.
     #[error(
-        "it is forged or damaged: it was not signed with a key that the root key has certified. Use another backup"
+        "it is forged or damaged: it was not signed with a key that the root key has certified. \
+         Use another backup"
     )]
     NotAuthentic,
 }
@@ -80,6 +82,7 @@ impl BackupWriter {
         let length = u32::try_from(manifest.len()).map_err(io::Error::other)?;
         let begun = key.begin_backup(&manifest, &mut system_rng());
         let (envelope, cipher) = begun.map_err(io::Error::other)?;
+
         let header: [&[u8]; 4] = [MAGIC, &length.to_le_bytes(), &manifest, &envelope.to_bytes()];
         let compressor = zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?;
         Ok(Self { compressor, cipher, output: header.concat() })
@@ -96,6 +99,7 @@ impl BackupWriter {
     fn finish(mut self) -> io::Result<Vec<u8>> {
         self.compressor.do_finish()?;
         self.encrypt_full_chunks()?;
+
         let last = std::mem::take(self.compressor.get_mut());
         self.encrypt(last, true)?;
         Ok(self.output)
@@ -144,6 +148,7 @@ impl BackupStream {
             audit_hash: Bytes::copy_from_slice(&audit.hash),
             root_key_id: RootKeyId::of(key.authority().root_check()).to_string(),
         };
+
         let writer = Some(BackupWriter::begin(key, &manifest)?);
         Ok(Self { manifest, snapshot, offset: 0, writer })
     }
@@ -162,6 +167,7 @@ impl BackupStream {
         if self.offset >= self.snapshot.bytes() {
             return writer.finish();
         }
+
         let data = self.snapshot.read_chunk(self.offset, READ_BYTES)?;
         self.offset = self.offset.saturating_add(data.len() as u64);
         let piece = writer.write(&data)?;
@@ -191,15 +197,17 @@ pub struct BackupHeader {
 
 impl BackupHeader {
     /// Reads the header from the start of a backup file.
-    pub fn read(from: &mut impl Read) -> Result<Self, BackupError> {
+    pub fn read(input: &mut impl Read) -> Result<Self, BackupError> {
         let mut read = |length: usize| {
-            let bytes = read_up_to(from, length)?;
+            let bytes = read_up_to(input, length)?;
             if bytes.len() == length { Ok(bytes) } else { Err(BackupError::Malformed) }
         };
+
         let start = read(MAGIC.len() + 4)?;
         let length = start.strip_prefix(MAGIC).and_then(|length| length.try_into().ok());
         let length = length.and_then(|length| usize::try_from(u32::from_le_bytes(length)).ok());
         let length = length.filter(|length| *length <= MAX_MANIFEST_BYTES);
+
         let encoded = read(length.ok_or(BackupError::Malformed)?)?;
         let envelope = read(BackupEnvelope::BYTES)?;
         Self::parse(encoded, &envelope).ok_or(BackupError::Malformed)
@@ -250,10 +258,13 @@ impl BackupHeader {
         if given != self.root_key {
             return Err(BackupError::OtherRootKey { needed: self.root_key, given });
         }
+
         let signer = (self.cluster, NodeId::new(self.manifest.node_id));
         let cipher = self.envelope.open(root, signer, &self.encoded);
         let cipher = cipher.map_err(|_| BackupError::NotAuthentic)?;
-        let chunks = ChunkReader { from: rest, cipher, chunk: Cursor::default(), ended: false };
+
+        let chunks = ChunkReader { input: rest, cipher, chunk: Cursor::default(), ended: false };
+
         // Never decompress more than the size that the manifest declares, plus one byte to reveal
         // excess data.
         let max_bytes = self.manifest.size_bytes.saturating_add(1);
@@ -272,7 +283,7 @@ impl<R: Read> Read for BackupReader<R> {
 
 /// A reader that decrypts the chunks of a backup.
 struct ChunkReader<R> {
-    from: R,
+    input: R,
     cipher: ChunkCipher,
     chunk: Cursor<Vec<u8>>,
     /// Whether `chunk` is the last one.
@@ -283,21 +294,24 @@ impl<R: Read> Read for ChunkReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if !self.ended && self.chunk.position() == self.chunk.get_ref().len() as u64 {
             let full = CHUNK_BYTES + ChunkCipher::OVERHEAD_BYTES;
-            let mut chunk = read_up_to(&mut self.from, full)?;
+            let mut chunk = read_up_to(&mut self.input, full)?;
             let is_last = chunk.len() < full;
             self.cipher.decrypt(&mut chunk, is_last).map_err(|_| {
                 io::Error::new(io::ErrorKind::InvalidData, "its content is not what was signed")
             })?;
-            (self.chunk, self.ended) = (Cursor::new(chunk), is_last);
+
+            self.chunk = Cursor::new(chunk);
+            self.ended = is_last;
         }
+
         self.chunk.read(buffer)
     }
 }
 
 /// Reads `length` bytes, or fewer at the end of the input.
-fn read_up_to(from: &mut impl Read, length: usize) -> io::Result<Vec<u8>> {
+fn read_up_to(input: &mut impl Read, length: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(length);
-    from.take(length as u64).read_to_end(&mut bytes)?;
+    input.take(length as u64).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -325,6 +339,7 @@ mod tests {
             root_key_id: RootKeyId::of(key.authority().root_check()).to_string(),
             ..Default::default()
         };
+
         let mut writer = BackupWriter::begin(&key, &manifest).unwrap();
         [writer.write(content).unwrap(), writer.finish().unwrap()].concat()
     }
@@ -354,15 +369,19 @@ mod tests {
         let whole = packed(content.len() as u64, &content);
         assert!(whole.len() < content.len());
         assert_eq!(unpacked(&whole).unwrap(), content);
-        let (header, full) = (header_bytes(&whole), CHUNK_BYTES + ChunkCipher::OVERHEAD_BYTES);
+
+        let header = header_bytes(&whole);
+        let full = CHUNK_BYTES + ChunkCipher::OVERHEAD_BYTES;
         for cut in [0, 7, 11, 13, header, header + full, whole.len() / 2, whole.len() - 1] {
             assert!(unpacked(&whole[..cut]).is_err(), "cut off after {cut}");
         }
+
         for offset in [0, whole.len() / 2, whole.len() - 1] {
             let mut changed = whole.clone();
             changed[offset] ^= 1;
             assert!(unpacked(&changed).is_err(), "byte {offset} is changed");
         }
+
         assert!(unpacked(&[whole.as_slice(), &[0]].concat()).is_err(), "a byte is appended");
     }
 
@@ -371,17 +390,20 @@ mod tests {
         let content = random(3 * CHUNK_BYTES);
         let [whole, other] = [(); 2].map(|()| packed(content.len() as u64, &content));
         assert!(!whole.windows(16).any(|window| window == &content[1000..1016]));
-        let (header, full) = (header_bytes(&whole), CHUNK_BYTES + ChunkCipher::OVERHEAD_BYTES);
+
+        let header = header_bytes(&whole);
+        let full = CHUNK_BYTES + ChunkCipher::OVERHEAD_BYTES;
         let mut swapped = whole.clone();
         swapped[header + full..header + 3 * full].rotate_left(full);
         let spliced = [&whole[..header], &other[header..]].concat();
         for forged in [swapped, spliced] {
-            let refused = unpacked(&forged).unwrap_err().to_string();
-            assert!(refused.contains("not what was signed"), "{refused}");
+            let error = unpacked(&forged).unwrap_err().to_string();
+            assert!(error.contains("not what was signed"), "{error}");
         }
-        let refused = BackupHeader::read(&mut whole.as_slice())
+
+        let result = BackupHeader::read(&mut whole.as_slice())
             .and_then(|header| header.open(&RootKey::from_bytes([2; 32]), io::empty()).map(drop));
-        assert!(matches!(refused, Err(BackupError::OtherRootKey { .. })), "{refused:?}");
+        assert!(matches!(result, Err(BackupError::OtherRootKey { .. })), "{result:?}");
     }
 
     #[test]
@@ -392,6 +414,7 @@ mod tests {
         };
         let content = random(CHUNK_BYTES - overhead(CHUNK_BYTES - 100));
         let whole = packed(content.len() as u64, &content);
+
         let chunks = whole.len() - header_bytes(&whole);
         assert_eq!(chunks, CHUNK_BYTES + 2 * ChunkCipher::OVERHEAD_BYTES);
         assert_eq!(unpacked(&whole).unwrap(), content);
@@ -400,9 +423,11 @@ mod tests {
 
     #[test]
     fn every_byte_of_the_header_is_signed() {
-        let (whole, key) = (packed(1, b"x"), key());
+        let whole = packed(1, b"x");
+        let key = key();
         let verify = |mut bytes: &[u8]| BackupHeader::read(&mut bytes)?.verify(key.authority());
         verify(&whole).unwrap();
+
         for offset in 0..header_bytes(&whole) {
             let mut changed = whole.clone();
             changed[offset] ^= 1;
@@ -414,11 +439,13 @@ mod tests {
     fn manifest_of_more_than_1024_bytes_is_rejected() {
         let whole = packed(1, b"x");
         let end = header_bytes(&whole) - BackupEnvelope::BYTES;
+
         for (length, is_read) in [(1024_u32, true), (1025, false)] {
             let mut manifest = BackupManifest::decode(&whole[12..end]).unwrap();
             while manifest.encoded_len() < length as usize {
                 manifest.audit_hash = vec![0; manifest.audit_hash.len() + 1].into();
             }
+
             let parts: [&[u8]; 4] =
                 [MAGIC, &length.to_le_bytes(), &manifest.encode_to_vec(), &whole[end..]];
             assert_eq!(BackupHeader::read(&mut parts.concat().as_slice()).is_ok(), is_read);

@@ -15,10 +15,12 @@ impl DataDir {
     /// Reads the node's backup key. Returns `None` if there is none, or if it is damaged, which is
     /// logged.
     pub fn backup_key(&self) -> io::Result<Option<BackupKey>> {
-        let (file, identity) = (self.path().join(FILE), self.identity());
+        let file = self.path().join(FILE);
+        let identity = self.identity();
         if !self.fs().exists(&file)? {
             return Ok(None);
         }
+
         let stored = Secret::new(self.fs().read_file(&file)?);
         let key = BackupKey::from_secret(&stored, identity.cluster, identity.node);
         if key.is_none() {
@@ -28,6 +30,7 @@ impl DataDir {
                 "the backup key is damaged; it is replaced as soon as this server is unsealed"
             );
         }
+
         Ok(key)
     }
 

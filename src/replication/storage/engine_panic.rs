@@ -25,6 +25,7 @@ pub(super) fn catch_engine_panic<T>(call: impl FnOnce() -> T) -> std::thread::Re
             DEPTH.set(DEPTH.get() - 1);
         }
     }
+
     DEPTH.set(DEPTH.get() + 1);
     let _guard = DepthGuard;
     catch_unwind(AssertUnwindSafe(call))

@@ -19,10 +19,12 @@ impl DataDir {
     pub fn mark_frozen(&self, now: Timestamp, last: u64, at_most: Duration) -> io::Result<()> {
         let Identity { cluster, node, incarnation } = self.identity();
         let text = format!(
-            "cluster {cluster}\nnode {node}\nincarnation {incarnation}\nfrozen_at_ms {}\nat_most_ms {}\nlast_log_index {last}\n",
+            "cluster {cluster}\nnode {node}\nincarnation {incarnation}\n\
+             frozen_at_ms {}\nat_most_ms {}\nlast_log_index {last}\n",
             now.as_millis(),
             at_most.as_millis(),
         );
+
         self.fs().write_atomically(&self.path().join(FROZEN_FILE), &with_checksum(text))
     }
 
@@ -45,8 +47,9 @@ impl DataDir {
         if !fs.exists(&file)? {
             return Ok(None);
         }
+
         let text = read_checked(fs, &file)?;
-        let missing = LayoutError::Damaged { file, what: "it has no time" };
+        let missing = LayoutError::Damaged { file, problem: "it has no time" };
         field(&text, "frozen_at_ms").map(Timestamp::from_millis).map(Some).ok_or(missing)
     }
 }

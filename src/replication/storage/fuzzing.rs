@@ -18,6 +18,7 @@ use super::{layout, snapshot, state_store, wal};
 pub(super) fn disk(path: &Path, bytes: &[u8]) -> std::io::Result<SimFs> {
     let fs = SimFs::new();
     fs.create_dir_all(holdfast_core::fs::parent(path))?;
+
     let file = fs.open(path, OpenMode::CreateNew)?;
     file.write_at(bytes, 0)?;
     file.sync_all()?;
@@ -46,6 +47,7 @@ pub fn state_store(bytes: &[u8]) -> bool {
 pub(crate) fn data_directory(bytes: &[u8]) -> bool {
     let parts = parts(bytes);
     let [format, identity, ..] = parts.as_slice() else { return false };
+
     let unmodified = opens(format, identity);
     opens(&layout::with_fixed_checksum(format), &layout::with_fixed_checksum(identity))
         || unmodified
@@ -59,6 +61,7 @@ fn opens(format: &[u8], identity: &[u8]) -> bool {
         Ok(fs)
     });
     let Ok(fs) = fs else { return false };
+
     let expected = ExpectedIdentity { cluster: CLUSTER, node: NodeId::new(3) };
     let opened = DataDir::open_or_create(fs, dir, expected);
     opened.is_ok_and(|opened| {
@@ -74,11 +77,13 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     use holdfast_core::fs::FileSystem as _;
     use holdfast_core::fuzzing::join;
 
-    let (fs, dir) = (SimFs::new(), Path::new("/data"));
+    let fs = SimFs::new();
+    let dir = Path::new("/data");
     let expected = ExpectedIdentity { cluster: CLUSTER, node: NodeId::new(3) };
     let mint = || Incarnation::from_bytes([7; 16]);
     drop(DataDir::open_or_create_with(fs.clone(), dir, expected, mint).unwrap());
     let files = ["FORMAT", "IDENTITY"].map(|name| fs.read_file(&dir.join(name)).unwrap());
+
     let mut seeds = vec![("data_directory", "node-3".to_owned(), join(files))];
     seeds.extend(wal::fuzzing::seeds());
     seeds.extend(snapshot::fuzzing::seeds());

@@ -116,6 +116,7 @@ impl DataDir {
         if Self::is_half_restored(&fs, path)? {
             return Err(LayoutError::Restoring { path: path.to_owned() });
         }
+
         Self::open(fs, path, expected, mint)
     }
 
@@ -133,8 +134,8 @@ impl DataDir {
     /// data at `path`.
     ///
     /// # Errors
-    /// Fails like [`DataDir::check_writable`], and if `IDENTITY` or `FORMAT` is missing, is damaged or
-    /// does not match.
+    /// Fails like [`DataDir::check_writable`], and if `IDENTITY` or `FORMAT` is missing, is damaged
+    /// or does not match.
     pub fn check_existing(
         fs: &Fs,
         path: &Path,
@@ -165,19 +166,22 @@ impl DataDir {
             fs.create_dir_all(path)?;
             fs.sync_dir(fs::parent(path))?;
         }
+
         let names = fs.read_dir(path)?;
-        let known = names.iter().any(|name| name == IDENTITY_FILE);
+        let has_identity = names.iter().any(|name| name == IDENTITY_FILE);
         let unexpected =
             names.iter().find(|name| !ALLOWED_WITHOUT_IDENTITY.contains(&name.as_str()));
-        if let Some(example) = unexpected.filter(|_| !known) {
+        if let Some(example) = unexpected.filter(|_| !has_identity) {
             return Err(LayoutError::NoIdentity {
                 path: path.to_owned(),
                 example: example.clone(),
             });
         }
+
         let lock = lock(&fs, path)?;
-        check_format(&fs, path, known)?;
+        check_format(&fs, path, has_identity)?;
         FenceMarkers::new(fs.clone(), path).check()?;
+
         let outdated = path.join(OUTDATED_FILE);
         if fs.exists(&outdated)? {
             return Err(LayoutError::Outdated { file: outdated });
@@ -185,6 +189,7 @@ impl DataDir {
         if fs.exists(&path.join(AHEAD_FILE))? {
             return Err(LayoutError::Ahead { path: path.to_owned() });
         }
+
         let identity = if fs.exists(&path.join(IDENTITY_FILE))? {
             read_identity(&fs, path, expected)?
         } else {
@@ -194,10 +199,12 @@ impl DataDir {
             fs.write_atomically(&path.join(IDENTITY_FILE), &identity_text(&identity))?;
             identity
         };
+
         for name in DIRECTORIES {
             fs.create_dir_all(&path.join(name))?;
         }
         fs.sync_dir(path)?;
+
         let directory = Self { fs, path: path.to_owned(), identity, lock: Some(lock).into() };
         directory.joined().prepare()?;
         Ok(directory)
@@ -232,17 +239,17 @@ impl DataDir {
     }
 
     /// Marks the directory as an older copy of the node's data, so that it is never used again.
-    pub fn mark_outdated(&self, why: &str) -> io::Result<()> {
-        self.mark(OUTDATED_FILE, why)
+    pub fn mark_outdated(&self, reason: &str) -> io::Result<()> {
+        self.mark(OUTDATED_FILE, reason)
     }
 
     /// Marks the directory as newer than its cluster, so that no leader overwrites its log.
-    pub fn mark_ahead(&self, why: &str) -> io::Result<()> {
-        self.mark(AHEAD_FILE, why)
+    pub fn mark_ahead(&self, reason: &str) -> io::Result<()> {
+        self.mark(AHEAD_FILE, reason)
     }
 
-    fn mark(&self, name: &str, why: &str) -> io::Result<()> {
-        let text = with_checksum(format!("incarnation {}\n{why}\n", self.identity.incarnation));
+    fn mark(&self, name: &str, reason: &str) -> io::Result<()> {
+        let text = with_checksum(format!("incarnation {}\n{reason}\n", self.identity.incarnation));
         self.fs.write_atomically(&self.path.join(name), &text)
     }
 
@@ -306,9 +313,12 @@ impl DataDir {
 fn lock(fs: &Fs, path: &Path) -> Result<File, LayoutError> {
     let file = path.join(LOCK_FILE);
     let lock = match fs.open(&file, OpenMode::CreateNew) {
-        Err(e) if e.kind() == ErrorKind::AlreadyExists => fs.open(&file, OpenMode::ReadWrite)?,
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+            fs.open(&file, OpenMode::ReadWrite)?
+        }
         opened => opened?,
     };
+
     if lock.try_lock_exclusive()? {
         Ok(lock)
     } else {
@@ -319,7 +329,7 @@ fn lock(fs: &Fs, path: &Path) -> Result<File, LayoutError> {
 /// Checks the `FORMAT` file, and returns the oldest state version that the log may need.
 fn check_format(fs: &Fs, path: &Path, must_exist: bool) -> Result<StateVersion, LayoutError> {
     let file = path.join(FORMAT_FILE);
-    let damaged = |what| LayoutError::Damaged { file: file.clone(), what };
+    let damaged = |problem| LayoutError::Damaged { file: file.clone(), problem };
     if !fs.exists(&file)? {
         return if must_exist { Err(damaged("it is missing")) } else { Ok(StateVersion::OLDEST) };
     }
@@ -330,12 +340,14 @@ fn check_format(fs: &Fs, path: &Path, must_exist: bool) -> Result<StateVersion, 
         None | Some(0) => return Err(damaged("it names no version")),
         Some(1..FORMAT) => return Err(LayoutError::Preview { path }),
         Some(FORMAT) => {}
-        Some(found) => return Err(LayoutError::NewerFormat { path, found }),
+        Some(version) => return Err(LayoutError::NewerFormat { path, version }),
     }
 
     let version = field(&text, "state").map(StateVersion::new);
     let version = version.ok_or_else(|| damaged("it names no state version"))?;
-    version.check_not_obsolete().map_err(|why| LayoutError::OlderState { path, why })?;
+    version
+        .check_not_obsolete()
+        .map_err(|error| LayoutError::OlderState { path, reason: error })?;
     Ok(version)
 }
 
@@ -348,13 +360,14 @@ fn read_identity(
     let text = read_checked(fs, &file)?;
     let parsed = (field(&text, "cluster"), field(&text, "node"), field(&text, "incarnation"));
     let (Some(cluster), Some(node), Some(incarnation)) = parsed else {
-        return Err(LayoutError::Damaged { file, what: "a line is missing or malformed" });
+        return Err(LayoutError::Damaged { file, problem: "a line is missing or malformed" });
     };
+
     let identity = Identity { cluster, node: NodeId::new(node), incarnation };
     if identity.cluster != expected.cluster {
         return Err(LayoutError::AnotherCluster {
             path: path.to_owned(),
-            found: identity.cluster,
+            actual: identity.cluster,
             expected: expected.cluster,
         });
     }
@@ -365,6 +378,7 @@ fn read_identity(
             expected: expected.node,
         });
     }
+
     Ok(identity)
 }
 
@@ -386,8 +400,10 @@ mod tests {
 
     #[test]
     fn failure_to_test_the_lock_is_an_error() {
-        let (dir, fs) = (tempfile::tempdir().unwrap(), Fs::from(StdFs));
+        let dir = tempfile::tempdir().unwrap();
+        let fs = Fs::from(StdFs);
         assert!(!DataDir::is_in_use(&fs, dir.path()).unwrap());
+
         std::fs::create_dir(dir.path().join(LOCK_FILE)).unwrap();
         DataDir::is_in_use(&fs, dir.path()).unwrap_err();
     }

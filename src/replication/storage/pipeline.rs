@@ -3,8 +3,8 @@
 use std::sync::mpsc;
 
 /// Passes each of `batches` to `consume`, which runs on a second thread with the priority of this
-/// one. At most three batches exist at a time. In a simulation, or if no thread can be started, both
-/// stages run on this thread.
+/// one. At most three batches exist at a time. In a simulation, or if no thread can be started,
+/// both stages run on this thread.
 ///
 /// # Errors
 /// Returns the first error of either stage, which also stops the other stage.
@@ -20,7 +20,8 @@ pub(super) fn run<T: Send, C: Send, E: From<C>>(
     })
 }
 
-/// Like [`run`], but `consume` is called once with all batches, so that it can be a pipeline itself.
+/// Like [`run`], but `consume` is called once with all batches, so that it can be a pipeline
+/// itself.
 pub(super) fn feed<T: Send, C: Send, E: From<C>>(
     mut batches: impl Iterator<Item = Result<T, E>>,
     mut consume: impl FnMut(&mut dyn Iterator<Item = T>) -> Result<(), C> + Send,
@@ -29,19 +30,31 @@ pub(super) fn feed<T: Send, C: Send, E: From<C>>(
         if holdfast_core::runtime::simulated() {
             return None;
         }
+
         let (sender, receiver) = mpsc::sync_channel::<T>(1);
         let consumer = std::thread::Builder::new().name("pipeline".to_owned());
         let consumer = consumer.spawn_scoped(scope, || consume(&mut receiver.into_iter())).ok()?;
+
         // Sending fails only after the consumer has failed.
         let mut sent = batches.by_ref().map(|batch| batch.map(|batch| sender.send(batch).is_ok()));
         let produced = sent.find(|sent| !matches!(sent, Ok(true))).transpose();
         drop(sender);
+
         let consumed = consumer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         Some(consumed.map_err(E::from).and(produced.map(drop)))
     });
+
     concurrent.unwrap_or_else(|| {
         let mut produced = Ok(());
-        consume(&mut batches.map_while(|batch| batch.map_err(|error| produced = Err(error)).ok()))?;
+        let mut until_error = batches.map_while(|batch| match batch {
+            Ok(batch) => Some(batch),
+            Err(error) => {
+                produced = Err(error);
+                None
+            }
+        });
+        consume(&mut until_error)?;
+
         produced
     })
 }
@@ -59,8 +72,10 @@ mod tests {
             seen.push(number);
             Ok::<_, u32>(())
         };
+
         assert_eq!(run((0..).map(below(3)), collect), Err(3));
         assert_eq!(seen, [0, 1, 2]);
+
         assert_eq!(run((0..).map(Ok::<_, u32>), |number| below(5)(number).map(drop)), Err(5));
         assert_eq!(run((0..6).map(Ok::<_, u32>), |number| below(5)(number).map(drop)), Err(5));
     }

@@ -47,9 +47,10 @@ pub enum RecoveryError {
     /// The state store holds entries that the log lacks (I7). An entry is never applied before it
     /// is in the log (I2), so the log has lost those entries.
     #[error(
-        "the log lost entries: it ends at index {log}, and this node has applied entries up to {view}. It may have \
-         acknowledged entries that it no longer has, so it must not come back under this id: remove the node from the \
-         cluster, and add it with an empty data directory under a new id (see \"Replace a server\" in the manual)"
+        "the log lost entries: it ends at index {log}, and this node has applied entries up to \
+         {view}. It may have acknowledged entries that it no longer has, so it must not come back \
+         under this id: remove the node from the cluster, and add it with an empty data directory \
+         under a new id (see \"Replace a server\" in the manual)"
     )]
     LogShortened {
         /// The last index in the log.
@@ -63,16 +64,17 @@ pub enum RecoveryError {
     /// The engine loops endlessly on damaged files. The process must exit, and the next start
     /// discards the state store.
     #[error(
-        "the state store in {0} is damaged, and its engine hangs when it reads it: restart the server \
-         to discard and rebuild it"
+        "the state store in {0} is damaged, and its engine hangs when it reads it: restart the \
+         server to discard and rebuild it"
     )]
     Hung(PathBuf),
     /// Neither the state store nor any snapshot reaches the beginning of the log.
     #[error(
-        "the state can't be rebuilt: the log begins after index {purged}, and there is no intact state store or snapshot \
-         that reaches it ({tried} examined). This node's disk lost data. Do not empty its directory and start it again \
-         under this id: remove the node from the cluster, and add it with an empty data directory under a new id \
-         (see \"Replace a server\" in the manual)"
+        "the state can't be rebuilt: the log begins after index {purged}, and there is no intact \
+         state store or snapshot that reaches it ({tried} examined). This node's disk lost data. \
+         Do not empty its directory and start it again under this id: remove the node from the \
+         cluster, and add it with an empty data directory under a new id (see \"Replace a server\" \
+         in the manual)"
     )]
     Unrecoverable {
         /// The index of the last entry that was purged from the log.
@@ -112,13 +114,16 @@ pub fn open_state_store(
     bounds: LogBounds,
     snapshots: &Snapshots,
 ) -> Result<StateStore, RecoveryError> {
-    let fails = |source| RecoveryError::StateStore { path: dir.to_owned(), source };
-    let tried = match StateStore::begin_recovery_attempt(dir, || can_be_rebuilt(bounds, snapshots))
-    {
-        true => open_if_usable(dir, options, bounds, snapshots),
-        false => Err(DiscardReason::Hung),
+    let store_error = |source| RecoveryError::StateStore { path: dir.to_owned(), source };
+
+    let may_open = StateStore::begin_recovery_attempt(dir, || can_be_rebuilt(bounds, snapshots));
+    let opened = if may_open {
+        open_if_usable(dir, options, bounds, snapshots)
+    } else {
+        Err(DiscardReason::Hung)
     };
-    match tried {
+
+    match opened {
         Ok(Some(view)) => return Ok(view),
         Ok(None) => {
             StateStore::mark_hung(dir);
@@ -126,23 +131,30 @@ pub fn open_state_store(
         }
         Err(DiscardReason::AheadOfLog { view, log }) => {
             // Keep the state store: it proves the loss to every future start.
-            StateStore::reset_recovery_attempts(dir).map_err(fails)?;
-            let last = |at: Option<Position>| at.map_or(0, |at| at.index);
-            return Err(RecoveryError::LogShortened { log: last(log), view: last(view) });
+            StateStore::reset_recovery_attempts(dir).map_err(store_error)?;
+            let log = index(log).unwrap_or(0);
+            let view = index(view).unwrap_or(0);
+            return Err(RecoveryError::LogShortened { log, view });
         }
         // The state store is intact, and a newer program can use it.
         Err(DiscardReason::Damaged(StateStoreError::Store(
             newer @ StoreError::NewerState { .. },
         ))) => {
-            StateStore::reset_recovery_attempts(dir).map_err(fails)?;
+            StateStore::reset_recovery_attempts(dir).map_err(store_error)?;
             return Err(RecoveryError::Newer(newer));
         }
-        Err(why) => {
-            tracing::error!(%why, path = %dir.display(), event = "state_store.discarded", "the state store is discarded and rebuilt")
+        Err(reason) => {
+            tracing::error!(
+                why = %reason,
+                path = %dir.display(),
+                event = "state_store.discarded",
+                "the state store is discarded and rebuilt"
+            )
         }
     }
-    StateStore::discard(dir).map_err(fails)?;
-    let view = StateStore::open(dir, options).map_err(fails)?;
+
+    StateStore::discard(dir).map_err(store_error)?;
+    let view = StateStore::open(dir, options).map_err(store_error)?;
     rebuild(view, bounds, snapshots)
 }
 
@@ -168,12 +180,13 @@ pub fn open_state_store_in_memory(
 fn run_guarded<T: Send + 'static>(
     work: impl FnOnce(&Progress) -> Result<T, StateStoreError> + Send + 'static,
 ) -> Result<Option<T>, DiscardReason> {
-    let done = run_with_watchdog(STALL_TIMEOUT, |progress| {
+    let outcome = run_with_watchdog(STALL_TIMEOUT, |progress| {
         catch_engine_panic(|| work(progress)).map_err(drop)
     })?;
-    match done {
+
+    match outcome {
         None => Ok(None),
-        Some(Ok(done)) => Ok(Some(done?)),
+        Some(Ok(result)) => Ok(Some(result?)),
         Some(Err(())) => Err(DiscardReason::Panicked),
     }
 }
@@ -192,9 +205,11 @@ fn open_if_usable(
         Ok((view, meta.position, meta.records))
     })?;
     let Some((mut view, position, records)) = opened else { return Ok(None) };
+
     if index(position) < index(bounds.purged) {
         return Err(DiscardReason::BehindLog { view: position, purged: bounds.purged });
     }
+
     // A snapshot received from another node may extend past the end that the log had when the node
     // stopped. Such a snapshot is durable without the log.
     let from_snapshot = snapshots.all().iter().any(|file| file.meta().last == position);
@@ -202,23 +217,31 @@ fn open_if_usable(
     if (index(position) > index(bounds.last) || !same_entry) && !from_snapshot {
         return Err(DiscardReason::AheadOfLog { view: position, log: bounds.last });
     }
+
     // Verify a state store without an applied position too: after damage it may still hold records.
     if !view.opened_clean() {
         if !view.opened_empty() {
             tracing::info!("the state store was not closed cleanly: checking all its records");
         }
+
         if records > options.max_records_verified_upfront {
             view.verify_in_background(dir)?;
             return Ok(Some(view));
         }
+
         let checked =
             run_guarded(move |progress| view.verify_with_progress(progress).map(|()| view))?;
         let Some(verified) = checked else { return Ok(None) };
         view = verified;
     }
+
     StateStore::reset_recovery_attempts(dir)?;
     if position.is_none() && bounds.last.is_some() {
-        tracing::warn!(path = %dir.display(), event = "state_store.empty", "the state store is empty; replaying the log from its beginning");
+        tracing::warn!(
+            path = %dir.display(),
+            event = "state_store.empty",
+            "the state store is empty; replaying the log from its beginning"
+        );
     }
     Ok(Some(view))
 }
@@ -234,22 +257,36 @@ fn rebuild(
     for file in &candidates {
         let last = file.meta().last;
         if index(last) < index(bounds.purged) {
-            tracing::error!(path = %file.path().display(), event = "snapshot.too_old", "the snapshot ends before the log begins");
+            tracing::error!(
+                path = %file.path().display(),
+                event = "snapshot.too_old",
+                "the snapshot ends before the log begins"
+            );
             continue;
         }
+
         match snapshots.install(file, &view) {
             Ok(()) => {
-                tracing::warn!(path = %file.path().display(), event = "state_store.rebuilt", "the state store was rebuilt from a snapshot");
+                tracing::warn!(
+                    path = %file.path().display(),
+                    event = "state_store.rebuilt",
+                    "the state store was rebuilt from a snapshot"
+                );
                 return Ok(view);
             }
             Err(SnapshotError::StateStore(source)) => {
                 return Err(RecoveryError::StateStore { path: file.path().to_owned(), source });
             }
             Err(error) => {
-                tracing::error!(%error, event = "snapshot.unusable", "the snapshot can't be used; trying an older one")
+                tracing::error!(
+                    %error,
+                    event = "snapshot.unusable",
+                    "the snapshot can't be used; trying an older one"
+                )
             }
         }
     }
+
     match bounds.purged {
         None => {
             tracing::warn!(

@@ -22,14 +22,17 @@ impl DataDir {
     ) -> Result<Self, LayoutError> {
         let fs = fs.into();
         Self::check_writable(&fs, path)?;
-        let again = fs.exists(&path.join(RESTORING_FILE))?;
+
+        let is_retry = fs.exists(&path.join(RESTORING_FILE))?;
         let mint = || Incarnation::new(holdfast_core::runtime::random_uuid());
         let directory = Self::open(fs, path, expected, mint)?;
-        if !again && directory.joined().is_set()? {
+        if !is_retry && directory.joined().is_set()? {
             return Err(LayoutError::Used { path: path.to_owned() });
         }
+
         let fs = directory.fs();
         fs.write_atomically(&path.join(RESTORING_FILE), b"")?;
+
         for name in DIRECTORIES {
             fs.remove_dir_all(&path.join(name))?;
             fs.create_dir_all(&path.join(name))?;
@@ -62,16 +65,21 @@ mod tests {
 
     #[test]
     fn partial_restore_blocks_server_start_and_can_be_restarted() {
-        let (fs, path) = (SimFs::new(), Path::new("/data"));
+        let fs = SimFs::new();
+        let path = Path::new("/data");
+
         drop(DataDir::begin_restore(fs.clone(), path, EXPECTED).unwrap());
         let refused = DataDir::open_or_create(fs.clone(), path, EXPECTED).unwrap_err();
         assert!(matches!(refused, LayoutError::Restoring { .. }), "{refused}");
-        let again = DataDir::begin_restore(fs.clone(), path, EXPECTED).unwrap();
-        again.end_restore().unwrap();
-        drop(again);
-        let whole = DataDir::open_or_create(fs.clone(), path, EXPECTED).unwrap();
-        assert!(whole.joined().is_set().unwrap(), "it may never start without its log");
-        drop(whole);
+
+        let retried = DataDir::begin_restore(fs.clone(), path, EXPECTED).unwrap();
+        retried.end_restore().unwrap();
+        drop(retried);
+
+        let restored = DataDir::open_or_create(fs.clone(), path, EXPECTED).unwrap();
+        assert!(restored.joined().is_set().unwrap(), "it may never start without its log");
+        drop(restored);
+
         let refused = DataDir::begin_restore(fs, path, EXPECTED).unwrap_err();
         assert!(matches!(refused, LayoutError::Used { .. }), "{refused}");
     }

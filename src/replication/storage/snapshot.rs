@@ -73,8 +73,8 @@ pub enum SnapshotError {
     #[error("a snapshot's file can't be read or written")]
     Io(#[source] io::Error),
     /// The snapshot file is truncated or corrupt, or its records do not match its state metadata.
-    #[error("snapshot {path} is damaged: {what}")]
-    Damaged { path: PathBuf, what: &'static str },
+    #[error("snapshot {path} is damaged: {problem}")]
+    Damaged { path: PathBuf, problem: &'static str },
     /// The thread that builds snapshots could not be started, or panicked.
     #[error("the snapshot thread {0}")]
     Thread(&'static str),
@@ -94,8 +94,8 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    fn damaged(path: &Path, what: &'static str) -> Self {
-        Self::Damaged { path: path.to_owned(), what }
+    fn damaged(path: &Path, problem: &'static str) -> Self {
+        Self::Damaged { path: path.to_owned(), problem }
     }
 }
 
@@ -125,6 +125,13 @@ pub struct IncomingProgress {
     pub size_bytes: u64,
 }
 
+/// A received snapshot, and the state that its verification has built.
+#[derive(Debug)]
+struct StagedSnapshot {
+    file: SnapshotFile,
+    state: StagedState,
+}
+
 /// Handle to a node's snapshot directory, which builds, receives and lists its snapshots.
 #[derive(Debug, Clone)]
 pub struct Snapshots {
@@ -136,7 +143,7 @@ pub struct Snapshots {
     incoming: Arc<Mutex<Option<IncomingProgress>>>,
     building: Arc<Mutex<Option<SnapshotProgress>>>,
     /// The snapshot that was received last, with the state that its verification has built.
-    staged: Arc<Mutex<Option<(SnapshotFile, StagedState)>>>,
+    staged: Arc<Mutex<Option<StagedSnapshot>>>,
 }
 
 impl Snapshots {
@@ -149,6 +156,7 @@ impl Snapshots {
             fs.sync_dir(holdfast_core::fs::parent(dir))?;
             fs.read_dir(dir)
         };
+
         let mut files = Vec::new();
         for name in names().map_err(SnapshotError::Io)? {
             let path = dir.join(&name);
@@ -158,12 +166,17 @@ impl Snapshots {
                 match SnapshotFile::open(&fs, &path) {
                     Ok(file) => files.push(file),
                     Err(error) => {
-                        tracing::error!(%error, event = "snapshot.skipped_damaged", "skipping a damaged snapshot")
+                        tracing::error!(
+                            %error,
+                            event = "snapshot.skipped_damaged",
+                            "skipping a damaged snapshot"
+                        )
                     }
                 }
             }
         }
         files.sort_by_key(|file| std::cmp::Reverse(sort_key(file.meta().last)));
+
         let dir = dir.to_owned();
         Ok(Self {
             fs,
@@ -208,7 +221,7 @@ impl Snapshots {
     /// Fails if the state store or a file operation fails, or if the file reads back differently
     /// than it was written. No snapshot is published in that case, and the older snapshots remain.
     pub fn build(&self, store: &StateStore) -> Result<SnapshotFile, SnapshotError> {
-        let built = self.build_with(store, &mut |now| *self.building.lock() = Some(now));
+        let built = self.build_with(store, &mut |progress| *self.building.lock() = Some(progress));
         *self.building.lock() = None;
         built
     }
@@ -237,7 +250,8 @@ impl Snapshots {
         changes: WriteSet,
         progress: &mut (dyn FnMut(SnapshotProgress) + Send),
     ) -> Result<SnapshotFile, SnapshotError> {
-        let (path, meta) = (self.temporary_path("build"), StateMeta::load(store)?);
+        let path = self.temporary_path("build");
+        let meta = StateMeta::load(store)?;
         let written = write::write_changed(&self.fs, &path, base, changes, &meta, progress);
         let built = written.and_then(|written| self.read_back(&path, written));
         self.remove_on_error(&path, built.and_then(|file| self.publish_own(&file, store)))
@@ -256,6 +270,7 @@ impl Snapshots {
                 "the state store on disk is behind it",
             ));
         }
+
         self.publish(file.path(), file)
     }
 
@@ -268,22 +283,28 @@ impl Snapshots {
         if !self.fs.exists(file.path()).map_err(SnapshotError::Io)? {
             return Err(SnapshotError::damaged(file.path(), "its file was deleted"));
         }
+
         background::run(|| file.verify())
     }
 
     /// Replaces all records of `store` with those of `file`, and makes `file` the current snapshot.
-    /// The file is loaded and verified, unless that was done on its receipt. Blocks. The caller must
-    /// not commit anything in the meantime.
+    /// The file is loaded and verified, unless that was done on its receipt. Blocks. The caller
+    /// must not commit anything in the meantime.
     ///
     /// # Errors
     /// Fails if the file is damaged or the state store fails. The state store then keeps its
     /// records. A file found to be damaged is removed from the list of snapshots.
     pub fn install(&self, file: &SnapshotFile, store: &StateStore) -> Result<(), SnapshotError> {
-        let staged = self.take_staged(file).map_or_else(|| self.stage(file.reader()?, store), Ok);
+        let staged = match self.take_staged(file) {
+            Some(staged) => Ok(staged),
+            None => file.reader().and_then(|reader| self.stage(reader, store)),
+        };
         if matches!(staged, Err(SnapshotError::Damaged { .. })) {
             self.files.lock().retain(|kept| kept.path() != file.path());
         }
+
         store.switch_to(staged?)?;
+
         let mut files = self.files.lock();
         files.retain(|kept| kept.path() != file.path());
         files.insert(0, file.clone());
@@ -292,7 +313,8 @@ impl Snapshots {
 
     /// Returns the state that was built on the receipt of `file`, unless it has been taken.
     pub fn take_staged(&self, file: &SnapshotFile) -> Option<StagedState> {
-        self.staged.lock().take_if(|(of, _)| of.is_same_file(file)).map(|(_, staged)| staged)
+        let staged = self.staged.lock().take_if(|staged| staged.file.is_same_file(file))?;
+        Some(staged.state)
     }
 
     /// Verifies a snapshot in full by staging its records in `store`.
@@ -301,22 +323,30 @@ impl Snapshots {
         reader: SnapshotReader<'_>,
         store: &StateStore,
     ) -> Result<StagedState, SnapshotError> {
-        let (phase, size_bytes) = (IncomingPhase::Installing, reader.size_bytes());
-        let (total, mut timer, mut loaded) =
-            (reader.state_meta().records, ProgressTimer::start(), 0_u64);
+        let phase = IncomingPhase::Installing;
+        let size_bytes = reader.size_bytes();
+        let total = reader.state_meta().records;
+
+        let mut timer = ProgressTimer::start();
+        let mut loaded = 0_u64;
         tracing::info!(records = total, "loading a snapshot into the state store");
+
         let mut observe = |records: &[TableRecord], done_bytes| {
             let mut incoming = self.incoming.lock();
             // The progress of the transfer is shown until the last chunk has arrived.
-            if incoming.is_none_or(|now| now.phase == phase || now.done_bytes == now.size_bytes) {
+            if incoming
+                .is_none_or(|shown| shown.phase == phase || shown.done_bytes == shown.size_bytes)
+            {
                 *incoming = Some(IncomingProgress { phase, done_bytes, size_bytes });
             }
             drop(incoming);
+
             loaded += records.len() as u64;
             if timer.is_due() {
                 tracing::info!(loaded, total, "still loading the records of a snapshot");
             }
         };
+
         let staged = reader.stage_in(store, &mut observe);
         *self.incoming.lock() = None;
         staged
@@ -330,11 +360,16 @@ impl Snapshots {
             files.retain(|kept| !kept.is_same_file(file));
             files.iter().any(|kept| kept.path() == file.path())
         };
+
         if !replaced
             && let Err(error) = self.fs.remove_file(file.path())
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, event = "snapshot.remove_damaged_failed", "a damaged snapshot can't be removed");
+            tracing::warn!(
+                %error,
+                event = "snapshot.remove_damaged_failed",
+                "a damaged snapshot can't be removed"
+            );
         }
     }
 
@@ -361,9 +396,11 @@ impl Snapshots {
         let (term, index) = meta.last.map_or((0, 0), |last| (last.term, last.index));
         let digest = hex::encode(meta.state_digest.first_chunk::<8>().unwrap_or(&[0; 8]));
         let path = self.dir.join(format!("{term:020}-{index:020}-{digest}{SUFFIX}"));
+
         self.fs.rename(temporary, &path).map_err(SnapshotError::Io)?;
         self.fs.sync_dir(&self.dir).map_err(SnapshotError::Io)?;
         let file = SnapshotFile::open(&self.fs, &path)?;
+
         let dropped = {
             let mut files = self.files.lock();
             files.retain(|kept| kept.path() != path);
@@ -372,11 +409,17 @@ impl Snapshots {
             let keep = files.len().min(MAX_SNAPSHOTS);
             files.split_off(keep)
         };
+
         for old in dropped {
             if let Err(error) = self.fs.remove_file(old.path()) {
-                tracing::warn!(%error, event = "snapshot.remove_old_failed", "an old snapshot can't be removed");
+                tracing::warn!(
+                    %error,
+                    event = "snapshot.remove_old_failed",
+                    "an old snapshot can't be removed"
+                );
             }
         }
+
         Ok(file)
     }
 
@@ -390,7 +433,11 @@ impl Snapshots {
             && self.fs.exists(path).unwrap_or(false)
             && let Err(error) = self.fs.remove_file(path)
         {
-            tracing::warn!(%error, event = "snapshot.build_cleanup_failed", "an unfinished snapshot can't be removed now");
+            tracing::warn!(
+                %error,
+                event = "snapshot.build_cleanup_failed",
+                "an unfinished snapshot can't be removed now"
+            );
         }
         result
     }

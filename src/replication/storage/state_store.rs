@@ -132,12 +132,14 @@ impl StateStore {
             options.cache_bytes,
         )?));
         progress.tick();
+
         let empty = mark.is_none() && engine.range(&[], None, 1)?.is_empty();
         let mut store = Self::start(options, Some(store_dir), engine)?;
         let state_meta = store.engine_state_meta()?;
-        state_meta
-            .as_ref()
-            .map_or(Ok(()), |state_meta| state_meta.version.check(options.newest_version))?;
+        if let Some(state_meta) = &state_meta {
+            state_meta.version.check(options.newest_version)?;
+        }
+
         store.opened_empty = empty;
         store.opened_clean = mark.is_some_and(|mark| {
             mark.state_digest
@@ -212,10 +214,12 @@ impl StateStore {
         if self.writer.lock().is_none() {
             return self.inner.write_out();
         }
+
         let mut control = self.inner.control.lock();
         let target = control.commits;
         control.flush_target = control.flush_target.max(target);
         self.inner.wake.notify_all();
+
         while control.flushed < target {
             control.check()?;
             if control.disk_full {
@@ -248,8 +252,8 @@ impl StateStore {
     /// the engine. Commits never wait for the iterator. If more than 256 MiB of the records that it
     /// has yet to read are overwritten, it ends with an error instead.
     pub fn freeze(&self) -> Result<FrozenState, StoreError> {
-        let [all] = self.freeze_ranges([(Table::Meta, None)])?;
-        Ok(all)
+        let [frozen] = self.freeze_ranges([(Table::Meta, None)])?;
+        Ok(frozen)
     }
 
     /// Like [`StateStore::freeze`], but returns one iterator per table range, all as of the same
@@ -260,13 +264,17 @@ impl StateStore {
     ) -> Result<[FrozenState; N], StoreError> {
         let mut overlays = self.inner.overlays.write();
         self.inner.freeze_locked(&mut overlays);
+
         let exports = parts.map(|part| (Arc::new(Export::new(overlays.epoch, part)), part));
         self.inner.exports.lock().extend(exports.iter().map(|(export, _)| Arc::clone(export)));
         let captured: Vec<_> = overlays.frozen.iter().cloned().collect();
         drop(overlays);
+
         self.inner.wake.notify_all();
-        let frozen =
-            exports.map(|one| FrozenState::new(Arc::clone(&self.inner), captured.clone(), one));
+        let frozen = exports.map(|(export, range)| {
+            FrozenState::new(Arc::clone(&self.inner), captured.clone(), export, range)
+        });
+
         // Construct all iterators before returning an error, because an export is unregistered only
         // when its iterator is dropped.
         let frozen: Vec<_> = frozen.into_iter().collect::<Result<_, _>>()?;
@@ -303,6 +311,7 @@ impl StateStore {
         if inline && !self.has_capacity() {
             return self.inner.write_out();
         }
+
         let mut control = self.inner.control.lock();
         control.check()?;
         while control.bytes > self.inner.options.overlay_bytes {
@@ -332,14 +341,17 @@ impl StateStore {
                 Err(damage) => damage.into(),
             });
         }
+
         self.flush()?;
         let state_meta = self.engine_state_meta()?;
+
         let drain = self.inner.drain.lock();
         self.inner.control.lock().check()?;
         let engine = self.inner.engine.write().take();
         self.inner.mark_closed();
         drop(drain);
         self.stop_writer();
+
         let Some(engine) = engine else { return Ok(()) };
         let store_dir = self.inner.store_dir.as_ref().map(|store_dir| store_dir.lock().clone());
         engine.close()?;
@@ -383,11 +395,13 @@ impl StateStore {
         engine: Box<dyn Engine>,
     ) -> Result<Self, StateStoreError> {
         let inner = Self::new_inner(options, store_dir, engine);
+
         let shared = Arc::clone(&inner);
         let writer = std::thread::Builder::new()
             .name("state-writer".to_owned())
             .spawn(move || shared.run_writer())
             .map_err(StateStoreError::io("start the writer of", Path::new("the state store")))?;
+
         Ok(Self {
             inner,
             writer: Mutex::new(Some(writer)),
@@ -428,29 +442,35 @@ impl Store for StateStore {
         for (table, key) in changes.0.keys().filter(|(table, _)| table.is_sequential()) {
             inner::sequence_number(*table, key)?;
         }
+
         self.wait_for_capacity()?;
         self.inner.load_resident()?;
+
         let mut overlays = self.inner.overlays.write();
         self.inner.feed.record_commit(&changes);
         overlays.resident.apply(&changes);
         let before = overlays.active.bytes();
         overlays.active.merge(changes);
         let after = overlays.active.bytes();
+
         let mut control = self.inner.control.lock();
         control.check()?;
         control.commits += 1;
         control.active_bytes = after;
         control.bytes = (control.bytes + after).saturating_sub(before);
+
         if control.active_since.is_none() {
             control.active_since = Some(Instant::now());
             self.inner.wake.notify_all();
         }
-        let full = after >= self.inner.options.flush_bytes;
-        if full {
+
+        let is_full = after >= self.inner.options.flush_bytes;
+        if is_full {
             self.inner.wake.notify_all();
         }
         drop((control, overlays));
-        if full && self.writer.lock().is_none() { self.inner.write_out() } else { Ok(()) }
+
+        if is_full && self.writer.lock().is_none() { self.inner.write_out() } else { Ok(()) }
     }
 }
 
@@ -466,6 +486,7 @@ fn read_state_meta(engine: &dyn Engine) -> Result<Option<StateMeta>, StoreError>
     let (table, key) = StateMeta::record_key();
     let key = record::engine_key(table, key);
     let Some(stored) = engine.get(&key)? else { return Ok(None) };
+
     decode_state_meta(&record::verify_checksum(&key, &stored)?).map(Some)
 }
 

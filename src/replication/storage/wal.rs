@@ -84,14 +84,22 @@ impl Wal {
         let io = |source| WalError::Io { source };
         fs.create_dir_all(dir).map_err(io)?;
         fs.sync_dir(holdfast_core::fs::parent(dir)).map_err(io)?;
+
         let recovered = recover::recover(&fs, dir, &options)?;
-        if let Some((file, offset)) = &recovered.torn {
-            tracing::warn!(file = %file.display(), offset, event = "wal.torn_tail", "a torn tail of the log is dropped");
+        if let Some(recover::TornTail { file, offset }) = &recovered.torn {
+            tracing::warn!(
+                file = %file.display(),
+                offset,
+                event = "wal.torn_tail",
+                "a torn tail of the log is dropped"
+            );
         }
-        let empty = recovered.index.vote.is_none() && recovered.index.last().is_none();
-        if empty && options.must_exist {
+
+        let is_empty = recovered.index.vote.is_none() && recovered.index.last().is_none();
+        if is_empty && options.must_exist {
             return Err(WalError::Missing { dir: dir.to_owned() });
         }
+
         let inline = options.inline;
         let shared = Shared::start(fs, dir, options, recovered)?;
         if !inline {
@@ -144,9 +152,10 @@ impl Wal {
         if let Some(large) =
             entries.iter().find(|entry| entry.payload.bytes().len() > MAX_ENTRY_BYTES)
         {
-            let what = format!("entry {} has more than {MAX_ENTRY_BYTES} bytes", large.id.index);
-            return Err(WalError::Invalid { what });
+            let problem = format!("entry {} has more than {MAX_ENTRY_BYTES} bytes", large.id.index);
+            return Err(WalError::Invalid { problem });
         }
+
         self.0.submit(move |index| {
             let serial = index.append(&entries)?;
             Ok(Job::Append { entries, serial, done })
@@ -209,8 +218,8 @@ impl Wal {
     /// # Errors
     /// Returns [`WalError::Damaged`] if the data read differs from what was written.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<LogEntry>, WalError> {
-        let found = self.0.index.lock().find(from, to, max_bytes);
-        found.into_iter().map(segment::load).collect()
+        let sources = self.0.index.lock().find(from, to, max_bytes);
+        sources.into_iter().map(segment::load).collect()
     }
 
     /// Returns the size in bytes of the durable entries' payloads from index `from` on.

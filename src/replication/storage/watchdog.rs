@@ -61,6 +61,7 @@ pub(super) fn run_with_watchdog<T: Send + 'static>(
         // to exit.
         drop(done.send(work(&worker_progress)));
     })?;
+
     let mut detector = StallDetector::default();
     loop {
         match result.recv_timeout(stall_timeout / POLLS_PER_TIMEOUT) {

@@ -45,17 +45,22 @@ async fn propose(
     raft: Raft<TypeConfig, StateMachine>,
     mut waiting: mpsc::Receiver<(Bytes, ReplySender)>,
 ) {
-    let (mut gather, mut in_flight, mut batches) =
-        (BatchCollector::default(), 0, FuturesUnordered::new());
+    let mut collector = BatchCollector::default();
+    let mut in_flight = 0;
+    let mut batches = FuturesUnordered::new();
+
     loop {
         tokio::select! {
             biased;
             Some(answered) = batches.next() => in_flight -= answered,
-            batch = gather.next(&mut waiting, in_flight) => {
+            batch = collector.next(&mut waiting, in_flight) => {
                 let Some(batch) = batch else { return };
+
+                // A command is not proposed if its proposer has stopped waiting.
                 let awaited = batch.into_iter().filter(|(_, answer)| !answer.is_closed());
                 let (commands, answers): (Vec<_>, Vec<_>) =
                     awaited.map(|(command, answer)| (CommandBytes(command), answer)).unzip();
+
                 let count = commands.len();
                 if count > 0 {
                     let written = raft.client_write_many(commands, WriteOption::default());
@@ -76,6 +81,7 @@ async fn answer(
 ) {
     for answer in answers {
         let Some(Ok(outcome)) = outcomes.next().await else { return };
+
         let outcome = match outcome {
             Ok(written) => written.response.0.ok_or_else(|| {
                 AttemptError::Final(RaftError::Stopped(
@@ -85,6 +91,7 @@ async fn answer(
             Err(ClientWriteError::ForwardToLeader(_)) => Err(AttemptError::NotProposed),
             Err(_) => Err(AttemptError::Unknown),
         };
+
         // Sending fails only if the proposer has stopped waiting.
         drop(answer.send(outcome));
     }

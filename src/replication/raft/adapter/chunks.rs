@@ -34,13 +34,15 @@ pub(super) async fn send_chunks(
     let size = file.bytes();
     let mut header = Some(header);
     let mut offset = 0u64;
+
     loop {
         let length =
             CHUNK_BYTES.min(usize::try_from(size.saturating_sub(offset)).unwrap_or(CHUNK_BYTES));
-        let from = file.clone();
-        let data = holdfast_core::runtime::blocking(move || from.read_chunk(offset, length))
+        let reader = file.clone();
+        let data = holdfast_core::runtime::blocking(move || reader.read_chunk(offset, length))
             .await
             .map_err(io::Error::other)??;
+
         let next = offset.saturating_add(data.len() as u64);
         let chunk = pb::SnapshotChunk {
             header: header.take(),
@@ -49,21 +51,23 @@ pub(super) async fn send_chunks(
             done: next >= size,
         };
         let done = chunk.done;
+
         if denied() {
             return Ok(());
         }
         if !send_chunk(&sender, chunk).await? || done {
             return Ok(());
         }
+
         offset = next;
     }
 }
 
 /// Passes one snapshot chunk to the connection. Returns false if the call was cancelled, in which
 /// case nothing is left to do.
-async fn send_chunk<T>(sender: &tokio::sync::mpsc::Sender<T>, piece: T) -> io::Result<bool> {
-    match tokio::time::timeout(CHUNK_TIMEOUT, sender.send(piece)).await {
-        Ok(taken) => Ok(taken.is_ok()),
+async fn send_chunk<T>(sender: &tokio::sync::mpsc::Sender<T>, chunk: T) -> io::Result<bool> {
+    match tokio::time::timeout(CHUNK_TIMEOUT, sender.send(chunk)).await {
+        Ok(sent) => Ok(sent.is_ok()),
         Err(_) => {
             Err(io::Error::new(io::ErrorKind::TimedOut, "timed out sending a snapshot chunk"))
         }
@@ -82,8 +86,9 @@ pub(super) async fn wait_for_send_error(
         Ok(Ok(())) => tokio::time::sleep(INSTALL_TIMEOUT.saturating_add(extra)).await,
         Err(error) => return io::Error::other(error),
     }
-    let what = "timed out waiting for the member to install the snapshot";
-    io::Error::new(io::ErrorKind::TimedOut, what)
+
+    let message = "timed out waiting for the member to install the snapshot";
+    io::Error::new(io::ErrorKind::TimedOut, message)
 }
 
 #[cfg(test)]
@@ -92,14 +97,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stalled_connection_times_out_and_cancelled_call_is_not_an_error() {
-        let (sender, mut taken) = tokio::sync::mpsc::channel(1);
+        let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
         assert!(send_chunk(&sender, 1).await.unwrap());
+
         let began = tokio::time::Instant::now();
         let stuck = send_chunk(&sender, 2).await.unwrap_err();
         assert_eq!((stuck.kind(), began.elapsed()), (io::ErrorKind::TimedOut, CHUNK_TIMEOUT));
-        assert_eq!(taken.recv().await, Some(1));
+
+        assert_eq!(receiver.recv().await, Some(1));
         assert!(send_chunk(&sender, 3).await.unwrap());
-        drop(taken);
+
+        drop(receiver);
         assert!(!send_chunk(&sender, 4).await.unwrap());
     }
 
@@ -108,9 +116,11 @@ mod tests {
         let began = tokio::time::Instant::now();
         let late = wait_for_send_error(tokio::spawn(async { Ok(()) }), 0).await;
         assert_eq!((late.kind(), began.elapsed()), (io::ErrorKind::TimedOut, INSTALL_TIMEOUT));
+
         let began = tokio::time::Instant::now();
         wait_for_send_error(tokio::spawn(async { Ok(()) }), 5 << 30).await;
         assert_eq!(began.elapsed(), INSTALL_TIMEOUT + Duration::from_secs(5 * 1024));
+
         let broken = async { Err(io::Error::from(io::ErrorKind::InvalidData)) };
         assert_eq!(
             wait_for_send_error(tokio::spawn(broken), 0).await.kind(),

@@ -61,12 +61,14 @@ impl Leadership {
     /// Returns a watch that follows `metrics` until Raft stops.
     fn watch(mut metrics: MetricsWatch<Metrics>) -> MetricsWatch<Self> {
         let (sender, receiver) = TypeConfig::watch_channel(Self::of(&metrics.current()));
+
         tokio::spawn(async move {
             while metrics.changed().await.is_ok() {
-                let now = Self::of(&metrics.current_and_mark_seen());
-                sender.send_if_modified(|known| std::mem::replace(known, now) != *known);
+                let current = Self::of(&metrics.current_and_mark_seen());
+                sender.send_if_modified(|known| std::mem::replace(known, current) != *known);
             }
         });
+
         MetricsWatch(receiver)
     }
 
@@ -109,7 +111,7 @@ impl<T: OptionalSend + OptionalSync> MetricsWatch<T> {
     /// Fails if Raft has stopped. The value will never change again, so a caller that retried would
     /// spin on the CPU.
     pub(crate) async fn changed(&mut self) -> Result<(), RaftError> {
-        self.0.changed().await.map_err(|ended| RaftError::Stopped(ended.to_string()))
+        self.0.changed().await.map_err(|error| RaftError::Stopped(error.to_string()))
     }
 
     /// Waits until the watched Raft metrics change or `within` has elapsed.
@@ -125,7 +127,8 @@ pub(crate) struct Consensus {
     batches: ProposalBatcher,
     metrics: Arc<MetricsWatch<Metrics>>,
     leadership: Arc<MetricsWatch<Leadership>>,
-    /// The vote whose lease [`Self::end_lease`] ended last, and the last contact with its leader then.
+    /// The vote whose lease [`Self::end_lease`] ended last, and the last contact with its leader
+    /// then.
     ended_lease: Arc<Mutex<Option<(Vote, LeaderContact)>>>,
     /// Whether openraft's own election timer is wanted; see `guard/election.rs`.
     builtin_timer: Arc<AtomicBool>,
@@ -138,7 +141,9 @@ impl Consensus {
         let metrics = Arc::new(MetricsWatch(raft.metrics()));
         let batches = ProposalBatcher::start(raft.clone());
         let leadership = Arc::new(Leadership::watch(MetricsWatch(raft.metrics())));
-        let (builtin_timer, votes) = (Arc::default(), Arc::new(AtomicBool::new(true)));
+        let builtin_timer = Arc::default();
+        let votes = Arc::new(AtomicBool::new(true));
+
         Self {
             raft,
             batches,
@@ -166,8 +171,10 @@ impl Consensus {
         if self.votes.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         Err(stopped(
-            "this node was started from a disk copy and cannot vote until it has caught up with a leader",
+            "this node was started from a disk copy and cannot vote until it has caught up with a \
+             leader",
         ))
     }
 
@@ -228,8 +235,9 @@ impl Consensus {
     pub(crate) async fn initialize(&self, members: Vec<Member>) -> Result<(), RaftError> {
         let members = members.into_iter().map(|member| (member.id.get(), member));
         let members: BTreeMap<u64, Member> = members.collect();
-        let made = self.raft.initialize(members).await;
-        made.map_err(|error| RaftError::Membership(error.to_string()))
+
+        let result = self.raft.initialize(members).await;
+        result.map_err(|error| RaftError::Membership(error.to_string()))
     }
 
     /// Adds a learner, as the leader. Returns the log id of the membership entry.
@@ -259,6 +267,7 @@ impl Consensus {
         last: Option<LogId>,
     ) -> Result<Option<String>, RaftError> {
         self.check_voting()?;
+
         let answer = self.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, to, last));
         Ok(answer.await.map_err(stopped)?.err().map(|error| error.to_string()))
     }
@@ -268,6 +277,7 @@ impl Consensus {
     pub(crate) async fn end_lease(&self, vote: Vote) -> Result<(), RaftError> {
         let contact = self.current_metrics().last_leader_contact;
         *self.ended_lease.lock() = Some((vote, contact));
+
         // Openraft ends a lease only for a leadership transfer. Only the target of a transfer can
         // refuse it, and this node is not the target.
         let request = TransferLeaderRequest::new(vote, vote.leader_id.voted_for, None);
@@ -278,16 +288,17 @@ impl Consensus {
     /// Openraft itself treats the lease as ended for the rest of the term.
     fn renewed_lease(&self) -> Option<Vote> {
         let (vote, contact) = (*self.ended_lease.lock())?;
-        let now = self.current_metrics();
-        (now.vote == vote && now.last_leader_contact != contact).then_some(vote)
+        let metrics = self.current_metrics();
+        (metrics.vote == vote && metrics.last_leader_contact != contact).then_some(vote)
     }
 
-    /// Starts an election if this node votes, no leader has its lease, and a pre-vote shows that this
-    /// node would win.
+    /// Starts an election if this node votes, no leader has its lease, and a pre-vote shows that
+    /// this node would win.
     pub(crate) async fn start_election(&self) -> Result<(), RaftError> {
         if self.check_voting().is_err() || self.renewed_lease().is_some() {
             return Ok(());
         }
+
         self.raft.trigger().elect(true).await.map_err(stopped)
     }
 
@@ -313,6 +324,7 @@ impl Consensus {
         if let Some(vote) = self.renewed_lease() {
             return Ok(VoteResponse::new(vote, None, false));
         }
+
         self.raft.pre_vote(request).await.map_err(stopped)
     }
 
@@ -350,6 +362,7 @@ impl Consensus {
         while metrics.current_and_mark_seen().snapshot.is_none() {
             metrics.changed().await?;
         }
+
         self.raft.trigger().purge_log(1).await.map_err(stopped)
     }
 
@@ -366,6 +379,7 @@ impl Consensus {
         } else {
             self.snapshot_taken().await?;
         }
+
         Ok(false)
     }
 
@@ -380,15 +394,17 @@ pub(crate) fn quorum_age(metrics: &Metrics) -> Option<Duration> {
     if metrics.current_leader != Some(metrics.id) {
         return None;
     }
+
     // A single voter is its own quorum.
     if metrics.membership_config.voter_ids().all(|voter| voter == metrics.id) {
         return Some(Duration::ZERO);
     }
+
     metrics.last_quorum_acked.as_ref().map(|at| openraft::Instant::elapsed(&**at))
 }
 
-/// Returns the time since this follower last accepted a message from its leader, or `None` if it has
-/// accepted none since it started or voted.
+/// Returns the time since this follower last accepted a message from its leader, or `None` if it
+/// has accepted none since it started or voted.
 pub(crate) fn leader_contact_age(metrics: &Metrics) -> Option<Duration> {
     metrics.last_leader_contact.as_ref().map(|at| openraft::Instant::elapsed(&**at))
 }
@@ -396,8 +412,8 @@ pub(crate) fn leader_contact_age(metrics: &Metrics) -> Option<Duration> {
 /// Returns the time since each other member last responded to this leader. Members that never
 /// responded are omitted.
 pub(crate) fn last_response_ages(metrics: &Metrics) -> impl Iterator<Item = (u64, Duration)> {
-    let all = metrics.heartbeat.iter().flatten();
-    all.filter_map(|(id, at)| Some((*id, openraft::Instant::elapsed(&**at.as_ref()?))))
+    let heartbeats = metrics.heartbeat.iter().flatten();
+    heartbeats.filter_map(|(id, at)| Some((*id, openraft::Instant::elapsed(&**at.as_ref()?))))
 }
 
 /// Returns the node's role according to its own metrics.
@@ -447,14 +463,17 @@ mod tests {
         const WITHIN: Duration = Duration::from_millis(50);
         let (sender, watch_metrics) = TypeConfig::watch_channel(1);
         let mut watch_metrics = MetricsWatch(watch_metrics);
+
         let began = Instant::now();
         assert_eq!(watch_metrics.changed_within(WITHIN).await, Ok(()));
         assert_eq!(began.elapsed(), WITHIN);
+
         sender.send(2).unwrap();
         assert_eq!(watch_metrics.changed_within(WITHIN).await, Ok(()));
         assert_eq!(began.elapsed(), WITHIN);
+
         drop(sender);
-        let told = watch_metrics.changed_within(WITHIN).await;
-        assert!(matches!(told, Err(RaftError::Stopped(_))), "{told:?}");
+        let result = watch_metrics.changed_within(WITHIN).await;
+        assert!(matches!(result, Err(RaftError::Stopped(_))), "{result:?}");
     }
 }

@@ -69,6 +69,7 @@ fn entry_to_log(entry: Entry) -> LogEntry {
             Payload::Membership(membership_to_wire(&membership).encode_to_vec().into())
         }
     };
+
     LogEntry { id: position(&entry.log_id), payload }
 }
 
@@ -81,6 +82,7 @@ pub(super) fn entry_from_log(entry: LogEntry) -> io::Result<Entry> {
             EntryPayload::Membership(membership_from_wire(wire).map_err(io_error)?)
         }
     };
+
     Ok(Entry { log_id: log_id(entry.id), payload })
 }
 
@@ -92,11 +94,13 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
         Bound::Excluded(index) => index.saturating_add(1),
         Bound::Unbounded => 0,
     };
+
     let to = match range.end_bound() {
         Bound::Included(index) => index.saturating_add(1),
         Bound::Excluded(index) => *index,
         Bound::Unbounded => u64::MAX,
     };
+
     (from, to)
 }
 
@@ -109,6 +113,7 @@ async fn durable<T>(
         // The receiver is gone only if openraft itself was dropped.
         drop(sender.send(result));
     });
+
     submit(done).map_err(io_error)?;
     match receiver.await {
         Ok(Ok(())) => Ok(()),
@@ -145,21 +150,23 @@ impl RaftLogReader<TypeConfig> for LogStore {
     {
         let (from, to) = bounds(&range);
         let store = self.clone();
+
         let steps = futures::stream::try_unfold(from, move |next| {
             let store = store.clone();
             async move {
                 if next >= to {
                     return Ok(None);
                 }
+
                 let entries = store.read(next, to, MAX_READ_BYTES)?;
                 let Some(last) = entries.last() else { return Ok(None) };
+
                 let after = last.log_id.index.saturating_add(1);
-                Ok::<_, io::Error>(Some((
-                    futures::stream::iter(entries.into_iter().map(Ok)),
-                    after,
-                )))
+                let entries = futures::stream::iter(entries.into_iter().map(Ok));
+                Ok::<_, io::Error>(Some((entries, after)))
             }
         });
+
         Box::pin(futures::TryStreamExt::try_flatten(steps))
     }
 
@@ -191,10 +198,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = wal_vote(vote);
         durable(|done| self.wal.save_vote(vote, done)).await?;
+
         if !self.joined_recorded {
             self.joined.set().map_err(io_error)?;
             self.joined_recorded = true;
         }
+
         Ok(())
     }
 
@@ -219,6 +228,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let done = Box::new(move |result: Result<(), Arc<WalError>>| {
             callback.io_completed(result.map_err(io::Error::other));
         });
+
         self.wal.append(entries, done).map_err(io_error)
     }
 
@@ -247,6 +257,7 @@ mod tests {
         let expected =
             ExpectedIdentity { cluster: ClusterId::from_bytes([1; 16]), node: NodeId::new(4) };
         let directory = DataDir::open_or_create(fs.clone(), Path::new("/data"), expected).unwrap();
+
         let must_exist = directory.joined().is_set().unwrap();
         let options = WalOptions {
             inline: true,
@@ -255,6 +266,7 @@ mod tests {
             ..WalOptions::default()
         };
         let wal = Wal::open(fs.clone(), &directory.wal(), options);
+
         (directory, wal)
     }
 
@@ -262,21 +274,27 @@ mod tests {
     async fn power_cut_during_first_vote_leaves_a_new_node_or_a_member_with_its_log() {
         let fresh = SimFs::new();
         drop(open(&fresh));
-        let (mut voted, mut cuts) = (false, 0);
+
+        let mut voted = false;
+        let mut cuts = 0;
         while !voted {
             let fs = fresh.restart();
             let (directory, wal) = open(&fs);
             fs.power_cut_at(fs.operations() + cuts);
+
             let mut store = LogStore::new(wal.unwrap(), directory.joined());
             voted = store.save_vote(&Vote::new(1, 2)).await.is_ok();
+
             for survivors in 0..20 {
                 let (after, wal) = open(&fs.crash(survivors));
                 let wal = wal.unwrap_or_else(|error| panic!("cut {cuts}: {error}"));
                 assert!(!voted || after.joined().is_set().unwrap(), "cut {cuts}");
                 assert!(!voted || wal.vote().is_some(), "cut {cuts}");
             }
+
             cuts += 1;
         }
+
         assert!(cuts > 4, "{cuts}");
     }
 
@@ -286,6 +304,7 @@ mod tests {
         let (directory, wal) = open(&fs);
         let mut store = LogStore::new(wal.unwrap(), directory.joined());
         fs.set_capacity(Some(fs.used_bytes()));
+
         store.save_vote(&Vote::new(1, 2)).await.unwrap();
         assert!(directory.joined().is_set().unwrap());
     }

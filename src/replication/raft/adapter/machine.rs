@@ -60,15 +60,19 @@ impl StateMachine {
     ) -> Result<(Self, Arc<AppliedState>), holdfast_state::StoreError> {
         let machine = Machine::open(view.clone())?.with_supported_version(supported_version);
         let applied = Arc::new(AppliedState::new(view, supported_version, machine.meta().clone()));
+
         let durable = wal.subscribe_durable();
-        let (machine, wal) = (Arc::new(Mutex::new(machine)), wal.clone());
+        let machine = Arc::new(Mutex::new(machine));
+        let wal = wal.clone();
         let progress = ProgressTimer::start();
+
         Ok((Self { machine, applied: applied.clone(), snapshots, durable, wal, progress }, applied))
     }
 
     async fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let Some((last, _)) = batch.last() else { return Ok(()) };
         let last = last.log_id.index;
+
         // I2: openraft may ask to apply entries that are durable on a majority but not yet on this
         // node's disk.
         self.durable
@@ -79,23 +83,25 @@ impl StateMachine {
             .await
             .map_err(|_| io::Error::other("the log has stopped"))?;
         self.wait_for_overlay_capacity().await?;
+
         let log_end = self.durable.borrow().unwrap_or(0);
         if log_end.saturating_sub(last) >= MIN_LOGGED_BACKLOG_ENTRIES && self.progress.is_due() {
             tracing::info!(index = last, log_end, "still applying the log to the state store");
         }
+
         let mut responders = Vec::with_capacity(batch.len());
-        let entries: Vec<_> = batch
-            .into_iter()
-            .map(|(entry, responder)| {
-                let at = position(&entry.log_id);
-                responders.push(responder);
-                (at, state_entry(entry))
-            })
-            .collect();
+        let mut entries = Vec::with_capacity(batch.len());
+        for (entry, responder) in batch {
+            responders.push(responder);
+            entries.push((position(&entry.log_id), state_entry(entry)));
+        }
+
         let is_inline = is_small(&entries)
             && entries.iter().all(|(_, entry)| is_routine(entry))
             && !self.applied.state_store.is_unverified();
-        let (machine, applied) = (self.machine.clone(), self.applied.clone());
+
+        let machine = self.machine.clone();
+        let applied = self.applied.clone();
         let is_awaited = responders.iter().any(Option::is_some);
         let apply = move || {
             let mut machine = machine.lock();
@@ -105,10 +111,12 @@ impl StateMachine {
             };
             outcomes.inspect(|_| applied.publish(machine.meta()))
         };
+
         let outcomes = match is_inline {
             true => apply(),
             false => holdfast_core::runtime::blocking(apply).await.map_err(io::Error::other)?,
         };
+
         let mut outcomes = outcomes.map_err(io::Error::other)?.into_iter();
         for responder in responders {
             let outcome = outcomes.next();
@@ -116,6 +124,7 @@ impl StateMachine {
                 responder.send(Response(outcome));
             }
         }
+
         Ok(())
     }
 
@@ -125,6 +134,7 @@ impl StateMachine {
         if self.applied.state_store.has_capacity() {
             return Ok(());
         }
+
         let view = self.applied.state_store.clone();
         holdfast_core::runtime::blocking(move || view.wait_for_capacity())
             .await
@@ -138,6 +148,7 @@ fn is_small(entries: &[(holdfast_state::Position, holdfast_state::Entry)]) -> bo
         holdfast_state::Entry::Command(command) => command.len(),
         holdfast_state::Entry::Blank | holdfast_state::Entry::Membership { .. } => 0,
     });
+
     entries.len() <= MAX_INLINE_ENTRIES && bytes.sum::<usize>() <= MAX_INLINE_BYTES
 }
 
@@ -215,8 +226,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     None => break,
                 }
             }
+
             self.apply_batch(batch).await?;
         }
+
         Ok(())
     }
 
@@ -230,6 +243,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // search its log for that snapshot's last entry.
         let applied = self.applied.index();
         let reached = |file: &SnapshotFile| file.meta().last.map(|last| last.index) <= applied;
+
         match self.snapshots.all().into_iter().find(reached) {
             Some(file) if !force => Some(SnapshotBuilder::Ready(file)),
             None if !force => None,
@@ -252,15 +266,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         _meta: &SnapshotMeta,
         snapshot: SnapshotFile,
     ) -> Result<(), io::Error> {
-        let (view, snapshots) = (self.applied.state_store.clone(), self.snapshots.clone());
+        let view = self.applied.state_store.clone();
+        let snapshots = self.snapshots.clone();
         let bytes = snapshot.bytes();
         holdfast_core::runtime::blocking(move || snapshots.install(&snapshot, &view))
             .await
             .map_err(io::Error::other)?
             .map_err(io::Error::other)?;
+
         let machine = Machine::open(self.applied.state_store.clone()).map_err(io::Error::other)?;
         self.applied.publish(machine.meta());
         *self.machine.lock() = machine.with_supported_version(self.applied.supported_version);
+
         let index = self.applied.index().unwrap_or(0);
         tracing::info!(index, bytes, "snapshot installed");
         Ok(())
@@ -273,11 +290,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let meta = raft_meta(file.meta().last, &file.meta().membership)?;
             return Ok(Some(openraft::storage::Snapshot { meta, snapshot: file }));
         }
+
         // Any snapshots that existed are corrupt. Entries purged from the log can reach a member
         // only through a snapshot.
         if self.wal.purged().is_none() {
             return Ok(None);
         }
+
         tracing::warn!(
             event = "snapshot.none_intact",
             "no intact snapshot is left; taking a new one"
@@ -302,13 +321,15 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let file = match self {
             Self::Ready(file) => file.clone(),
             Self::Build(view, snapshots) => {
-                let (view, snapshots) = (view.clone(), snapshots.clone());
+                let view = view.clone();
+                let snapshots = snapshots.clone();
                 holdfast_core::runtime::blocking(move || snapshots.build(&view))
                     .await
                     .map_err(io::Error::other)?
                     .map_err(io::Error::other)?
             }
         };
+
         let meta = raft_meta(file.meta().last, &file.meta().membership)?;
         Ok(openraft::storage::Snapshot { meta, snapshot: file })
     }
@@ -324,6 +345,7 @@ mod tests {
             let command = holdfast_state::Entry::Command(vec![0; bytes].into());
             is_small(&vec![(holdfast_state::Position { term: 1, index: 1 }, command); entries])
         };
+
         assert_eq!([(8, 512), (8, 513), (9, 1)].map(is_inline), [true, false, false]);
     }
 
@@ -344,6 +366,7 @@ mod tests {
             };
             is_routine(&holdfast_state::Entry::Command(codec::encode_command(&command)))
         };
+
         assert!(is_inline(CommandBody::Escrow(holdfast_state::testing::escrow_of(1, 1, 1, 0, 1))));
         assert!(!is_inline(CommandBody::BeginBackup(0)));
     }

@@ -50,7 +50,8 @@ impl Network {
     }
 
     fn connection(&self, node: &Member, class: ConnectionClass) -> Connection {
-        let (peers, member) = (self.peers.clone(), node.clone());
+        let peers = self.peers.clone();
+        let member = node.clone();
         Connection { peers, member, class, heartbeats: None, has_probed: false }
     }
 }
@@ -101,6 +102,7 @@ impl HeartbeatStream {
         let (requests, outgoing) = tokio::sync::mpsc::channel(1);
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         let outgoing = futures::stream::iter([first]).chain(outgoing);
+
         let mut answers = client.append(outgoing).await?.into_inner();
         let answer = answers.message().await?.ok_or_else(|| Status::unavailable("no answer"))?;
         Ok((Self { address, requests, answers }, answer))
@@ -108,6 +110,7 @@ impl HeartbeatStream {
 
     async fn exchange(&mut self, request: pb::AppendRequest) -> Result<pb::AppendResponse, Status> {
         let ended = || Status::unavailable("no answer");
+
         // If the stream has ended, its final status is more informative than the send error.
         let sent = self.requests.send(request).await.map_err(|_| ended());
         let answer = self.answers.message().await?;
@@ -126,6 +129,7 @@ fn status_to_rpc_error(status: &Status) -> RPCError<TypeConfig> {
     if matches!(status.code(), tonic::Code::ResourceExhausted | tonic::Code::FailedPrecondition) {
         return RPCError::Unreachable(Unreachable::new(status));
     }
+
     RPCError::Network(NetworkError::new(status))
 }
 
@@ -149,6 +153,7 @@ impl Connection {
             .await
             .map_err(|_| unreachable(message_error("its membership is not committed yet")))?
             .map_err(unreachable)?;
+
         let mut new_learners = self.peers.new_learners.subscribe();
         let released = new_learners.wait_for(|waiting| !waiting.contains(&self.member.id));
         tokio::time::timeout(RESPONSE_TIMEOUT, released)
@@ -192,26 +197,31 @@ impl Connection {
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let heartbeats = self.heartbeats.take();
         let heartbeats =
-            heartbeats.filter(|open| self.peers.is_valid_at(&self.member, &open.address));
-        let (term, matching) = (request.vote.leader_id.term, request.prev_log_id.as_ref());
+            heartbeats.filter(|stream| self.peers.is_valid_at(&self.member, &stream.address));
+
+        let term = request.vote.leader_id.term;
+        let matching = request.prev_log_id.as_ref();
         let matching = matching.map(position);
-        let (request, sent) =
-            (encode_with_quorum_age(&self.peers, request), Some(LogicalTime::now()));
+        let request = encode_with_quorum_age(&self.peers, request);
+        let sent = Some(LogicalTime::now());
+
         let exchange = async {
             match heartbeats {
-                Some(mut open) => open.exchange(request).await.map(|answer| (open, answer)),
+                Some(mut stream) => stream.exchange(request).await.map(|answer| (stream, answer)),
                 None => HeartbeatStream::open(self.address()?, self.control()?, request).await,
             }
             .map_err(unreachable)
         };
         let (heartbeats, answer) =
             tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(unreachable)??;
-        let result = decode_append_response(&self.peers, (self.member.id, term), sent, answer)?;
+
+        let result = decode_append_response(&self.peers, self.member.id, term, sent, answer)?;
         if let (Err(AppendError::Conflict { .. }), Some(matching)) = (&result, matching)
             && !self.peers.is_reverted(self.member.id)
         {
             return Err(self.lost_entries(term, matching));
         }
+
         // The follower closes the stream after a rejection.
         self.heartbeats = result.is_ok().then_some(heartbeats);
         Ok(result)
@@ -222,9 +232,12 @@ impl Connection {
     /// the member is reported to openraft as unreachable, and is told the reason.
     fn lost_entries(&self, term: u64, matching: Position) -> RPCError<TypeConfig> {
         self.peers.record_acknowledged(self.member.id, term, matching);
-        let (peers, member) = (Arc::clone(&self.peers), self.member.clone());
+
+        let peers = Arc::clone(&self.peers);
+        let member = self.member.clone();
         // Spawned so that it delays no heartbeat. `handshake` logs its own result.
         tokio::spawn(async move { drop(peers.handshake(&member, term).await) });
+
         unreachable(message_error("the member lost entries that it had acknowledged"))
     }
 
@@ -269,6 +282,7 @@ impl Connection {
     ) -> Result<Option<AppendResult<TypeConfig>>, RPCError<TypeConfig>> {
         self.wait_until_joined().await?;
         let Some(request) = input.next().await else { return Ok(None) };
+
         retry_probe(|| async {
             let mut answers = self.open_append(futures::stream::iter([request.clone()])).await?;
             answers.next().await.transpose()
@@ -287,55 +301,72 @@ impl Connection {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         self.wait_until_joined().await?;
-        let (address, mut client) = (self.address()?, self.client()?);
+        let address = self.address()?;
+        let mut client = self.client()?;
+
         let mut input = input;
         let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
+
         let term = first.vote.leader_id.term;
         let greeting = self.peers.handshake(&self.member, term).await;
         greeting.map_err(|message| unreachable(message_error(message)))?;
-        let (traffic, stamping) = (InFlightTracker::default(), self.peers.clone());
+
+        let traffic = InFlightTracker::default();
+        let peers_for_encoding = self.peers.clone();
         // End the stream at the first batch for which the member is on the deny-list or has moved
         // to another address.
-        let (allowing, to, at) = (self.peers.clone(), self.member.clone(), address.clone());
+        let peers_for_check = self.peers.clone();
+        let receiver = self.member.clone();
+        let opened_address = address.clone();
         let allowed = futures::stream::once(std::future::ready(first))
             .chain(Box::pin(piggyback_commits(input, |request| request.entries.is_empty())))
-            .take_while(move |_| std::future::ready(allowing.is_valid_at(&to, &at)));
-        let requests =
-            traffic.track(allowed.map(move |request| encode_with_quorum_age(&stamping, request)));
+            .take_while(move |_| {
+                std::future::ready(peers_for_check.is_valid_at(&receiver, &opened_address))
+            });
+        let requests = traffic.track(
+            allowed.map(move |request| encode_with_quorum_age(&peers_for_encoding, request)),
+        );
+
         let call = client.append(requests);
         let Ok(answers) = tokio::time::timeout(RESPONSE_TIMEOUT, call).await else {
             self.peers.disconnect(&self.member, ConnectionClass::Log);
             return Err(unreachable(message_error("timed out opening the replication stream")));
         };
         let answers = answers.map_err(unreachable)?.into_inner();
-        let (peers, member) = (self.peers.clone(), self.member.clone());
+
+        let peers = self.peers.clone();
+        let member = self.member.clone();
         let answers = futures::stream::unfold(Some(answers), move |state| {
-            let (peers, traffic, member) = (peers.clone(), traffic.clone(), member.clone());
+            let peers = peers.clone();
+            let traffic = traffic.clone();
+            let member = member.clone();
             let address = address.clone();
             async move {
                 let mut answers = state?;
-                let result =
-                    match next_append_response((&peers, member.id, term), &mut answers, &traffic)
-                        .await
-                    {
-                        Ok(answer) => answer?,
-                        Err(elapsed) => {
-                            // Whatever stalls this stream might also stall a new stream on the same
-                            // connection.
-                            peers.disconnect(&member, ConnectionClass::Log);
-                            Err(RPCError::Network(NetworkError::new(&elapsed)))
-                        }
-                    };
+                let response =
+                    next_append_response(&peers, member.id, term, &mut answers, &traffic).await;
+                let result = match response {
+                    Ok(answer) => answer?,
+                    Err(elapsed) => {
+                        // Whatever stalls this stream might also stall a new stream on the same
+                        // connection.
+                        peers.disconnect(&member, ConnectionClass::Log);
+                        Err(RPCError::Network(NetworkError::new(&elapsed)))
+                    }
+                };
+
                 if !peers.is_valid_at(&member, &address) {
                     return None;
                 }
                 if let Ok(Ok(Some(id))) = &result {
                     peers.record_acknowledged(member.id, term, position(id));
                 }
-                let more = matches!(result, Ok(Ok(_)));
-                Some((result, more.then_some(answers)))
+
+                let can_continue = matches!(result, Ok(Ok(_)));
+                Some((result, can_continue.then_some(answers)))
             }
         });
+
         Ok(answers.boxed())
     }
 }
@@ -352,7 +383,8 @@ fn encode_with_quorum_age(
 /// for an unsolicited response, which confirms no read.
 fn decode_append_response(
     peers: &Peers,
-    (member, term): (NodeId, u64),
+    member: NodeId,
+    term: u64,
     sent: Option<LogicalTime>,
     answer: pb::AppendResponse,
 ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
@@ -360,10 +392,11 @@ fn decode_append_response(
     if let Some(sent) = sent.filter(|_| result.is_ok() && !peers.is_denied(member)) {
         peers.confirmations.record(member, term, sent);
     }
-    let own = (peers.identity().id, term);
+
+    let own_id = peers.identity().id;
     Ok(result.map_err(|error| match error {
         AppendError::HigherVote(vote) => {
-            AppendError::HigherVote(sanitise_response_vote(vote, own, member))
+            AppendError::HigherVote(sanitise_response_vote(vote, own_id, term, member))
         }
         conflict @ AppendError::Conflict { .. } => conflict,
     }))
@@ -372,7 +405,9 @@ fn decode_append_response(
 /// Waits for a follower's next response. With no request in flight, the follower may stay silent
 /// indefinitely. Otherwise a deadline applies, which is known only once a request is in flight.
 async fn next_append_response(
-    (peers, member, term): (&Peers, NodeId, u64),
+    peers: &Peers,
+    member: NodeId,
+    term: u64,
     answers: &mut tonic::Streaming<pb::AppendResponse>,
     traffic: &InFlightTracker,
 ) -> Result<Option<Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, Elapsed> {
@@ -386,9 +421,10 @@ async fn next_append_response(
             Err(_) => {}
         }
     };
+
     Ok(match answer {
         Ok(Some(response)) => {
-            Some(decode_append_response(peers, (member, term), traffic.record_response(), response))
+            Some(decode_append_response(peers, member, term, traffic.record_response(), response))
         }
         Ok(None) => None,
         Err(status) => Some(Err(status_to_rpc_error(&status))),
@@ -423,9 +459,11 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         if self.class == ConnectionClass::Control {
             return std::future::ready(Ok(self.send_heartbeats(input))).boxed();
         }
+
         if std::mem::replace(&mut self.has_probed, true) {
             return self.open_append(input).boxed();
         }
+
         self.probe(input).map(|answer| Ok(futures::stream::iter(answer?.map(Ok)).boxed())).boxed()
     }
 
@@ -448,6 +486,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         let sent = Instant::now();
         let response =
             self.call_with_deadline(client.pre_vote(vote_request_to_wire(&request))).await?;
+
         // An election must succeed even if the distance has only just grown.
         self.peers.round_trips.record(self.member.id, sent.elapsed());
         vote_response_from_wire(response, self.peers.now()).map_err(unreachable)
@@ -461,18 +500,22 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         self.wait_until_joined().await.map_err(StreamingError::from)?;
+
         // A snapshot must not replace a log that is newer than the cluster's.
         let greeting = self.peers.handshake(&self.member, vote.leader_id.term).await;
         greeting.map_err(|message| StreamingError::from(unreachable(message_error(message))))?;
         let mut client = self.client().map_err(StreamingError::from)?;
+
         let file = snapshot.snapshot;
         let header = snapshot_header_to_wire(&vote, &snapshot.meta, file.meta());
         let (sender, chunks) = tokio::sync::mpsc::channel(MAX_READ_AHEAD_CHUNKS);
-        let (peers, to) = (self.peers.clone(), self.member.id);
+        let peers = self.peers.clone();
+        let to = self.member.id;
         let denied = move || peers.is_denied(to);
         let size_bytes = file.bytes();
         let sending = tokio::spawn(send_chunks(file, header, sender, denied));
         let unsent = wait_for_send_error(sending, size_bytes);
+
         let call = client.install_snapshot(tokio_stream::wrappers::ReceiverStream::new(chunks));
         let response = tokio::select! {
             biased;
@@ -482,6 +525,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             error = unsent => return Err(self.on_snapshot_send_error(&error)),
             response = call => response,
         };
+
         let response = response.map_err(|status| {
             self.peers.rejections.on_snapshot_send_failed(to, status.message());
             if status.code() == tonic::Code::DataLoss {
@@ -491,10 +535,12 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             }
             StreamingError::Network(NetworkError::new(&status))
         })?;
+
         let received_vote = vote_from_wire(response.into_inner().vote, self.peers.now())
             .map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
-        let own = (self.peers.identity().id, vote.leader_id.term);
-        Ok(SnapshotResponse::new(sanitise_response_vote(received_vote, own, to)))
+        let own_id = self.peers.identity().id;
+        let term = vote.leader_id.term;
+        Ok(SnapshotResponse::new(sanitise_response_vote(received_vote, own_id, term, to)))
     }
 
     async fn transfer_leader(
@@ -508,6 +554,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             to: *request.to_node_id(),
             last_log_id: request.last_log_id().map(log_id_to_wire),
         };
+
         let response = self.call_with_deadline(client.transfer_leader(Request::new(wire))).await?;
         if response.accepted {
             Ok(Ok(()))

@@ -31,11 +31,18 @@ const PROBE_RETRY_DELAY: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone)]
 pub(super) struct InFlightTracker(Arc<Mutex<InFlightState>>);
 
+/// A request that the connection has taken and the follower has not answered yet.
+#[derive(Debug)]
+struct InFlightRequest {
+    sent_at: Instant,
+    logical_sent_at: LogicalTime,
+    size_bytes: usize,
+}
+
 #[derive(Debug)]
 struct InFlightState {
-    /// The send time and size in bytes of each unanswered request. Responses arrive in the same
-    /// order.
-    in_flight: VecDeque<(Instant, LogicalTime, usize)>,
+    /// The unanswered requests. Responses arrive in the same order.
+    in_flight: VecDeque<InFlightRequest>,
     /// Whether the connection's last poll found no request waiting. A connection can stay open
     /// without accepting any data.
     drained: bool,
@@ -45,7 +52,8 @@ struct InFlightState {
 
 impl Default for InFlightTracker {
     fn default() -> Self {
-        let (in_flight, last_response) = (VecDeque::new(), Instant::now());
+        let in_flight = VecDeque::new();
+        let last_response = Instant::now();
         Self(Arc::new(Mutex::new(InFlightState { in_flight, drained: false, last_response })))
     }
 }
@@ -56,9 +64,9 @@ impl InFlightTracker {
     pub(super) fn deadline(&self) -> Option<Instant> {
         let state = self.0.lock();
         match state.in_flight.front() {
-            Some((taken, _, bytes)) => {
-                let timeout = RESPONSE_TIMEOUT.saturating_add(transfer_time(*bytes));
-                state.last_response.max(*taken).checked_add(timeout)
+            Some(request) => {
+                let timeout = RESPONSE_TIMEOUT.saturating_add(transfer_time(request.size_bytes));
+                state.last_response.max(request.sent_at).checked_add(timeout)
             }
             None if state.drained => None,
             None => state.last_response.checked_add(RESPONSE_TIMEOUT),
@@ -70,7 +78,7 @@ impl InFlightTracker {
     pub(super) fn record_response(&self) -> Option<LogicalTime> {
         let mut state = self.0.lock();
         state.last_response = Instant::now();
-        state.in_flight.pop_front().map(|(_, taken, _)| taken)
+        state.in_flight.pop_front().map(|request| request.logical_sent_at)
     }
 
     /// Wraps a request stream so that each request is recorded when the connection takes it.
@@ -96,12 +104,18 @@ impl<S: Stream<Item: Message> + Unpin> Stream for TrackedStream<S> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
         let polled = Pin::new(&mut self.requests).poll_next(cx);
+
         let mut state = self.traffic.0.lock();
         if let Poll::Ready(Some(request)) = &polled {
-            state.in_flight.push_back((Instant::now(), LogicalTime::now(), request.encoded_len()));
+            state.in_flight.push_back(InFlightRequest {
+                sent_at: Instant::now(),
+                logical_sent_at: LogicalTime::now(),
+                size_bytes: request.encoded_len(),
+            });
         }
         state.drained = polled.is_pending();
         drop(state);
+
         polled
     }
 }
@@ -115,12 +129,14 @@ pub(super) fn piggyback_commits<S: Stream + Unpin>(
 ) -> impl Stream<Item = S::Item> {
     futures::stream::unfold(requests.fuse(), move |mut requests| async move {
         let mut request = requests.next().await?;
+
         let until = Instant::now() + COMMIT_PIGGYBACK_DELAY;
         while is_empty(&request)
             && let Ok(Some(next)) = tokio::time::timeout_at(until, requests.next()).await
         {
             request = next;
         }
+
         Some((request, requests))
     })
 }
@@ -138,7 +154,7 @@ where
     loop {
         match send().await {
             Err(_) if Instant::now() < deadline => {}
-            ended => return ended,
+            result => return result,
         }
         tokio::time::sleep(PROBE_RETRY_DELAY).await;
     }
@@ -167,15 +183,19 @@ mod tests {
         let (sender, receiver) = futures::channel::mpsc::unbounded();
         let mut requests = Box::pin(piggyback_commits(receiver, |(_, entries)| *entries == 0));
         let send = |commit: u8, entries: u8| sender.unbounded_send((commit, entries)).unwrap();
+
         send(1, 0);
         assert_eq!(requests.next().now_or_never(), None);
+
         send(1, 2);
         send(2, 0);
         send(3, 0);
         assert_eq!(requests.next().now_or_never(), Some(Some((1, 2))));
+
         let begun = Instant::now();
         assert_eq!(requests.next().await, Some((3, 0)));
         assert_eq!(begun.elapsed(), Duration::from_millis(1));
+
         send(4, 0);
         drop(sender);
         assert_eq!(requests.collect::<Vec<_>>().now_or_never(), Some(vec![(4, 0)]));
@@ -192,12 +212,15 @@ mod tests {
         let mut requests =
             traffic.track(stream::iter([request(1), request(2)]).chain(stream::pending()));
         assert!(traffic.deadline().is_some(), "nobody has asked for the first yet");
+
         assert!(requests.next().now_or_never().is_some());
         traffic.record_response();
         assert!(traffic.deadline().is_some(), "there is a second one, which nobody asks for");
+
         assert!(requests.next().now_or_never().is_some());
         assert!(requests.next().now_or_never().is_none());
         assert!(traffic.deadline().is_some(), "the second one is not answered");
+
         traffic.record_response();
         assert_eq!(traffic.deadline(), None);
     }
@@ -207,18 +230,22 @@ mod tests {
         let traffic = InFlightTracker::default();
         let (sender, receiver) = futures::channel::mpsc::unbounded();
         let mut requests = traffic.track(receiver);
+
         assert!(requests.next().now_or_never().is_none());
         tokio::time::advance(RESPONSE_TIMEOUT * 10).await;
         assert_eq!(traffic.deadline(), None, "silence is no fault while nothing is asked");
+
         sender.unbounded_send(request(10)).unwrap();
         sender.unbounded_send(request(160 * 1024)).unwrap();
         assert!(requests.next().now_or_never().is_some());
-        let (sent, small) = (Instant::now(), Duration::from_millis(10));
+        let sent = Instant::now();
+        let tolerance = Duration::from_millis(10);
         let near = |deadline: Option<Instant>, after: Duration, since: Instant| {
             let late = deadline.unwrap().duration_since(since);
-            late >= after && late <= after + small
+            late >= after && late <= after + tolerance
         };
         assert!(near(traffic.deadline(), RESPONSE_TIMEOUT, sent));
+
         assert!(requests.next().now_or_never().is_some());
         tokio::time::advance(Duration::from_secs(1)).await;
         traffic.record_response();

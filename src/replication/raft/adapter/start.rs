@@ -19,8 +19,9 @@ const MAX_PAYLOAD_ENTRIES: u64 = 512;
 /// Validates the Raft timing settings and builds openraft's configuration.
 pub(crate) fn configure(times: &RaftTimeouts, sizes: &StorageSizes) -> Result<Arc<Config>, String> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    // A leader accepts writes only while it has the lease, so the lease must outlast two round trips
-    // between sites. Openraft's election timeouts otherwise only limit a leadership transfer.
+
+    // A leader accepts writes only while it has the lease, so the lease must outlast two round
+    // trips between sites. Openraft's election timeouts otherwise only limit a leadership transfer.
     let lease = times.election_max.max(QUORUM_FRESHNESS_WINDOW);
     let config = Config {
         cluster_name: "holdfast".into(),
@@ -40,6 +41,7 @@ pub(crate) fn configure(times: &RaftTimeouts, sizes: &StorageSizes) -> Result<Ar
         enable_leader_restore: Some(false),
         ..Config::default()
     };
+
     config.validate().map(Arc::new).map_err(|error| error.to_string())
 }
 

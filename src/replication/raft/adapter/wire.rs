@@ -57,6 +57,7 @@ pub(crate) fn vote_from_wire(
     if vote.term > now.as_millis() {
         return Err(WireError("vote.term is implausibly high"));
     }
+
     Ok(Vote { leader_id: LeaderId { term: vote.term, voted_for }, committed: vote.committed })
 }
 
@@ -70,22 +71,25 @@ pub(crate) fn check_sender_vote(vote: &Vote, sender: NodeId, leads: bool) -> Res
     if vote.committed != leads {
         return Err(WireError("vote.committed does not match the message type"));
     }
+
     Ok(())
 }
 
-/// Sanitises the vote with which `member` responded to a request that node `own` sent in `term`.
+/// Sanitises the vote with which `member` responded to a request that node `own_id` sent in `term`.
 ///
-/// If the vote names `own` in a later term, either it is forged or `own` was restarted from an
-/// older copy of its data. Openraft would make `own` the leader of that term without an election,
+/// If the vote names `own_id` in a later term, either it is forged or `own_id` was restarted from
+/// an older copy of its data. Openraft would make it the leader of that term without an election,
 /// although another node may have won it. In that case only the term is used.
 pub(crate) fn sanitise_response_vote(
     received: Vote,
-    (own, term): (NodeId, u64),
+    own_id: NodeId,
+    term: u64,
     member: NodeId,
 ) -> Vote {
-    if received.leader_id.voted_for != own.get() || received.leader_id.term <= term {
+    if received.leader_id.voted_for != own_id.get() || received.leader_id.term <= term {
         return received;
     }
+
     let leader_id = LeaderId { term: received.leader_id.term, voted_for: member.get() };
     Vote { leader_id, committed: false }
 }
@@ -125,6 +129,7 @@ pub(crate) fn membership_from_wire(membership: pb::Membership) -> Result<Members
         let member = member_from_wire(member)?;
         members.insert(member.id.get(), member);
     }
+
     let configs =
         membership.configs.into_iter().map(|set| set.node_ids.into_iter().collect()).collect();
     Membership::new(configs, members).map_err(|_| WireError("membership is not consistent"))
@@ -155,6 +160,7 @@ pub(crate) fn decode_stored_membership(bytes: &[u8]) -> Result<StoredMembership,
     if bytes.is_empty() {
         return Ok(StoredMembership::default());
     }
+
     let stored = pb::StoredMembership::decode(bytes)
         .map_err(|_| WireError("membership can't be decoded"))?;
     stored_membership_from_wire(stored)
@@ -174,15 +180,17 @@ pub(crate) fn entry_to_wire(entry: Entry) -> pb::Entry {
 pub(crate) fn entry_from_wire(entry: pb::Entry) -> Result<Entry, WireError> {
     let id = log_id_from_wire(entry.log_id.ok_or(WireError("entry.log_id is missing"))?);
     let payload = entry.payload.ok_or(WireError("entry.payload is missing"))?;
-    let bytes = match &payload {
+
+    let size_bytes = match &payload {
         pb::entry::Payload::Blank(_) => 0,
         pb::entry::Payload::Command(bytes) => bytes.len(),
         pb::entry::Payload::Membership(membership) => membership.encoded_len(),
     };
     // Openraft treats a failed append as fatal.
-    if bytes > MAX_ENTRY_BYTES {
+    if size_bytes > MAX_ENTRY_BYTES {
         return Err(WireError("an entry exceeds the maximum log entry size"));
     }
+
     let payload = match payload {
         pb::entry::Payload::Blank(_) => EntryPayload::Blank,
         pb::entry::Payload::Command(bytes) => EntryPayload::Normal(CommandBytes(bytes)),
@@ -214,6 +222,7 @@ pub(crate) fn append_from_wire(
         leader_commit: request.leader_commit.map(log_id_from_wire),
         entries: entries?,
     };
+
     // Openraft assumes that entries are consecutive, so a request that violates this is rejected
     // here.
     let mut last = request.prev_log_id;
@@ -226,17 +235,20 @@ pub(crate) fn append_from_wire(
         }
         last = Some(id);
     }
+
     // A node with an entry of a later term than all other nodes would never again vote for another
     // node.
     let newest = last.into_iter().chain(request.leader_commit).map(|id| id.leader_id.term).max();
     if newest > Some(request.vote.leader_id.term) {
         return Err(WireError("an entry is of a later term than the vote"));
     }
+
     Ok(request)
 }
 
 pub(crate) fn append_result_to_wire(result: AppendResult<TypeConfig>) -> pb::AppendResponse {
     use pb::append_response::Result as Wire;
+
     let result = match result {
         Ok(id) => Wire::Accepted(pb::AppendAccepted { log_id: id.as_ref().map(log_id_to_wire) }),
         Err(AppendError::Conflict { log_id, hint }) => Wire::Conflict(pb::AppendConflict {
@@ -253,6 +265,7 @@ pub(crate) fn append_result_from_wire(
     now: Timestamp,
 ) -> Result<AppendResult<TypeConfig>, WireError> {
     use pb::append_response::Result as Wire;
+
     Ok(match response.result.ok_or(WireError("append result is missing"))? {
         Wire::Accepted(accepted) => Ok(accepted.log_id.map(log_id_from_wire)),
         Wire::Conflict(pb::AppendConflict { log_id, hint }) => {
@@ -261,6 +274,7 @@ pub(crate) fn append_result_from_wire(
             if hint.iter().any(|id| id.index >= log_id.index) {
                 return Err(WireError("conflict.hint is not before the conflict"));
             }
+
             let hint = ConflictHint::new(hint.into_iter().map(log_id_from_wire).collect());
             Err(AppendError::Conflict { log_id, hint: Some(hint) })
         }
@@ -281,10 +295,12 @@ pub(crate) fn vote_request_from_wire(
     now: Timestamp,
 ) -> Result<VoteRequest<TypeConfig>, WireError> {
     let vote = vote_from_wire(request.vote, now)?;
-    let mut vote = VoteRequest::new(vote, request.last_log_id.map(log_id_from_wire));
-    vote.leadership_transfer_from =
-        request.transfer_from.map(|from| vote_from_wire(Some(from), now)).transpose()?;
-    Ok(vote)
+    let mut decoded = VoteRequest::new(vote, request.last_log_id.map(log_id_from_wire));
+    if let Some(from) = request.transfer_from {
+        decoded.leadership_transfer_from = Some(vote_from_wire(Some(from), now)?);
+    }
+
+    Ok(decoded)
 }
 
 pub(crate) fn vote_response_to_wire(response: &VoteResponse<TypeConfig>) -> pb::VoteResponse {
@@ -325,6 +341,7 @@ pub(crate) fn snapshot_header_from_wire(
     if header.last_log_id.as_ref().is_some_and(|last| last.term > vote.leader_id.term) {
         return Err(WireError("the snapshot is of a later term than the vote"));
     }
+
     let last_membership =
         stored_membership_from_wire(header.membership.ok_or(WireError("membership is missing"))?)?;
     Ok((
@@ -357,8 +374,8 @@ mod tests {
 
     #[test]
     fn an_append_request_round_trips() {
-        let back = append_from_wire(request(&[7, 8]), NOW).unwrap();
-        assert_eq!(append_to_wire(back), request(&[7, 8]));
+        let decoded = append_from_wire(request(&[7, 8]), NOW).unwrap();
+        assert_eq!(append_to_wire(decoded), request(&[7, 8]));
     }
 
     #[test]
@@ -377,6 +394,7 @@ mod tests {
     fn a_message_without_its_vote_is_refused() {
         let mut bad = request(&[7]);
         bad.vote = None;
+
         assert_eq!(append_from_wire(bad, NOW).err(), Some(WireError("vote is missing")));
         assert!(vote_request_from_wire(pb::VoteRequest::default(), NOW).is_err());
     }
@@ -386,13 +404,14 @@ mod tests {
         let vote = |term| Some(pb::RaftVote { term, node_id: Some(1), committed: false });
         let last = NOW.as_millis();
         for term in [last + 1, u64::MAX] {
-            let far = Err(WireError("vote.term is implausibly high"));
-            assert_eq!(vote_from_wire(vote(term), NOW), far);
+            let too_high = Err(WireError("vote.term is implausibly high"));
+            assert_eq!(vote_from_wire(vote(term), NOW), too_high);
         }
-        let taken = vote_from_wire(vote(last), NOW).unwrap();
+
+        let adopted = vote_from_wire(vote(last), NOW).unwrap();
         // A node that adopted this term campaigns in the next one, which is accepted a millisecond
         // later.
-        let next = pb::RaftVote { term: taken.leader_id.term + 1, ..vote_to_wire(&taken) };
+        let next = pb::RaftVote { term: adopted.leader_id.term + 1, ..vote_to_wire(&adopted) };
         assert!(vote_from_wire(Some(next), Timestamp::from_millis(last + 1)).is_ok());
     }
 
@@ -408,25 +427,36 @@ mod tests {
     fn response_cannot_make_a_node_leader_of_a_term_it_did_not_campaign_in() {
         let vote = Vote { leader_id: LeaderId { term: 3, voted_for: 1 }, committed: true };
         let received =
-            |own, term| sanitise_response_vote(vote, (NodeId::new(own), term), NodeId::new(2));
+            |own_id, term| sanitise_response_vote(vote, NodeId::new(own_id), term, NodeId::new(2));
         let term_only = Vote { leader_id: LeaderId { term: 3, voted_for: 2 }, committed: false };
+
         assert_eq!(received(1, 2), term_only);
         assert_eq!((received(1, 3), received(4, 2)), (vote, vote));
     }
 
     #[test]
     fn entry_terms_must_not_decrease_or_exceed_the_leaders_term() {
-        let with = |change: fn(&mut pb::AppendRequest)| {
+        let error_after = |change: fn(&mut pb::AppendRequest)| {
             let mut request = request(&[7, 8]);
             change(&mut request);
             append_from_wire(request, NOW).err()
         };
         let later = Some(WireError("an entry is of a later term than the vote"));
         let far = Some(pb::LogId { term: 4, index: 8 });
-        assert_eq!(with(|_| {}), None);
-        assert_eq!(with(|r| r.entries[1].log_id.as_mut().unwrap().term = 4), later);
-        assert_eq!(with(|r| r.leader_commit = Some(pb::LogId { term: 4, index: 1 })), later);
-        assert!(with(|r| r.entries[1].log_id.as_mut().unwrap().term = 2).is_some());
+
+        assert_eq!(error_after(|_| {}), None);
+        assert_eq!(
+            error_after(|request| request.entries[1].log_id.as_mut().unwrap().term = 4),
+            later
+        );
+        assert_eq!(
+            error_after(|request| request.leader_commit = Some(pb::LogId { term: 4, index: 1 })),
+            later
+        );
+        assert!(
+            error_after(|request| request.entries[1].log_id.as_mut().unwrap().term = 2).is_some()
+        );
+
         let header = |last_log_id| pb::SnapshotHeader {
             vote: request(&[]).vote,
             last_log_id,
@@ -446,6 +476,7 @@ mod tests {
         };
         assert!(entry_from_wire(entry(MAX_ENTRY_BYTES)).is_ok());
         assert!(entry_from_wire(entry(MAX_ENTRY_BYTES + 1)).is_err());
+
         let member = pb::Member { peer_address: "x".repeat(MAX_ENTRY_BYTES), ..Default::default() };
         let membership = pb::Membership { configs: Vec::new(), members: vec![member] };
         let payload = Some(pb::entry::Payload::Membership(membership));
@@ -466,6 +497,7 @@ mod tests {
         let membership = Membership::new(vec![[1, 2].into(), [1, 2, 3].into()], members).unwrap();
         let stored =
             StoredMembership::new(Some(log_id(Position { term: 1, index: 4 })), membership);
+
         assert_eq!(decode_stored_membership(&encode_stored_membership(&stored)).unwrap(), stored);
     }
 }

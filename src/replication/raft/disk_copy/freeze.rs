@@ -51,11 +51,13 @@ impl Node {
         self.check_running()?;
         if self.0.link.peers.disk_copy.is_copy() {
             // The thaw would remove the marker that this node still needs.
-            let what = "this server was started from a disk copy and has not caught up yet";
-            return Err(RaftError::Membership(what.into()));
+            let reason = "this server was started from a disk copy and has not caught up yet";
+            return Err(RaftError::Membership(reason.into()));
         }
+
         let at_most = at_most.min(MAX_FREEZE_DURATION);
-        let ((thaw, thawed), (ends, over)) = (channel(), watch::channel(()));
+        let (thaw, thawed) = channel();
+        let (ends, over) = watch::channel(());
         {
             let mut freeze = self.0.freezer.freeze.lock();
             if freeze.is_some() {
@@ -63,6 +65,7 @@ impl Node {
             }
             *freeze = Some(Freeze { thaw: Some(thaw), over: over.clone(), is_interrupted: false });
         }
+
         self.start_freeze(at_most, thawed, FreezeGuard { node: self.clone(), _ends: ends }).await?;
         tokio::spawn(self.clone().interrupt_if_needed(over));
         Ok(())
@@ -78,18 +81,22 @@ impl Node {
         // least one therefore sees the other.
         let survey = self.survey().await;
         if !self.others_serve(&survey, |voter| !voter.frozen) {
-            let what = "the cluster would stop while this server is frozen, because another server is frozen, sealed or unavailable; see `holdfast cluster status`";
-            return Err(RaftError::Membership(what.into()));
+            let reason = "the cluster would stop while this server is frozen, because another \
+                 server is frozen, sealed or unavailable; see `holdfast cluster status`";
+            return Err(RaftError::Membership(reason.into()));
         }
+
         if self.is_leader() && survey.voters.len() > 1 {
             self.0.link.change_here(Change::Transfer(None)).await?;
         }
+
         let (quiesced, quiesced_rx) = tokio::sync::oneshot::channel();
         let thread = std::thread::Builder::new().name("freeze".to_owned());
-        let holding = thread.spawn(move || guard.node.run_freeze(at_most, &thawed, quiesced));
-        holding.map_err(stopped)?;
+        let spawned = thread.spawn(move || guard.node.run_freeze(at_most, &thawed, quiesced));
+        spawned.map_err(stopped)?;
+
         match tokio::time::timeout(QUIESCE_TIMEOUT, quiesced_rx).await {
-            Ok(Ok(held)) => held,
+            Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(RaftError::Membership("the freeze was interrupted".into())),
             Err(_) => {
                 Err(RaftError::Membership("timed out waiting for disk writes to stop".into()))
@@ -106,6 +113,7 @@ impl Node {
             freeze.thaw = None;
             (freeze.over.clone(), freeze.is_interrupted)
         };
+
         // No value is ever sent: the wait ends when the sender is dropped.
         drop(over.changed().await);
         !is_interrupted
@@ -117,23 +125,31 @@ impl Node {
         thawed: &Receiver<()>,
         quiesced: tokio::sync::oneshot::Sender<Result<(), RaftError>>,
     ) {
-        let (view, data_dir) = (&self.0.applied.state_store, &self.0.data_dir);
+        let view = &self.0.applied.state_store;
+        let data_dir = &self.0.data_dir;
         let last = self.0.link.wal.last().map_or(0, |last| last.index);
-        let (begun, now) = (Instant::now(), self.0.link.time.now());
-        let noted = data_dir.mark_frozen(now, last, at_most);
-        if let Err(error) = noted.map_err(stopped).and_then(|()| view.flush().map_err(stopped)) {
+        let begun = Instant::now();
+        let now = self.0.link.time.now();
+
+        let marked = data_dir.mark_frozen(now, last, at_most);
+        if let Err(error) = marked.map_err(stopped).and_then(|()| view.flush().map_err(stopped)) {
             // Sending fails only if the caller has stopped waiting.
             drop(quiesced.send(Err(error)));
         } else {
             let paused = (view.pause_writer(), self.0.freezer.write_barrier.close());
             tracing::info!(at_most = at_most.as_secs(), "frozen: nothing is written to the disk");
+
             // If the caller has gone away, do not wait for it to end the freeze.
-            let mut ended = quiesced.send(Ok(())).is_ok().then(|| thawed.recv_timeout(at_most));
+            let is_caller_waiting = quiesced.send(Ok(())).is_ok();
+            let mut ended =
+                if is_caller_waiting { Some(thawed.recv_timeout(at_most)) } else { None };
             drop(paused);
+
             if ended == Some(Ok(())) {
                 // The marker stays, so that a snapshot which is taken now is still known as a copy.
                 ended = Some(thawed.recv_timeout(at_most.saturating_sub(begun.elapsed())));
             }
+
             if ended == Some(Err(RecvTimeoutError::Timeout)) {
                 tracing::warn!(
                     seconds = at_most.as_secs(),
@@ -142,10 +158,15 @@ impl Node {
                 );
             }
         }
+
         match data_dir.clear_frozen_marker() {
             Ok(()) => tracing::info!(seconds = begun.elapsed().as_secs(), "thawed"),
             Err(error) => {
-                tracing::error!(%error, event = "freeze.marker_removal_failed", "failed to remove the freeze marker; the next start will wait for a leader");
+                tracing::error!(
+                    %error,
+                    event = "freeze.marker_removal_failed",
+                    "failed to remove the freeze marker; the next start will wait for a leader"
+                );
             }
         }
     }
@@ -153,33 +174,39 @@ impl Node {
     /// Returns true if the other voters that satisfy `counts` can do all that the cluster can do
     /// with this node. The only server of a cluster may always be frozen.
     fn others_serve(&self, survey: &Survey, counts: impl Fn(&Condition) -> bool) -> bool {
-        let own = self.0.identity.id;
-        let serves = |id, voter: &Condition| id != own && voter.serves && counts(voter);
+        let own_id = self.0.identity.id;
+        let serves = |id, voter: &Condition| id != own_id && voter.serves && counts(voter);
+
         let mut unsealed = survey.present().filter(|(_, voter)| voter.unsealed).peekable();
         let discloses =
             unsealed.peek().is_none() || unsealed.any(|(member, voter)| serves(member.id, voter));
+
         survey.voters.len() <= 1 || survey.has_quorum(serves) && discloses
     }
 
     /// Lets the frozen node write again if the other voters stop serving. Runs until then, or until
     /// `over` is closed.
     async fn interrupt_if_needed(self, over: watch::Receiver<()>) {
-        let (mut failed_polls, mut before) = (0, None::<Survey>);
+        let mut failed_polls = 0;
+        let mut previous_survey = None::<Survey>;
         while failed_polls < MAX_FAILED_POLLS && over.has_changed().is_ok() {
             tokio::time::sleep(SERVICE_POLL_INTERVAL).await;
             let survey = self.survey().await;
+
             // A voter whose disk hangs still responds, but applies none of its entries.
             let is_stalled = |voter: &Condition| {
-                before.iter().flat_map(Survey::present).any(|(_, earlier)| {
+                previous_survey.iter().flat_map(Survey::present).any(|(_, earlier)| {
                     (&earlier.process, earlier.applied_index)
                         == (&voter.process, voter.applied_index)
                         && log_end(earlier).index > voter.applied_index
                 })
             };
+
             let serves = self.others_serve(&survey, |voter| !is_stalled(voter));
             failed_polls = if serves { 0 } else { failed_polls + 1 };
-            before = Some(survey);
+            previous_survey = Some(survey);
         }
+
         let mut freeze = self.0.freezer.freeze.lock();
         if let Some(freeze) = freeze.as_mut().filter(|freeze| freeze.over.same_channel(&over))
             && freeze.thaw.as_ref().is_some_and(|thaw| thaw.send(()).is_ok())
@@ -187,7 +214,8 @@ impl Node {
             freeze.is_interrupted = true;
             tracing::warn!(
                 event = "freeze.interrupted",
-                "the other servers can't keep the cluster available; this server writes again before its thaw"
+                "the other servers can't keep the cluster available; this server writes again \
+                 before its thaw"
             );
         }
     }

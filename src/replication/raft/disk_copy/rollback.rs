@@ -1,12 +1,12 @@
 //! Continues a cluster from disk copies.
 //!
-//! A copy may lack entries that it had acknowledged, so it counts for no quorum. If the other voters
-//! are no quorum either, the cluster can only continue from the newest log that is left. That is a
-//! restore. It needs a confirmation unless every voter is a copy and has responded.
+//! A copy may lack entries that it had acknowledged, so it counts for no quorum. If the other
+//! voters are no quorum either, the cluster can only continue from the newest log that is left.
+//! That is a restore. It needs a confirmation unless every voter is a copy and has responded.
 //!
-//! The node with the newest log appends the entry with a restore's safeguards *before* any election,
-//! and copies vote only for a log that has this entry. Every leader therefore applies the safeguards
-//! before any new command, whichever node crashes in between.
+//! The node with the newest log appends the entry with a restore's safeguards *before* any
+//! election, and copies vote only for a log that has this entry. Every leader therefore applies the
+//! safeguards before any new command, whichever node crashes in between.
 
 use std::fmt;
 use std::time::Duration;
@@ -60,12 +60,16 @@ impl Survey {
 
     /// Returns the voter from whose log a rollback continues, or the reason why there can be none.
     fn rollback_source(&self) -> Result<(&Member, &Condition), RaftError> {
-        let refuse = |why| RaftError::Membership(format!("{why}: {self}"));
+        let refuse = |reason| RaftError::Membership(format!("{reason}: {self}"));
         if !self.is_blocked_by_copies() {
             return Err(refuse("no disk copy prevents an election, so there is nothing to resume"));
         }
+
         self.newest().filter(|_| self.has_quorum(|_, _| true)).ok_or_else(|| {
-            refuse("a majority of the servers must run; start another one, or see \"Restore a cluster\" in the manual")
+            refuse(
+                "a majority of the servers must run; start another one, or see \"Restore a \
+                 cluster\" in the manual",
+            )
         })
     }
 
@@ -86,6 +90,7 @@ impl fmt::Display for Survey {
             let disk = if voter.copied { "a disk copy" } else { "intact" };
             format!("node {id} is {disk} (term {term}, index {index})")
         });
+
         f.write_str(&voters.collect::<Vec<_>>().join(", "))
     }
 }
@@ -104,10 +109,12 @@ impl Node {
             if !confirmed {
                 return Ok(survey.response(newest.id));
             }
+
             if newest.id == self.0.identity.id {
                 // A separate task runs to completion even if the caller is interrupted.
                 return tokio::spawn(self.clone().roll_back(true)).await.map_err(stopped)?;
             }
+
             let mut client = self.0.link.peers.client(newest, ConnectionClass::Control)?;
             let response = client.resume(pb::ResumeRequest { confirmed }).await;
             response.map(tonic::Response::into_inner).map_err(|status| {
@@ -124,49 +131,64 @@ impl Node {
             }
             sleep(RETRY_DELAY).await;
         }
+
         self.survey().await
     }
 
     /// Continues from this node's log, provided that it is the newest one, and waits for a leader.
     pub(crate) async fn roll_back(self, confirmed: bool) -> Result<pb::ResumeResponse, RaftError> {
-        let (link, node) = (&self.0.link, self.clone());
+        let link = &self.0.link;
+        let node = self.clone();
         let _one_at_a_time = link.peers.disk_copy.rollback_lock.lock().await;
+
         self.check_running()?;
         if link.disk_low() {
             return Err(RaftError::Refused(Refusal::DiskLow));
         }
+
         // Counting can take seconds, so it precedes the survey on which the decision rests.
         let devices = blocking(move || count_devices(node.state_store())).await;
         let devices = devices.map_err(stopped)?.map_err(stopped)?;
+
         let survey = self.survey_with_retries().await;
-        let (newest, own) = survey.rollback_source()?;
+        let (newest, own_condition) = survey.rollback_source()?;
         if newest.id != link.id() || !(confirmed || survey.has_only_copies()) {
             return Err(changed_meanwhile());
         }
+
         // The lost history may have used the next terms, and a missing server may still have their
         // entries. No cluster holds an election every second, so the time is above all of them.
         let terms = survey.present().map(|(_, voter)| voter.term.saturating_add(1));
         let term = terms.fold(link.time.now().as_millis() / 1000, u64::max);
-        self.append_rollback(term, log_end(own), &self.rollback_command(&survey, devices)).await?;
+        self.append_rollback(
+            term,
+            log_end(own_condition),
+            &self.rollback_command(&survey, devices),
+        )
+        .await?;
         tracing::warn!(
             voters = %survey,
             confirmed,
             event = "raft.rolled_back",
-            "the cluster continues from this server's log after a start from disk copies; it discloses no key until the restore is confirmed"
+            "the cluster continues from this server's log after a start from disk copies; it \
+             discloses no key until the restore is confirmed"
         );
+
         link.peers.disk_copy.join_rollback(term);
         link.raft.set_voting(true);
         if timeout(ELECTION_TIMEOUT, self.announce_until_elected(&survey, term)).await == Ok(true) {
             return Ok(survey.response(newest.id));
         }
+
         // The intact voters may continue without this copy. If it won a later election, it would
         // undo what they have acknowledged.
         if link.peers.disk_copy.is_copy() && !self.is_leader() {
             link.raft.set_voting(false);
             *link.peers.disk_copy.appended.lock() = None;
         }
-        let what = "the newest log has won no election; check `holdfast cluster status`";
-        Err(RaftError::Membership(what.into()))
+
+        let reason = "the newest log has won no election; check `holdfast cluster status`";
+        Err(RaftError::Membership(reason.into()))
     }
 
     fn rollback_command(&self, survey: &Survey, devices: u64) -> Command {
@@ -175,6 +197,7 @@ impl Node {
             .with(Detail::Node, self.0.identity.id)
             .with_all(Detail::CopiedNodes, copies.map(|(member, _)| member.id))
             .with_all(Detail::MissingNodes, survey.missing());
+
         Command {
             salt: random_salt(),
             address: None,
@@ -187,8 +210,8 @@ impl Node {
         }
     }
 
-    /// Durably appends `command` as the only entry of `term`, unless a leader has been elected since
-    /// the log ended at `surveyed`.
+    /// Durably appends `command` as the only entry of `term`, unless a leader has been elected
+    /// since the log ended at `surveyed`.
     async fn append_rollback(
         &self,
         term: u64,
@@ -197,14 +220,17 @@ impl Node {
     ) -> Result<(), RaftError> {
         let entry = encode_unproposed(command);
         holdfast_state::codec::check_entry(&entry, self.0.applied.version()).map_err(stopped)?;
+
         let vote = Some(pb::RaftVote { term, node_id: Some(NO_LEADER), committed: true });
         let empty = pb::AppendRequest { vote, ..Default::default() };
         // The new term comes first, so that no leader, not even this node, extends the log further.
         self.append_locally(empty.clone()).await?;
+
         let after = self.0.link.wal.last().filter(|last| last.term == surveyed.term);
         let after = after.ok_or_else(changed_meanwhile)?;
         let discarded = DiscardedLog { after, before_term: term };
         *self.0.link.peers.disk_copy.appended.lock() = Some(discarded);
+
         let entries = vec![pb::Entry {
             log_id: Some(pb::LogId { term, index: after.index.saturating_add(1) }),
             payload: Some(pb::entry::Payload::Command(entry)),
@@ -232,11 +258,13 @@ impl Node {
                     calls.push(self.survey_member(member, request));
                 }
             }
+
             let (voters, ()) = tokio::join!(futures::future::join_all(calls), sleep(RETRY_DELAY));
             if voters.iter().flatten().any(|voter| voter.knows_leader && voter.term < term) {
                 return false;
             }
         }
+
         self.0.link.wal.last().is_some_and(|last| last.term > term)
     }
 }
@@ -247,12 +275,15 @@ fn changed_meanwhile() -> RaftError {
 
 /// Returns the number of devices in the state, without the test device of `setup check`.
 fn count_devices(store: &impl Store) -> Result<u64, StoreError> {
-    let (mut count, mut from) = (0, Vec::new());
+    let mut count = 0;
+    let mut from = Vec::new();
     loop {
         let page = store.scan(Table::Devices, &[], &from, COUNT_PAGE_RECORDS)?;
         let Some((last, _)) = page.last() else { return Ok(count) };
         from = [last.as_ref(), &[0]].concat();
-        let real = page.iter().filter(|(key, _)| key.as_ref() != DeviceId::SETUP_CHECK.as_bytes());
-        count += real.count() as u64;
+
+        let real_devices =
+            page.iter().filter(|(key, _)| key.as_ref() != DeviceId::SETUP_CHECK.as_bytes());
+        count += real_devices.count() as u64;
     }
 }

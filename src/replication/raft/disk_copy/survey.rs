@@ -53,9 +53,11 @@ impl Node {
     /// Returns this node's condition. It does not access the disk, which may be frozen.
     pub(crate) fn condition(&self) -> Condition {
         let link = &self.0.link;
-        let (copied, knows_leader) = (link.peers.disk_copy.is_copy(), self.knows_leader());
+        let copied = link.peers.disk_copy.is_copy();
+        let knows_leader = self.knows_leader();
         let has_disk_fault = link.disk_low() || *link.disk_stalled.borrow();
         let is_impaired = copied || has_disk_fault || self.is_stopping() || self.is_catching_up();
+
         Condition {
             process: Bytes::copy_from_slice(link.peers.process_id().as_bytes()),
             last_log: link.wal.last().map(|last| pb::LogId { term: last.term, index: last.index }),
@@ -73,19 +75,21 @@ impl Node {
     /// Asks all voters for their condition. This node's own is read first, so it contains no entry
     /// that another voter has appended after its response.
     pub(crate) async fn survey(&self) -> Survey {
-        let own = &self.condition();
+        let own_condition = &self.condition();
         let stored = self.0.link.raft.current_metrics().membership_config.clone();
         let members = stored.voter_ids().filter_map(|id| stored.get_node(&id).cloned());
         let members: Vec<Member> = members.collect();
-        let asked = members.into_iter().map(|member| async move {
+
+        let calls = members.into_iter().map(|member| async move {
             let condition = if member.id == self.0.identity.id {
-                Some(own.clone())
+                Some(own_condition.clone())
             } else {
                 self.survey_member(&member, pb::SurveyRequest::default()).await
             };
             (member.id, (member, condition))
         });
-        let voters = futures::future::join_all(asked).await.into_iter().collect();
+        let voters = futures::future::join_all(calls).await.into_iter().collect();
+
         Survey { voter_sets: stored.membership().get_joint_config().clone(), voters }
     }
 

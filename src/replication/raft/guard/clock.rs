@@ -20,13 +20,17 @@ pub(super) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
     while !node.is_stopping() {
         tick.tick().await;
-        let (link, applied) = (&node.0.link, node.0.applied.meta());
+
+        let link = &node.0.link;
+        let applied = node.0.applied.meta();
         let mut current = applied.clone();
         let has_changed = current.advance_clock(link.time.reading(applied.elapsed_ms()));
+
         match fault(&node, current.clock_status()) {
             Some(detail) => node.faults().report(FaultKind::Clock, detail),
             None => node.faults().clear(FaultKind::Clock),
         }
+
         let is_outdated = has_changed
             || !current.clock_status().is_same_kind(applied.clock_status())
             || current.elapsed_ms().saturating_sub(applied.elapsed_ms()) >= MAX_UNLOGGED_MS;
@@ -48,6 +52,7 @@ async fn log_clock(node: &Node) {
         time: node.0.link.time.now(),
         body: CommandBody::Refusals(Vec::new()),
     };
+
     // The next check repeats a failed proposal, and other monitors report its cause.
     if let Err(error) = node.0.link.propose(codec::encode_command(&command)).await {
         tracing::debug!(%error, "failed to write the clock to the log");
@@ -65,6 +70,7 @@ fn fault(node: &Node, status: ClockStatus) -> Option<String> {
                 .to_owned(),
         );
     }
+
     match status {
         ClockStatus::Ahead(by) => Some(format!(
             "the clock is {} ahead of the time that the cluster has counted: correct the time \

@@ -30,7 +30,7 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns the lowest index for which both lists have a digest and the digests differ.
 fn first_difference(own: &[IndexedDigest], theirs: &[IndexedDigest]) -> Option<u64> {
     let differs = |(index, digest): &&IndexedDigest| {
-        own.iter().any(|(own_index, own)| own_index == index && own != digest)
+        own.iter().any(|(own_index, own_digest)| own_index == index && own_digest != digest)
     };
     theirs.iter().filter(differs).map(|(index, _)| *index).min()
 }
@@ -62,11 +62,14 @@ pub(crate) fn decode_digests(response: &pb::CompareResponse) -> Vec<IndexedDiges
 async fn query_member(peers: &Peers, member: &Member) -> Option<pb::CompareResponse> {
     let mut client = peers.client(member, ConnectionClass::Control).ok()?;
     let call = client.compare(pb::CompareRequest {});
+
     // Other monitors deal with an unresponsive node. Here it is simply asked again in the next
     // round.
-    let (sent, timeout) = (Instant::now(), peers.round_trips.extend(COMPARE_TIMEOUT));
+    let sent = Instant::now();
+    let timeout = peers.round_trips.extend(COMPARE_TIMEOUT);
     let response = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
     peers.round_trips.record(member.id, sent.elapsed());
+
     Some(response.into_inner())
 }
 
@@ -77,12 +80,14 @@ pub(crate) async fn query_other_members(node: &Node) -> Vec<(NodeId, pb::Compare
         metrics.membership_config.nodes().map(|(_, member)| member.clone()).collect()
     };
     node.0.link.peers.round_trips.retain(|id| members.iter().any(|member| member.id == id));
-    let own = node.0.identity.id;
-    let others = members.iter().filter(|member| member.id != own);
-    let asked = others.map(|member| async {
+
+    let own_id = node.0.identity.id;
+    let others = members.iter().filter(|member| member.id != own_id);
+    let calls = others.map(|member| async {
         query_member(&node.0.link.peers, member).await.map(|answer| (member.id, answer))
     });
-    let answers = futures::future::join_all(asked).await;
+
+    let answers = futures::future::join_all(calls).await;
     answers.into_iter().flatten().collect()
 }
 
@@ -91,12 +96,14 @@ pub(crate) async fn query_other_members(node: &Node) -> Vec<(NodeId, pb::Compare
 pub(crate) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, COMPARE_INTERVAL);
     let time = &node.0.link.time;
+
     while !node.is_stopping() {
         tokio::select! {
             biased;
             () = time.comparison_requested() => {}
             _ = tick.tick() => {}
         }
+
         let answers = query_other_members(&node).await;
         let states = node.0.applied.digests();
         for (id, answer) in &answers {
@@ -104,15 +111,18 @@ pub(crate) async fn watch(node: Node) {
                 report_divergence(&node, *id, index);
             }
         }
+
         // A learner counts only if it answers, because a new learner answers only once it has
         // caught up.
         let mut members: BTreeSet<u64> =
             node.0.link.raft.current_metrics().membership_config.voter_ids().collect();
         members.extend(answers.iter().map(|(id, _)| id.get()));
         members.insert(node.0.identity.id.get());
+
         let clocks: Vec<_> =
             answers.iter().map(|(_, answer)| Timestamp::from_millis(answer.now_ms)).collect();
         time.compare(&clocks, members.len(), node.0.applied.meta().accepted_time());
+
         if time.clock_is_ahead() || time.clock_is_behind() {
             tick.reset_after(RECHECK_INTERVAL);
         }

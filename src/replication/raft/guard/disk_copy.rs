@@ -24,21 +24,30 @@ pub(super) async fn watch(node: Node) {
     if !state.is_copy() {
         return;
     }
+
     tracing::warn!(
         event = "raft.started_from_disk_copy",
-        "this data directory is a copy that was taken while the server was frozen, or the server was killed while frozen; it cannot vote until it has caught up with a leader"
+        "this data directory is a copy that was taken while the server was frozen, or the server \
+         was killed while frozen; it cannot vote until it has caught up with a leader"
     );
+
     tokio::select! {
         biased;
         () = watch_voters(&node) => return,
         () = catch_up(&node) => {}
     }
+
     // The marker is removed first, because a new freeze may write it as soon as this is no copy.
     let owner = node.clone();
     let removed = holdfast_core::runtime::blocking(move || owner.0.data_dir.clear_frozen_marker());
     if let Err(error) = removed.await.map_err(std::io::Error::other).flatten() {
-        tracing::warn!(%error, event = "raft.freeze_marker_removal_failed", "failed to remove the freeze marker; the next start waits for a leader again");
+        tracing::warn!(
+            %error,
+            event = "raft.freeze_marker_removal_failed",
+            "failed to remove the freeze marker; the next start waits for a leader again"
+        );
     }
+
     state.set_copy(false);
     node.0.link.raft.set_voting(true);
     tracing::info!("a leader has brought this server up to date: it votes again");
@@ -59,6 +68,7 @@ async fn watch_voters(node: &Node) {
         let survey = node.survey().await;
         let has_newest = survey.newest().is_some_and(|(newest, _)| newest.id == node.0.identity.id);
         let is_early = survey.voters.len() == 1 && node.0.started.elapsed() < SOLE_VOTER_DELAY;
+
         if !survey.is_blocked_by_copies() {
             fault.clear();
         } else if !survey.has_only_copies() {
@@ -69,9 +79,10 @@ async fn watch_voters(node: &Node) {
         } else if !has_newest || is_early {
             fault.clear();
         } else if let Err(error) = node.clone().roll_back(false).await {
-            let why = error.into_reason();
-            fault.report(format_args!("{survey}; continuing from the newest log failed: {why}"));
+            let reason = error.into_reason();
+            fault.report(format_args!("{survey}; continuing from the newest log failed: {reason}"));
         }
+
         sleep(POLL_INTERVAL).await;
     }
 }

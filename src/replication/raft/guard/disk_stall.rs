@@ -30,7 +30,9 @@ struct DiskStallDetector {
 impl DiskStallDetector {
     fn is_stalled(&mut self, durable: Option<u64>, committed: Option<u64>) -> bool {
         let no_progress = durable < committed && durable == self.durable;
-        *self = Self { polls: if no_progress { self.polls.saturating_add(1) } else { 0 }, durable };
+        self.polls = if no_progress { self.polls.saturating_add(1) } else { 0 };
+        self.durable = durable;
+
         self.polls > MAX_STALLED_POLLS
     }
 }
@@ -49,9 +51,12 @@ pub(super) async fn watch(node: Node) {
 }
 
 async fn monitor_while_leader(node: &Node) {
-    let (link, begun) = (&node.0.link, Instant::now());
+    let link = &node.0.link;
+    let begun = Instant::now();
     let mut detector = DiskStallDetector::default();
-    let (mut metrics, mut before) = (link.raft.watch_metrics(), None);
+    let mut metrics = link.raft.watch_metrics();
+    let mut previous_committed = None;
+
     while metrics.current_and_mark_seen().state.is_leader() && !node.is_stopping() {
         let committed = link.raft.current_metrics().local_committed.map(|id| id.index);
         let durable = link.wal.durable_index();
@@ -59,8 +64,10 @@ async fn monitor_while_leader(node: &Node) {
             step_down(node, durable).await;
             detector = DiskStallDetector::default();
         }
+
         // An idle leader does not wake up to poll.
-        if std::mem::replace(&mut before, committed) != committed || durable < committed {
+        if std::mem::replace(&mut previous_committed, committed) != committed || durable < committed
+        {
             tokio::time::sleep(node.0.options.times.election_max / (MAX_STALLED_POLLS + 1)).await;
         } else if metrics.changed().await.is_err() {
             return;
@@ -74,19 +81,27 @@ async fn monitor_while_leader(node: &Node) {
 async fn step_down(node: &Node, durable: Option<u64>) {
     let link = &node.0.link;
     let Ok(to) = link.transfer_target(None) else { return };
+
     tracing::error!(
         to = to.get(),
         event = "raft.disk_stalled",
-        "the log's disk does not answer; transferring leadership. Check it (dmesg) unless it is frozen for a snapshot"
+        "the log's disk does not answer; transferring leadership. Check it (dmesg) unless it is \
+         frozen for a snapshot"
     );
     if let Err(error) = link.raft.transfer_leadership(to).await {
-        tracing::warn!(%error, event = "raft.stalled_leader_transfer_failed", "transferring leadership failed");
+        tracing::warn!(
+            %error,
+            event = "raft.stalled_leader_transfer_failed",
+            "transferring leadership failed"
+        );
         return;
     }
-    let (begun, mut written) = (Instant::now(), link.wal.subscribe_durable());
+
+    let begun = Instant::now();
+    let mut written = link.wal.subscribe_durable();
     link.disk_stalled.send_replace(true);
     // If the WAL fails instead, the node stops.
-    if written.wait_for(|now| *now != durable).await.is_ok() {
+    if written.wait_for(|index| *index != durable).await.is_ok() {
         tracing::info!(seconds = begun.elapsed().as_secs(), "the log's disk answers again");
     }
     link.disk_stalled.send_replace(false);

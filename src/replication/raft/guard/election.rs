@@ -22,28 +22,34 @@ pub(super) async fn watch(node: Node) {
     let raft = &node.0.link.raft;
     let mut leadership = raft.watch_leadership();
     loop {
-        let now = leadership.current_and_mark_seen().clone();
+        let current = leadership.current_and_mark_seen().clone();
+
         // Only openraft can end a leadership transfer that has failed, and it elects a single voter
         // without any wait.
         let is_left_to_openraft =
-            now.state.is_leader() || now.membership.voter_ids().all(|id| id == now.id);
+            current.state.is_leader() || current.membership.voter_ids().all(|id| id == current.id);
         raft.set_builtin_election_timer(is_left_to_openraft);
+
         tokio::select! {
             biased;
             changed = leadership.changed() => if changed.is_err() { return },
-            Err(_stopped) = run_timer(&node, &now), if !is_left_to_openraft => return,
+            Err(_stopped) = run_timer(&node, &current), if !is_left_to_openraft => return,
         }
     }
 }
 
 /// Starts one pre-vote after another while no leader is in contact.
 async fn run_timer(node: &Node, leadership: &Leadership) -> Result<Infallible, RaftError> {
-    let (raft, started) = (&node.0.link.raft, Instant::now());
+    let raft = &node.0.link.raft;
+    let started = Instant::now();
     let lease_end = || {
         let age = leader_contact_age(&raft.current_metrics()).unwrap_or(started.elapsed());
-        let left = node.extend_for_distance(node.0.options.times.election_max).saturating_sub(age);
-        (leadership.followed().is_some() && !left.is_zero()).then(|| Instant::now() + left)
+        let remaining =
+            node.extend_for_distance(node.0.options.times.election_max).saturating_sub(age);
+        (leadership.followed().is_some() && !remaining.is_zero())
+            .then(|| Instant::now() + remaining)
     };
+
     loop {
         while let Some(end) = lease_end() {
             sleep_until(end).await;
@@ -51,6 +57,7 @@ async fn run_timer(node: &Node, leadership: &Leadership) -> Result<Infallible, R
         if leadership.followed().is_some() {
             raft.end_lease(leadership.vote).await?;
         }
+
         sleep(election_delay(node, leadership)).await;
         // This does nothing if a message from the leader has renewed the lease.
         raft.start_election().await?;
@@ -66,8 +73,10 @@ fn election_delay(node: &Node, leadership: &Leadership) -> Duration {
     let times = &node.0.options.times;
     let spread = times.election_max.saturating_sub(times.election_min).as_nanos();
     let random = Duration::from_nanos_u128(u128::from(draw()).checked_rem(spread).unwrap_or(0));
+
     let round_trip = node.0.link.peers.round_trips.longest();
     let earlier = leadership.membership.voter_ids().filter(|id| *id < leadership.id);
     let turns = earlier.filter(|id| Some(*id) != leadership.followed()).map(|_| 2 * round_trip);
+
     times.election_min + random + round_trip + turns.sum::<Duration>()
 }

@@ -23,21 +23,27 @@ fn period(times: &RaftTimeouts, is_idle: bool) -> Duration {
 /// Sends heartbeats while this node is the leader. Runs until Raft stops, because a draining leader
 /// must still send heartbeats.
 pub(super) async fn watch(node: Node) {
-    let (raft, times) = (&node.0.link.raft, &node.0.options.times);
-    let (mut leadership, mut committed) = (raft.watch_leadership(), None);
+    let raft = &node.0.link.raft;
+    let times = &node.0.options.times;
+    let mut leadership = raft.watch_leadership();
+    let mut committed = None;
+
     loop {
         while !leadership.current_and_mark_seen().state.is_leader() {
             if leadership.changed().await.is_err() {
                 return;
             }
         }
+
         if raft.send_heartbeat().await.is_err() {
             return;
         }
+
         let is_idle = {
-            let now = raft.current_metrics();
-            let before = std::mem::replace(&mut committed, now.local_committed.map(|id| id.index));
-            before == now.last_log_index
+            let metrics = raft.current_metrics();
+            let previous_committed =
+                std::mem::replace(&mut committed, metrics.local_committed.map(|id| id.index));
+            previous_committed == metrics.last_log_index
         };
         let next = next_aligned(node.0.started, period(times, is_idle), Instant::now());
         if let Ok(Err(_)) = timeout_at(next, leadership.changed()).await {

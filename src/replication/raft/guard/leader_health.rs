@@ -16,21 +16,24 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// WAL can no longer be written.
 pub(super) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
-    let mut stays = false;
+    let mut stays_leader = false;
+
     loop {
         tick.tick().await;
         if node.is_stopping() {
             return;
         }
+
         if let Some(error) = node.0.link.wal.failure() {
             node.fail(&error.to_string());
             return;
         }
+
         let leads = node.0.link.leader().is_some_and(|leader| leader.id == node.0.identity.id);
         let full = node.0.link.disk_low();
         let time = &node.0.link.time;
         let unfit = full || time.clock_is_ahead() || time.clock_is_behind();
-        stays = leads && unfit && !step_down(&node, full, stays).await;
+        stays_leader = leads && unfit && !step_down(&node, full, stays_leader).await;
     }
 }
 
@@ -50,6 +53,7 @@ async fn step_down(node: &Node, full: bool, already_logged: bool) -> bool {
         }
         return false;
     };
+
     tracing::warn!(
         full,
         to = to.get(),
@@ -57,14 +61,19 @@ async fn step_down(node: &Node, full: bool, already_logged: bool) -> bool {
         "this node can't take writes; transferring leadership"
     );
     if let Err(error) = node.0.link.change_here(Change::Transfer(Some(to))).await {
-        tracing::warn!(%error, event = "raft.unfit_leader_transfer_failed", "transferring leadership failed");
+        tracing::warn!(
+            %error,
+            event = "raft.unfit_leader_transfer_failed",
+            "transferring leadership failed"
+        );
     }
+
     true
 }
 
-/// Returns the most up-to-date voter, other than `own`, that is not low on disk space.
-fn best_voter_with_disk_space(members: &[MemberStatus], own: NodeId) -> Option<NodeId> {
-    let voters = members.iter().filter(|status| status.voter && status.member.id != own);
+/// Returns the most up-to-date voter, other than `own_id`, that is not low on disk space.
+fn best_voter_with_disk_space(members: &[MemberStatus], own_id: NodeId) -> Option<NodeId> {
+    let voters = members.iter().filter(|status| status.voter && status.member.id != own_id);
     let reports =
         voters.filter_map(|status| Some((status.member.id, status.report.as_ref().ok()?)));
     let fit = reports.filter(|(_, report)| !report.disk_low);

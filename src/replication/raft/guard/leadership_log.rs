@@ -45,59 +45,69 @@ pub(crate) async fn watch(node: Node) {
     let mut logged = LeadershipSample::default();
     // When this node became the leader. Members had no opportunity to respond to it before then.
     let mut led_since = None;
+
     loop {
         let now = tick.tick().await;
         if node.is_stopping() {
             return;
         }
+
         // During a disk stall, this node's information about the other nodes is as old as its last
         // write.
         if *node.0.link.disk_stalled.borrow() {
             continue;
         }
-        let mut seen = take_sample(&node);
-        let leads = seen.leader.is_some_and(|(leader, _)| leader == node.0.identity.id);
+
+        let mut sample = take_sample(&node);
+        let leads = sample.leader.is_some_and(|(leader, _)| leader == node.0.identity.id);
         led_since = if leads { led_since.or(Some(now)) } else { None };
-        if led_since.is_none_or(|since| {
-            now.duration_since(since) < node.extend_for_distance(UNRESPONSIVE_TIMEOUT)
-        }) {
-            seen.unresponsive.clear();
+        let is_settled_leader = led_since.is_some_and(|since| {
+            now.duration_since(since) >= node.extend_for_distance(UNRESPONSIVE_TIMEOUT)
+        });
+        if !is_settled_leader {
+            sample.unresponsive.clear();
         }
+
         // A member that was removed has not answered again.
         let membership = node.0.link.raft.current_metrics().membership_config.clone();
         logged.unresponsive.retain(|id| membership.nodes().any(|(member, _)| member == id));
-        seen.unresponsive.retain(|id| membership.nodes().any(|(member, _)| member == id));
-        for change in changes(&logged, &seen, leads) {
+        sample.unresponsive.retain(|id| membership.nodes().any(|(member, _)| member == id));
+
+        for change in changes(&logged, &sample, leads) {
             log(&change, node.0.identity.id);
         }
-        logged = seen;
+        logged = sample;
     }
 }
 
 fn take_sample(node: &Node) -> LeadershipSample {
     let metrics = node.0.link.raft.current_metrics();
     let leader = node.known_leader(&metrics).map(|leader| (leader, metrics.current_term));
+
     let answering: BTreeSet<u64> = last_response_ages(&metrics)
         .filter(|(_, age)| *age < node.extend_for_distance(UNRESPONSIVE_TIMEOUT))
         .map(|(id, _)| id)
         .collect();
     let members = metrics.membership_config.nodes().map(|(id, _)| *id);
     let unresponsive = members.filter(|id| *id != metrics.id && !answering.contains(id)).collect();
+
     LeadershipSample { leader, unresponsive }
 }
 
 /// Returns the changes between two polls. Only the leader reports whether members respond, so a
 /// node that loses leadership reports nothing about them.
-fn changes(logged: &LeadershipSample, seen: &LeadershipSample, leads: bool) -> Vec<Change> {
+fn changes(logged: &LeadershipSample, sample: &LeadershipSample, leads: bool) -> Vec<Change> {
     let mut events = Vec::new();
-    if logged.leader != seen.leader {
-        events.push(match seen.leader {
+    if logged.leader != sample.leader {
+        events.push(match sample.leader {
             Some((leader, term)) => Change::NewLeader(leader, term),
             None => Change::NoLeader,
         });
     }
+
     events.extend(
-        seen.unresponsive
+        sample
+            .unresponsive
             .difference(&logged.unresponsive)
             .map(|id| Change::MemberUnresponsive(*id)),
     );
@@ -105,16 +115,17 @@ fn changes(logged: &LeadershipSample, seen: &LeadershipSample, leads: bool) -> V
         events.extend(
             logged
                 .unresponsive
-                .difference(&seen.unresponsive)
+                .difference(&sample.unresponsive)
                 .map(|id| Change::MemberResponsive(*id)),
         );
     }
+
     events
 }
 
-fn log(change: &Change, own: NodeId) {
+fn log(change: &Change, own_id: NodeId) {
     match change {
-        Change::NewLeader(leader, term) if *leader == own => {
+        Change::NewLeader(leader, term) if *leader == own_id => {
             tracing::info!(term, "this node is the leader");
         }
         Change::NewLeader(leader, term) => {
@@ -141,9 +152,11 @@ mod tests {
 
     #[test]
     fn each_change_is_reported_exactly_once() {
-        let (none, leads) = (seen(None, &[]), seen(Some((1, 2)), &[]));
+        let none = seen(None, &[]);
+        let leads = seen(Some((1, 2)), &[]);
         assert_eq!(changes(&none, &leads, true), [Change::NewLeader(NodeId::new(1), 2)]);
         assert_eq!(changes(&leads, &leads, true), []);
+
         let unresponsive = seen(Some((1, 2)), &[3]);
         assert_eq!(changes(&leads, &unresponsive, true), [Change::MemberUnresponsive(3)]);
         assert_eq!(changes(&unresponsive, &unresponsive, true), []);
@@ -154,6 +167,7 @@ mod tests {
     fn losing_leadership_does_not_report_unresponsive_members_as_back() {
         let unresponsive = seen(Some((1, 2)), &[3]);
         assert_eq!(changes(&unresponsive, &seen(None, &[]), false), [Change::NoLeader]);
+
         let other = seen(Some((2, 3)), &[]);
         assert_eq!(changes(&unresponsive, &other, false), [Change::NewLeader(NodeId::new(2), 3)]);
     }

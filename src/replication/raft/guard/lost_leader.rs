@@ -39,7 +39,7 @@ const MAX_LAST_MESSAGE_DELAY: Duration = Duration::from_secs(1);
 struct ElectionSchedule {
     own_id: u64,
     /// Number of voters that start an election before this node.
-    before: u32,
+    earlier_voters: u32,
     /// Delay between the pre-votes of consecutive voters.
     turn: Duration,
     /// This node's vote at the last step.
@@ -56,9 +56,22 @@ enum ElectionStep {
 }
 
 impl ElectionSchedule {
-    fn new(own_id: u64, vote: Vote, before: u32, voters: u32, round_trip: Duration) -> Self {
+    fn new(
+        own_id: u64,
+        vote: Vote,
+        earlier_voters: u32,
+        voters: u32,
+        round_trip: Duration,
+    ) -> Self {
         let turn = ELECTION_STAGGER_DELAY + 2 * round_trip;
-        Self { own_id, before, turn, vote, retry_interval: turn * voters, due: turn * before }
+        Self {
+            own_id,
+            earlier_voters,
+            turn,
+            vote,
+            retry_interval: turn * voters,
+            due: turn * earlier_voters,
+        }
     }
 
     /// Returns the next step, given this node's current vote.
@@ -69,17 +82,22 @@ impl ElectionSchedule {
         // The backoff lets an election finish however slow the disks are.
         let backoff = now / 4;
         let is_own = vote.leader_id.voted_for == self.own_id;
+
         if vote != self.vote {
             if vote.committed && !is_own {
                 return ElectionStep::Finish;
             }
+
             self.vote = vote;
-            self.retry_interval = (RUNNING_ELECTION_TIMEOUT + self.turn) * (self.before + 1);
+            self.retry_interval =
+                (RUNNING_ELECTION_TIMEOUT + self.turn) * (self.earlier_voters + 1);
             self.due = now + self.retry_interval.max(backoff);
         }
+
         if now < self.due || (vote.committed && is_own) {
             return ElectionStep::Wait;
         }
+
         self.due = now + self.retry_interval.max(backoff);
         ElectionStep::PreVote
     }
@@ -113,18 +131,21 @@ fn spawn_leader_check(node: &Node) {
     if node.is_stopping() || node.0.pending_leader_checks.fetch_add(1, Ordering::AcqRel) > 0 {
         return;
     }
-    let (runtime, node) = (node.runtime(), node.clone());
+
+    let runtime = node.runtime();
+    let node = node.clone();
     runtime.spawn(async move {
         loop {
-            let known = node.0.pending_leader_checks.load(Ordering::Acquire);
+            let pending = node.0.pending_leader_checks.load(Ordering::Acquire);
             check_leader(&node).await;
-            let last = node.0.pending_leader_checks.compare_exchange(
-                known,
+
+            let reset = node.0.pending_leader_checks.compare_exchange(
+                pending,
                 0,
                 Ordering::AcqRel,
                 Ordering::Acquire,
             );
-            if last.is_ok() || node.is_stopping() {
+            if reset.is_ok() || node.is_stopping() {
                 return;
             }
         }
@@ -133,9 +154,11 @@ fn spawn_leader_check(node: &Node) {
 
 async fn check_leader(node: &Node) {
     let Some((leader, schedule)) = suspect(node) else { return };
-    let before = node.0.last_quorum_ack_ms.load(Ordering::Relaxed);
-    let leader_seen =
-        || node.is_stopping() || node.0.last_quorum_ack_ms.load(Ordering::Relaxed) > before;
+
+    let previous_ack_ms = node.0.last_quorum_ack_ms.load(Ordering::Relaxed);
+    let leader_seen = || {
+        node.is_stopping() || node.0.last_quorum_ack_ms.load(Ordering::Relaxed) > previous_ack_ms
+    };
     if is_port_closed(|| node.0.link.peers.probe(&leader), leader_seen).await {
         replace_leader(node, schedule).await;
     }
@@ -146,13 +169,17 @@ fn suspect(node: &Node) -> Option<(Member, ElectionSchedule)> {
     let round_trip = node.0.link.peers.round_trips.longest();
     let metrics = node.0.link.raft.current_metrics();
     let leader = metrics.current_leader.filter(|leader| *leader != metrics.id)?;
+
     let membership = &metrics.membership_config;
     let mut voters: Vec<u64> = membership.voter_ids().filter(|id| *id != leader).collect();
     voters.sort_unstable();
     voters.dedup();
-    let before = voters.iter().position(|id| *id == metrics.id)?;
-    let (before, voters) = (u32::try_from(before).ok()?, u32::try_from(voters.len()).ok()?);
-    let schedule = ElectionSchedule::new(metrics.id, metrics.vote, before, voters, round_trip);
+
+    let earlier_voters = voters.iter().position(|id| *id == metrics.id)?;
+    let earlier_voters = u32::try_from(earlier_voters).ok()?;
+    let voters = u32::try_from(voters.len()).ok()?;
+    let schedule =
+        ElectionSchedule::new(metrics.id, metrics.vote, earlier_voters, voters, round_trip);
     Some((membership.get_node(&leader)?.clone(), schedule))
 }
 
@@ -171,22 +198,27 @@ where
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionReset => {}
             Ok(Err(_)) => return false,
         }
+
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if leader_seen() {
             return false;
         }
     }
+
     false
 }
 
 /// Starts pre-votes until this node follows a live leader, or until a lease and an election timeout
 /// have elapsed, after which the election timer is active.
 async fn replace_leader(node: &Node, mut schedule: ElectionSchedule) {
-    let (raft, dead_vote, started) = (&node.0.link.raft, schedule.vote, Instant::now());
+    let raft = &node.0.link.raft;
+    let dead_vote = schedule.vote;
+    let started = Instant::now();
     tracing::info!(
         leader = dead_vote.leader_id.voted_for,
         "the leader's process has ended; starting an election without waiting for its lease"
     );
+
     let timeout = node.extend_for_distance(2 * node.0.options.times.election_max);
     while !node.is_stopping() && started.elapsed() < timeout {
         let vote = raft.current_metrics().vote;
@@ -198,6 +230,7 @@ async fn replace_leader(node: &Node, mut schedule: ElectionSchedule) {
                 return;
             }
         }
+
         match schedule.step(vote, started.elapsed()) {
             ElectionStep::Wait => tokio::time::sleep(VOTE_POLL_INTERVAL).await,
             ElectionStep::PreVote => {
@@ -243,6 +276,7 @@ mod tests {
         let times: Vec<u64> = (0..20_000)
             .filter(|ms| schedule.step(dead, Duration::from_millis(*ms)) == ElectionStep::PreVote)
             .collect();
+
         assert_eq!(times[..3], [200, 600, 1_000]);
         assert!(times.len() < 20 && times.iter().any(|ms| *ms > 15_000), "{times:?}");
     }
@@ -255,6 +289,7 @@ mod tests {
             tokio::net::TcpStream::connect(address).await.map(drop)
         };
         assert!(!is_port_closed(|| probe(address.clone()), || true).await);
+
         drop(listener);
         assert!(is_port_closed(|| probe(address.clone()), || false).await);
         assert!(!is_port_closed(|| probe("no.such.host.invalid:1".to_owned()), || false).await);
@@ -274,6 +309,7 @@ mod tests {
             }
             false
         };
+
         assert!(
             is_port_closed(|| tokio::net::TcpStream::connect(&address).map_ok(drop), leader_seen)
                 .await

@@ -27,59 +27,68 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// until the node stops.
 pub(crate) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
-    let own = Member {
+    let own_member = Member {
         id: node.0.identity.id,
         peer_address: node.0.options.peer_address.clone(),
         client_address: node.0.options.client_address.clone(),
         incarnation: node.0.identity.incarnation,
     };
     let rejections = &node.0.link.peers.rejections;
+
     // Whether a check has found no duplicate of this node at its recorded address.
-    let mut alone = false;
-    let mut again = Instant::now();
+    let mut is_unique = false;
+    let mut next_attempt = Instant::now();
     let mut backoff = Backoff::new(POLL_INTERVAL, MAX_RETRY_DELAY);
+
     loop {
         let now = tick.tick().await;
         if node.is_stopping() {
             return;
         }
+
         persist_addresses(&node).await;
         let members = committed_members(&node);
-        let same = |member: &&Member| member.id == own.id && member.incarnation == own.incarnation;
-        let Some(recorded) = members.iter().find(same) else { continue };
-        let led = node.known_leader(&node.0.link.raft.current_metrics()).is_some();
-        let right = *recorded == own;
-        if now < again || (led && right && alone) {
+        let is_this_node = |member: &&Member| {
+            member.id == own_member.id && member.incarnation == own_member.incarnation
+        };
+        let Some(recorded) = members.iter().find(is_this_node) else { continue };
+
+        let knows_leader = node.known_leader(&node.0.link.raft.current_metrics()).is_some();
+        let is_recorded = *recorded == own_member;
+        if now < next_attempt || (knows_leader && is_recorded && is_unique) {
             continue;
         }
-        again = now + backoff.next_delay();
+
+        next_attempt = now + backoff.next_delay();
         if is_duplicate_running(&node, &recorded.peer_address).await {
             node.fail(&format!(
-                "another server answers as node {} at {}, where the others know it: stop that one permanently if this one has taken \
-                 its place; else this data directory is a copy, and must not be used",
-                own.id, recorded.peer_address
+                "another server answers as node {} at {}, where the others know it: stop that one \
+                 permanently if this one has taken its place; else this data directory is a copy, \
+                 and must not be used",
+                own_member.id, recorded.peer_address
             ));
             return;
         }
-        alone = true;
-        if led && right {
+        is_unique = true;
+        if knows_leader && is_recorded {
             continue;
         }
+
         // A node that knows no leader may have been replaced by another server. The leader reports
         // that in its response.
-        match announce(&node, &own, &members).await {
+        match announce(&node, &own_member, &members).await {
             // The error is caused by this node's own shutdown.
             Err(_) if node.is_stopping() => return,
             // This node is reachable at its recorded address, perhaps through NAT, so its
             // configured address may be wrong.
-            Err(refused) if led => {
-                let why = refused.map(|(_, why)| why);
-                let why = why.as_deref().unwrap_or(
+            Err(refused) if knows_leader => {
+                let reason = refused.map(|(_, reason)| reason);
+                let reason = reason.as_deref().unwrap_or(
                     "no other server has confirmed that it can reach this server at that address",
                 );
-                rejections.on_address_not_accepted(&own.peer_address, why);
+                rejections.on_address_not_accepted(&own_member.peer_address, reason);
             }
-            Err(Some((by, why))) => rejections.on_refused_by(by, &why),
+            Err(Some((by, reason))) => rejections.on_refused_by(by, &reason),
             Ok(()) | Err(None) => {}
         }
     }
@@ -95,10 +104,10 @@ fn committed_members(node: &Node) -> Vec<Member> {
 /// reject it.
 async fn is_duplicate_running(node: &Node, address: &str) -> bool {
     let peers = &node.0.link.peers;
-    let own = &node.0.identity;
-    let hello = peers.try_hello(own.id, address).await;
+    let identity = &node.0.identity;
+    let hello = peers.try_hello(identity.id, address).await;
     hello.is_some_and(|hello| {
-        hello.process_id != peers.process_id() && hello.incarnation == own.incarnation
+        hello.process_id != peers.process_id() && hello.incarnation == identity.incarnation
     })
 }
 
@@ -109,14 +118,16 @@ async fn is_duplicate_running(node: &Node, address: &str) -> bool {
 /// Returns the node that refused and its reason, or `None` if there is no leader.
 async fn announce(
     node: &Node,
-    own: &Member,
+    own_member: &Member,
     members: &[Member],
 ) -> Result<(), Option<(NodeId, String)>> {
     let link = &node.0.link;
-    let change = Change::Relocate(own.clone());
+    let change = Change::Relocate(own_member.clone());
+
     let mut answer = if members.len() > 1 { Err(None) } else { Ok(()) };
-    for member in members.iter().filter(|member| member.id != own.id) {
+    for member in members.iter().filter(|member| member.id != own_member.id) {
         let Ok(mut client) = link.peers.client(member, ConnectionClass::Control) else { continue };
+
         let mut request: Request<pb::MembershipRequest> = Request::new(change_to_wire(&change));
         request.set_timeout(ANNOUNCE_TIMEOUT);
         match client.membership(request).await {
@@ -131,30 +142,38 @@ async fn announce(
             Err(_) => {}
         }
     }
+
     if answer.is_ok() && link.raft.is_leader() {
         let changed = link.change_here(change).await;
-        return changed.map(drop).map_err(|error| Some((own.id, error.into_reason())));
+        return changed.map(drop).map_err(|error| Some((own_member.id, error.into_reason())));
     }
+
     answer
 }
 
 /// Writes the members' addresses to the data directory if they have changed.
 pub(crate) async fn persist_addresses(node: &Node) {
     let Some(book) = node.0.link.peers.book() else { return };
-    let Some(now) = book.sync_with_membership() else { return };
-    let writing = node.clone();
+    let Some(addresses) = book.sync_with_membership() else { return };
+
+    let owner = node.clone();
     let written =
-        holdfast_core::runtime::blocking(move || writing.0.data_dir.save_addresses(&now)).await;
+        holdfast_core::runtime::blocking(move || owner.0.data_dir.save_addresses(&addresses)).await;
     let error = match written {
         Ok(Ok(())) => None,
         Ok(Err(error)) => Some(error),
         // The node is shutting down.
         Err(_) => return,
     };
+
     // The addresses are also in the log. Only external readers of the file see stale addresses.
     if book.record_write_result(error.is_none())
         && let Some(error) = error
     {
-        tracing::warn!(%error, event = "raft.address_file_write_failed", "the members' addresses can't be saved in the data directory");
+        tracing::warn!(
+            %error,
+            event = "raft.address_file_write_failed",
+            "the members' addresses can't be saved in the data directory"
+        );
     }
 }

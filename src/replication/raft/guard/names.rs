@@ -1,4 +1,5 @@
-//! Resolves the members' names ahead of need, saves the addresses, and reports failing name servers.
+//! Resolves the members' names ahead of need, saves the addresses, and reports failing name
+//! servers.
 //!
 //! Followers have no connection to each other until the leader fails, and open connections need no
 //! lookup. Without this monitor, an outage of the name servers would stay unnoticed until the next
@@ -19,20 +20,25 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the node stops.
 pub(crate) async fn watch(node: Node, saved: SavedAddresses) {
-    let (saved, mut saving) = (Arc::new(saved), JoinSet::new());
+    let saved = Arc::new(saved);
+    let mut saving = JoinSet::new();
     let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
+
     while !node.is_stopping() {
         let addresses = peer_addresses(&node);
         let others: Vec<_> = addresses.iter().map(|address| net::host_of(address)).collect();
         // Commands on this host call the server by its name, and use the saved addresses too.
-        let own = [&node.0.options.client_address, &node.0.options.peer_address];
-        let checked = net::check_names(&others, &own.map(|address| net::host_of(address)));
+        let own_addresses = [&node.0.options.client_address, &node.0.options.peer_address];
+        let checked =
+            net::check_names(&others, &own_addresses.map(|address| net::host_of(address)));
         node.faults().record(FaultKind::NameResolution, &checked);
+
         // A frozen or hung disk must not stop the checks.
         if saving.try_join_next().is_some() || saving.is_empty() {
             let saved = Arc::clone(&saved);
             saving.spawn_blocking(move || saved.save());
         }
+
         tick.tick().await;
     }
 }

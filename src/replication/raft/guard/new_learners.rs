@@ -24,6 +24,7 @@ pub(super) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
     let waiting = &node.0.link.peers.new_learners;
     let mut changes = waiting.subscribe();
+
     while !node.is_stopping() {
         if !changes.borrow_and_update().is_empty() {
             // A task of its own finishes the snapshot after the timeout too.
@@ -34,6 +35,7 @@ pub(super) async fn watch(node: Node) {
             }
             waiting.send_modify(BTreeSet::clear);
         }
+
         tokio::select! {
             biased;
             _ = changes.changed() => {}
@@ -43,8 +45,10 @@ pub(super) async fn watch(node: Node) {
 }
 
 async fn prepare_snapshot(node: Node) -> Result<(), RaftError> {
-    let (wal, snapshots) = (&node.0.link.wal, &node.0.snapshots);
-    let small = node.0.options.sizes.snapshot_floor_bytes / SMALL_LOG_DIVISOR;
+    let wal = &node.0.link.wal;
+    let snapshots = &node.0.snapshots;
+    let small_log_bytes = node.0.options.sizes.snapshot_floor_bytes / SMALL_LOG_DIVISOR;
+
     // A build that is in progress may make another one unnecessary.
     let lock = node.0.snapshot_lock.lock().await;
     if size_if_outdated(&node).is_some_and(|needed| has_disk_space(&node, needed)) {
@@ -52,9 +56,14 @@ async fn prepare_snapshot(node: Node) -> Result<(), RaftError> {
         take(&node, &lock).await;
     }
     drop(lock);
+
     // Openraft sends a snapshot only in place of entries that are purged.
-    if wal.purged().is_none() && wal.payload_bytes(0) > small && snapshots.current().is_some() {
+    if wal.purged().is_none()
+        && wal.payload_bytes(0) > small_log_bytes
+        && snapshots.current().is_some()
+    {
         node.0.link.raft.purge_first_entries().await?;
     }
+
     Ok(())
 }

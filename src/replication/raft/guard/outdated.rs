@@ -28,30 +28,33 @@ pub(crate) fn check_for_rollback(
     node: &Node,
     last: Option<Position>,
     acknowledged: &pb::LogId,
-    (leader, term): (NodeId, u64),
+    leader: NodeId,
+    term: u64,
 ) {
     let acknowledged = Position { term: acknowledged.term, index: acknowledged.index };
-    let leads = Vote { term, voted_for: Some(leader.get()), committed: true };
+    let leader_vote = Vote { term, voted_for: Some(leader.get()), committed: true };
+
     // Read the vote after the end of the log: a newer leader's vote is on disk before that leader
     // truncates anything.
-    let own = node.0.link.wal.vote();
-    if node.is_stopping() || !has_lost_entries(last, own, acknowledged, leads) {
+    let own_vote = node.0.link.wal.vote();
+    if node.is_stopping() || !has_lost_entries(last, own_vote, acknowledged, leader_vote) {
         return;
     }
+
     let end = last.map_or_else(|| "is empty".to_owned(), |last| format!("ends at {}", last.index));
-    let why = format!(
-        "this node lost entries that it had acknowledged: its log {end}, the leader saw it acknowledge {}; the data directory \
-         is an older copy: replace the node under a new id",
+    let reason = format!(
+        "this node lost entries that it had acknowledged: its log {end}, the leader saw it \
+         acknowledge {}; the data directory is an older copy: replace the node under a new id",
         acknowledged.index
     );
-    stop_permanently(node, why, DataDir::mark_outdated);
+    stop_permanently(node, reason, DataDir::mark_outdated);
 }
 
 /// Stops the node if it follows `leader`, which has found that a rollback gave up the end of the
 /// node's log.
-pub(crate) fn on_log_discarded(node: &Node, (leader, term): (NodeId, u64)) {
-    let leads = Vote { term, voted_for: Some(leader.get()), committed: true };
-    if node.0.link.wal.vote() == Some(leads) {
+pub(crate) fn on_log_discarded(node: &Node, leader: NodeId, term: u64) {
+    let leader_vote = Vote { term, voted_for: Some(leader.get()), committed: true };
+    if node.0.link.wal.vote() == Some(leader_vote) {
         stop_ahead(node);
     }
 }
@@ -65,38 +68,51 @@ pub(crate) fn stop_if_contradicted(
 ) -> bool {
     let wal = &node.0.link.wal;
     let Some(committed) = wal.committed() else { return false };
+
     // Terms never decrease along a log.
-    let is_contradicted = entries.any(|at| at.index <= committed.index && at.term > committed.term)
-        && wal.vote().is_some_and(|own| own.term <= term);
+    let is_contradicted = entries
+        .any(|entry| entry.index <= committed.index && entry.term > committed.term)
+        && wal.vote().is_some_and(|vote| vote.term <= term);
     if is_contradicted {
         stop_ahead(node);
     }
+
     is_contradicted
 }
 
 fn stop_ahead(node: &Node) {
     if !node.is_stopping() {
-        let why = LayoutError::Ahead { path: node.0.data_dir.path().to_owned() };
-        stop_permanently(node, why.to_string(), DataDir::mark_ahead);
+        let error = LayoutError::Ahead { path: node.0.data_dir.path().to_owned() };
+        stop_permanently(node, error.to_string(), DataDir::mark_ahead);
     }
 }
 
 /// Marks the data directory so that no server starts on it, and then stops the node.
-fn stop_permanently(node: &Node, why: String, mark: fn(&DataDir, &str) -> std::io::Result<()>) {
+fn stop_permanently(node: &Node, reason: String, mark: fn(&DataDir, &str) -> std::io::Result<()>) {
     let node = node.clone();
     tokio::spawn(async move {
-        let (noting, note) = (node.clone(), why.clone());
-        let noted = holdfast_core::runtime::blocking(move || mark(&noting.0.data_dir, &note)).await;
-        match noted {
+        let owner = node.clone();
+        let note = reason.clone();
+        let marked = holdfast_core::runtime::blocking(move || mark(&owner.0.data_dir, &note)).await;
+        match marked {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::error!(%error, event = "raft.outdated_marker_write_failed", "the data directory can't be marked as outdated")
+                tracing::error!(
+                    %error,
+                    event = "raft.outdated_marker_write_failed",
+                    "the data directory can't be marked as outdated"
+                )
             }
             Err(error) => {
-                tracing::error!(%error, event = "raft.outdated_marker_interrupted", "the data directory can't be marked as outdated")
+                tracing::error!(
+                    %error,
+                    event = "raft.outdated_marker_interrupted",
+                    "the data directory can't be marked as outdated"
+                )
             }
         }
-        node.fail(&why);
+
+        node.fail(&reason);
     });
 }
 
@@ -104,11 +120,11 @@ fn stop_permanently(node: &Node, why: String, mark: fn(&DataDir, &str) -> std::i
 /// to that leader. Only a later leader could legitimately have truncated the entry.
 fn has_lost_entries(
     last: Option<Position>,
-    own: Option<Vote>,
+    own_vote: Option<Vote>,
     acknowledged: Position,
     leader: Vote,
 ) -> bool {
-    own == Some(leader) && last < Some(acknowledged)
+    own_vote == Some(leader) && last < Some(acknowledged)
 }
 
 #[cfg(test)]
@@ -146,13 +162,15 @@ mod tests {
 
     #[test]
     fn only_the_current_leader_can_declare_a_node_outdated() {
-        let (end, made_up) = (Some(at(5, 100)), at(u64::MAX, u64::MAX));
+        let end = Some(at(5, 100));
+        let made_up = at(u64::MAX, u64::MAX);
         let thief = follows(u64::MAX, 3);
         assert!(!has_lost_entries(end, Some(follows(5, 1)), made_up, thief));
         assert!(!has_lost_entries(end, Some(follows(5, 1)), made_up, follows(5, 3)));
-        let asked = Vote { committed: false, ..thief };
+
+        let candidate = Vote { committed: false, ..thief };
         assert!(
-            !has_lost_entries(end, Some(asked), made_up, thief),
+            !has_lost_entries(end, Some(candidate), made_up, thief),
             "it was given a vote and does not lead"
         );
         assert!(!has_lost_entries(None, None, made_up, thief));

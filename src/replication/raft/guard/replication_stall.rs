@@ -52,6 +52,13 @@ struct ReplicationSample {
     late: bool,
 }
 
+/// A period in which heartbeat responses were late.
+#[derive(Debug, Clone, Copy)]
+struct LatePeriod {
+    since: Instant,
+    last: Instant,
+}
+
 /// Detects stalled replication from the samples that the leader has taken in its current term.
 #[derive(Debug)]
 struct ReplicationStallDetector {
@@ -59,7 +66,7 @@ struct ReplicationStallDetector {
     first: ReplicationSample,
     /// When heartbeat responses first became late, and when they were last late; `None` if none was
     /// late recently. An occasional response still arrives in time.
-    late: Option<(Instant, Instant)>,
+    late: Option<LatePeriod>,
     /// The time and last log index of earlier polls, starting with the oldest whose index is not
     /// yet committed.
     waiting: VecDeque<(Instant, u64)>,
@@ -78,22 +85,28 @@ impl ReplicationStallDetector {
     /// Records a sample. If replication has stalled for too long, returns the last log index of the
     /// previous poll. On a healthy network, that entry reaches a follower before a status request
     /// sent now.
-    fn observe(&mut self, now: Instant, seen: ReplicationSample) -> Option<u64> {
-        let before = self.waiting.back().map(|(_, last)| *last);
-        while self.waiting.front().is_some_and(|(_, last)| *last <= seen.committed) {
+    fn observe(&mut self, now: Instant, sample: ReplicationSample) -> Option<u64> {
+        let previous_last = self.waiting.back().map(|(_, last)| *last);
+
+        while self.waiting.front().is_some_and(|(_, last)| *last <= sample.committed) {
             self.waiting.pop_front();
         }
-        if seen.last > seen.committed {
-            self.waiting.push_back((now, seen.last));
+        if sample.last > sample.committed {
+            self.waiting.push_back((now, sample.last));
         }
-        self.late = self.late.filter(|(_, last)| now - *last < POLL_INTERVAL * 5 / 2);
-        if seen.late {
-            self.late = Some((self.late.map_or(now, |(since, _)| since), now));
+
+        self.late = self.late.filter(|period| now - period.last < POLL_INTERVAL * 5 / 2);
+        if sample.late {
+            let since = self.late.map_or(now, |period| period.since);
+            self.late = Some(LatePeriod { since, last: now });
         }
-        let oldest = self.waiting.front().map(|(since, _)| *since);
-        let wrong = [oldest, self.late.map(|(since, _)| since)].into_iter().flatten().min()?;
-        let stays = seen.committed > self.first.committed && now - self.begun < MIN_TENURE;
-        before.filter(|_| !stays && now - wrong >= STALL_TIMEOUT)
+
+        let waiting_since = self.waiting.front().map(|(since, _)| *since);
+        let late_since = self.late.map(|period| period.since);
+        let stalled_since = [waiting_since, late_since].into_iter().flatten().min()?;
+
+        let stays = sample.committed > self.first.committed && now - self.begun < MIN_TENURE;
+        previous_last.filter(|_| !stays && now - stalled_since >= STALL_TIMEOUT)
     }
 }
 
@@ -101,7 +114,7 @@ impl ReplicationStallDetector {
 #[derive(Debug, Clone)]
 struct Voter {
     member: Member,
-    own: bool,
+    is_this_node: bool,
     last_log_index: u64,
     disk_low: bool,
 }
@@ -111,31 +124,35 @@ pub(crate) async fn watch(node: Node) {
     let mut tick = tokio::time::interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut tenure: Option<ReplicationStallDetector> = None;
-    let (mut metrics_watch, mut seen) = (node.0.link.raft.watch_metrics(), None);
+    let mut metrics_watch = node.0.link.raft.watch_metrics();
+    let mut sample = None;
+
     loop {
         // An idle server does not wake up to poll.
-        if seen.is_none() || tenure.as_ref().is_some_and(ReplicationStallDetector::is_idle) {
-            while take_sample(&node) == seen {
+        if sample.is_none() || tenure.as_ref().is_some_and(ReplicationStallDetector::is_idle) {
+            while take_sample(&node) == sample {
                 if metrics_watch.changed().await.is_err() {
                     return;
                 }
                 tick.reset();
             }
         }
+
         let now = tick.tick().await;
         if node.is_stopping() {
             return;
         }
-        seen = take_sample(&node);
-        let Some(seen) = seen else {
+
+        sample = take_sample(&node);
+        let Some(sample) = sample else {
             tenure = None;
             continue;
         };
-        let same = tenure.take().filter(|tenure| tenure.first.term == seen.term);
-        let goal = tenure
-            .insert(same.unwrap_or_else(|| ReplicationStallDetector::new(now, seen)))
-            .observe(now, seen);
-        let Some(goal) = goal else { continue };
+
+        let detector = tenure.take().filter(|tenure| tenure.first.term == sample.term);
+        let detector = detector.unwrap_or_else(|| ReplicationStallDetector::new(now, sample));
+        let Some(goal) = tenure.insert(detector).observe(now, sample) else { continue };
+
         if let Some((to, vote)) = find_successor(&node, goal).await {
             force_transfer(&node, &to, vote).await;
             tenure = None;
@@ -169,18 +186,22 @@ async fn find_successor(node: &Node, goal: u64) -> Option<(Member, Vote)> {
         let voters =
             membership.voter_ids().filter_map(|id| Some((id, membership.get_node(&id)?.clone())));
         let members: BTreeMap<u64, Member> = voters.collect();
+
         let matched = |id| metrics.replication.as_ref()?.get(&id)?.as_ref().map(|id| id.index);
         let recent = last_response_ages(&metrics).filter(|(_, age)| *age < PEER_ALIVE_WINDOW);
         let matched_if_alive: BTreeMap<u64, u64> =
             recent.map(|(id, _)| (id, matched(id).unwrap_or(0))).collect();
+
         (metrics.vote, members, matched_if_alive)
     };
     let majority = members.len() / 2 + 1;
-    let asked = members.into_values().map(|member| {
+
+    let queries = members.into_values().map(|member| {
         let matched_if_alive = matched_if_alive.get(&member.id.get()).copied();
         async move { query_voter(node, member, matched_if_alive).await }
     });
-    let live: Vec<Voter> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+    let live: Vec<Voter> = futures::future::join_all(queries).await.into_iter().flatten().collect();
+
     let metrics = node.0.link.raft.current_metrics();
     let leads = role(&metrics) == MemberRole::Leader && metrics.vote == vote;
     let best_successor = best_successor(&live, majority, goal).filter(|_| leads)?;
@@ -191,8 +212,8 @@ async fn find_successor(node: &Node, goal: u64) -> Option<(Member, Vote)> {
 /// times out but the voter has recently responded to a heartbeat, the link is congested, and the
 /// voter counts with its known match index.
 async fn query_voter(node: &Node, member: Member, matched_if_alive: Option<u64>) -> Option<Voter> {
-    let own = member.id == node.0.identity.id;
-    let (last_log_index, disk_low) = if own {
+    let is_this_node = member.id == node.0.identity.id;
+    let (last_log_index, disk_low) = if is_this_node {
         index_and_disk_low(&node.report())
     } else {
         let question = crate::raft::health::status::query(&node.0.link.peers, &member);
@@ -201,7 +222,8 @@ async fn query_voter(node: &Node, member: Member, matched_if_alive: Option<u64>)
             Err(_) => (matched_if_alive?, false),
         }
     };
-    Some(Voter { member, own, last_log_index, disk_low })
+
+    Some(Voter { member, is_this_node, last_log_index, disk_low })
 }
 
 fn index_and_disk_low(report: &MemberReport) -> (u64, bool) {
@@ -213,6 +235,7 @@ fn index_and_disk_low(report: &MemberReport) -> (u64, bool) {
 /// write to.
 fn best_successor(live: &[Voter], majority: usize, goal: u64) -> Option<&Voter> {
     let count = |fits: &dyn Fn(&Voter) -> bool| live.iter().filter(|voter| fits(voter)).count();
+
     // A voter that has received the entry but not yet reported it durable would be no faster under
     // another leader.
     let received = count(&|voter| voter.last_log_index >= goal);
@@ -220,9 +243,11 @@ fn best_successor(live: &[Voter], majority: usize, goal: u64) -> Option<&Voter> 
     if received >= majority || with_disk_space < majority {
         return None;
     }
+
     let elected = |candidate: &&Voter| {
-        let votes = count(&|voter| !voter.own && voter.last_log_index <= candidate.last_log_index);
-        !candidate.own && !candidate.disk_low && votes >= majority
+        let votes =
+            count(&|voter| !voter.is_this_node && voter.last_log_index <= candidate.last_log_index);
+        !candidate.is_this_node && !candidate.disk_low && votes >= majority
     };
     live.iter().filter(elected).max_by_key(|voter| voter.last_log_index)
 }
@@ -232,9 +257,11 @@ async fn force_transfer(node: &Node, to: &Member, vote: Vote) -> bool {
     tracing::warn!(
         to = to.id.get(),
         event = "raft.replication_stalled",
-        "transferring leadership: this node's heartbeats reach the others, but its entries don't reach a majority in time. It can't \
-         open connections to the other voters, or its link is too slow: check the network, the certificates and its own clock"
+        "transferring leadership: this node's heartbeats reach the others, but its entries don't \
+         reach a majority in time. It can't open connections to the other voters, or its link is \
+         too slow: check the network, the certificates and its own clock"
     );
+
     // Openraft's own transfer requires a target that has all entries. No voter does here, so the
     // request specifies no last log id. Uncommitted entries may be lost, but no client was told
     // that they were committed.
@@ -243,6 +270,7 @@ async fn force_transfer(node: &Node, to: &Member, vote: Vote) -> bool {
         to: to.id.get(),
         last_log_id: None,
     };
+
     let mut metrics_watch = node.0.link.raft.watch_metrics();
     let replaced = async {
         let mut client = node.0.link.peers.client(to, ConnectionClass::Control).ok()?;
@@ -252,6 +280,7 @@ async fn force_transfer(node: &Node, to: &Member, vote: Vote) -> bool {
         }
         Some(())
     };
+
     let election = election_timeout(node) * TRANSFER_TIMEOUT_FACTOR;
     let replaced = tokio::time::timeout(election, replaced).await.ok().flatten().is_some();
     if !replaced {
@@ -260,6 +289,7 @@ async fn force_transfer(node: &Node, to: &Member, vote: Vote) -> bool {
             "no other node was elected; this node stays the leader"
         );
     }
+
     replaced
 }
 
@@ -268,24 +298,28 @@ mod tests {
     use super::*;
     use holdfast_core::domain::{Incarnation, NodeId};
 
-    fn voter(id: u64, (last_log_index, disk_low): (u64, bool)) -> Voter {
+    fn voter(id: u64, last_log_index: u64, disk_low: bool) -> Voter {
         let member = Member {
             id: NodeId::new(id),
             peer_address: String::new(),
             client_address: String::new(),
             incarnation: Incarnation::from_slice(&[7; 16]).unwrap(),
         };
-        Voter { member, own: id == 1, last_log_index, disk_low }
+        Voter { member, is_this_node: id == 1, last_log_index, disk_low }
     }
 
     /// Returns the node to which node 1 transfers leadership while it waits for entry 10 to be
     /// committed.
     fn transfer_target(others: &[Option<(u64, bool)>]) -> Option<u64> {
-        let all = [Some((12, false))].into_iter().chain(others.iter().copied()).zip(1..);
+        let reports = [Some((12, false))].into_iter().chain(others.iter().copied()).zip(1..);
         let all_voters = others.len() + 1;
-        let live: Vec<_> = all
-            .filter_map(|(index_and_disk_low, id)| Some(voter(id, index_and_disk_low?)))
+        let live: Vec<_> = reports
+            .filter_map(|(report, id)| {
+                let (last_log_index, disk_low) = report?;
+                Some(voter(id, last_log_index, disk_low))
+            })
             .collect();
+
         best_successor(&live, all_voters / 2 + 1, 10).map(|voter| voter.member.id.get())
     }
 
@@ -321,26 +355,27 @@ mod tests {
 
     /// Returns the results of polls 250 ms apart, given the last log index, the commit index and
     /// whether responses are late at each poll.
-    fn run_polls(seen: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<Option<u64>> {
+    fn run_polls(samples: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<Option<u64>> {
         let start = Instant::now();
         let mut tenure = None;
-        let look = |(n, (last, committed, late))| {
-            let (now, seen) =
-                (start + POLL_INTERVAL * n, ReplicationSample { term: 1, last, committed, late });
+        let poll = |(n, (last, committed, late))| {
+            let now = start + POLL_INTERVAL * n;
+            let sample = ReplicationSample { term: 1, last, committed, late };
             tenure
-                .get_or_insert_with(|| ReplicationStallDetector::new(now, seen))
-                .observe(now, seen)
+                .get_or_insert_with(|| ReplicationStallDetector::new(now, sample))
+                .observe(now, sample)
         };
-        (0..).zip(seen).map(look).collect()
+
+        (0..).zip(samples).map(poll).collect()
     }
 
     /// Like `run_polls`, for a leader that has first worked normally for at least its minimum
     /// tenure.
-    fn later(seen: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<Option<u64>> {
+    fn later(samples: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<Option<u64>> {
         let before = (0..=40).map(|n| (n, n, false));
-        let found = run_polls(before.chain(seen));
-        assert!(found[..=40].iter().all(Option::is_none));
-        found[41..].to_vec()
+        let goals = run_polls(before.chain(samples));
+        assert!(goals[..=40].iter().all(Option::is_none));
+        goals[41..].to_vec()
     }
 
     #[test]
@@ -351,17 +386,19 @@ mod tests {
     #[test]
     fn voters_are_queried_when_each_entry_takes_more_than_a_second() {
         let slow = [(47, 46), (48, 46), (49, 46), (50, 46), (51, 46), (52, 47), (53, 48)];
-        let found = later(slow.map(|(last, committed)| (last, committed, false)));
-        assert_eq!(found, [None, None, None, None, Some(50), Some(51), Some(52)]);
+        let goals = later(slow.map(|(last, committed)| (last, committed, false)));
+        assert_eq!(goals, [None, None, None, None, Some(50), Some(51), Some(52)]);
     }
 
     #[test]
     fn voters_are_queried_when_responses_are_late_and_entries_are_pending() {
-        let found = later((0..6).map(|n| (n + 50, n + 49, true)));
-        assert_eq!(found, [None, None, None, None, Some(53), Some(54)]);
+        let goals = later((0..6).map(|n| (n + 50, n + 49, true)));
+        assert_eq!(goals, [None, None, None, None, Some(53), Some(54)]);
         assert!(later([(50, 50, true); 6]).iter().all(Option::is_none));
+
         let mostly = later((0..6).map(|n| (n + 50, n + 49, n % 2 == 0)));
         assert_eq!(mostly, [None, None, None, None, Some(53), Some(54)]);
+
         let seldom = later((0..60).map(|n| (n + 50, n + 49, n % 3 == 0)));
         assert!(seldom.iter().all(Option::is_none));
     }
@@ -369,8 +406,8 @@ mod tests {
     #[test]
     fn new_leader_that_has_committed_entries_stays_for_the_minimum_tenure() {
         let slow = [(7, 6, true)].into_iter().chain([(9, 8, true); 60]);
-        let asked = run_polls(slow).iter().position(Option::is_some);
-        assert_eq!(asked, Some(20), "looks in {MIN_TENURE:?}");
+        let first_query = run_polls(slow).iter().position(Option::is_some);
+        assert_eq!(first_query, Some(20), "looks in {MIN_TENURE:?}");
     }
 
     #[test]

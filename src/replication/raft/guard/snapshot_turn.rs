@@ -17,20 +17,21 @@ use crate::raft::node::Node;
 pub(crate) async fn is_own_turn(node: &Node) -> bool {
     *node.0.link.snapshot_turn.lock() = pb::SnapshotTurn::Wanted;
     let answers = compare::query_other_members(node).await;
+
     let leader = node.0.link.raft.current_metrics().current_leader.map(NodeId::new);
     let others = answers.iter().map(|(id, answer)| (*id, answer.snapshot_turn()));
     goes_first(node.0.identity.id, leader, others)
 }
 
 fn goes_first(
-    own: NodeId,
+    own_id: NodeId,
     leader: Option<NodeId>,
     mut others: impl Iterator<Item = (NodeId, pb::SnapshotTurn)>,
 ) -> bool {
     let rank = |id: NodeId| (Some(id) == leader, id);
     others.all(|(id, turn)| match turn {
         pb::SnapshotTurn::Unspecified => true,
-        pb::SnapshotTurn::Wanted => rank(own) < rank(id),
+        pb::SnapshotTurn::Wanted => rank(own_id) < rank(id),
         pb::SnapshotTurn::Taking => false,
     })
 }
@@ -40,9 +41,9 @@ mod tests {
     use super::*;
     use pb::SnapshotTurn::{Taking, Unspecified, Wanted};
 
-    fn first(own: u64, leader: u64, others: &[(u64, pb::SnapshotTurn)]) -> bool {
+    fn first(own_id: u64, leader: u64, others: &[(u64, pb::SnapshotTurn)]) -> bool {
         let others = others.iter().map(|(id, turn)| (NodeId::new(*id), *turn));
-        goes_first(NodeId::new(own), Some(NodeId::new(leader)), others)
+        goes_first(NodeId::new(own_id), Some(NodeId::new(leader)), others)
     }
 
     #[test]

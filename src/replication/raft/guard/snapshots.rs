@@ -2,9 +2,9 @@
 //!
 //! Snapshots are built outside openraft, which treats a failed build as fatal. A temporarily full
 //! disk is no reason to stop a healthy node, but a fault of the disk or the state store is. A
-//! published file can also become corrupt or be deleted. The state store is then the only copy of the
-//! entries that were purged from the log, so the node reports a fault, and takes a new snapshot as
-//! soon as there is enough disk space.
+//! published file can also become corrupt or be deleted. The state store is then the only copy of
+//! the entries that were purged from the log, so the node reports a fault, and takes a new snapshot
+//! as soon as there is enough disk space.
 
 use std::error::Error;
 use std::io;
@@ -56,6 +56,7 @@ pub(crate) async fn watch(node: Node) {
     let mut not_before = Instant::now();
     let mut scrub_at = Instant::now();
     let mut damaged = None;
+
     loop {
         tokio::select! {
             _ = tick.tick() => {}
@@ -64,10 +65,12 @@ pub(crate) async fn watch(node: Node) {
         if node.is_stopping() {
             return;
         }
+
         if damaged.is_none() && Instant::now() >= scrub_at {
             damaged = find_damaged(&node).await;
             scrub_at = Instant::now() + SCRUB_INTERVAL;
         }
+
         let Ok(lock) = node.0.snapshot_lock.try_lock() else { continue };
         if damaged.is_some() || !snapshot_reaches_log(&node) {
             if replace(&node, damaged.clone(), &lock).await {
@@ -76,22 +79,25 @@ pub(crate) async fn watch(node: Node) {
             continue;
         }
         node.faults().clear(FaultKind::Snapshot);
+
         let snapshot = node.0.snapshots.current().map(|file| (file.meta().last, file.bytes()));
         let last_bytes = snapshot.map_or(0, |(_, bytes)| bytes);
         let grown = growth.since(snapshot.and_then(|(at, _)| at), node.0.link.wal.disk_bytes());
-        let least = last_bytes.max(node.0.options.sizes.snapshot_floor_bytes);
-        let is_due = grown > least || (growth.has_paused() && is_worth_taking_early(&node));
+        let threshold = last_bytes.max(node.0.options.sizes.snapshot_floor_bytes);
+        let is_due = grown > threshold || (growth.has_paused() && is_worth_taking_early(&node));
         if !is_due || Instant::now() < not_before {
             *node.0.link.snapshot_turn.lock() = SnapshotTurn::Unspecified;
             continue;
         }
+
         // The state has grown by at most as much as the log, and the new file is written while the
         // old one still exists.
         let enough_space = has_disk_space(&node, last_bytes.saturating_add(grown));
-        let overdue = grown / MAX_OVERDUE_FACTOR > least;
+        let overdue = grown / MAX_OVERDUE_FACTOR > threshold;
         if enough_space && !overdue && !snapshot_turn::is_own_turn(&node).await {
             continue;
         }
+
         if !enough_space || take(&node, &lock).await.is_none() {
             not_before = Instant::now() + RETRY_DELAY;
         }
@@ -104,9 +110,10 @@ pub(super) fn size_if_outdated(node: &Node) -> Option<u64> {
     let newest = node.0.snapshots.current();
     let newest = newest.and_then(|file| Some((file.meta().last?.index, file.bytes())));
     let (index, bytes) = newest.unwrap_or_default();
+
     let grown = node.0.link.wal.payload_bytes(index.saturating_add(1));
-    let small = node.0.options.sizes.snapshot_floor_bytes / SMALL_LOG_DIVISOR;
-    (grown > small.max(bytes / REPLAY_COST_FACTOR)).then(|| bytes.saturating_add(grown))
+    let small_log_bytes = node.0.options.sizes.snapshot_floor_bytes / SMALL_LOG_DIVISOR;
+    (grown > small_log_bytes.max(bytes / REPLAY_COST_FACTOR)).then(|| bytes.saturating_add(grown))
 }
 
 /// Returns true if a new member would have to wait for a snapshot that this node can take now. Any
@@ -131,9 +138,14 @@ pub(super) fn has_disk_space(node: &Node, needed: u64) -> bool {
             "no snapshot is taken: too little disk space is left"
         ),
         Err(error) => {
-            tracing::warn!(%error, event = "snapshot.free_space_unknown", "the free disk space can't be read")
+            tracing::warn!(
+                %error,
+                event = "snapshot.free_space_unknown",
+                "the free disk space can't be read"
+            )
         }
     }
+
     false
 }
 
@@ -158,8 +170,10 @@ pub(super) async fn take(node: &Node, _snapshot_lock: &MutexGuard<'_, ()>) -> Op
 
 async fn build(node: &Node) -> Option<SnapshotFile> {
     let started = Instant::now();
-    let (view, snapshots) = (node.0.applied.state_store.clone(), node.0.snapshots.clone());
+    let view = node.0.applied.state_store.clone();
+    let snapshots = node.0.snapshots.clone();
     let built = holdfast_core::runtime::blocking(move || snapshots.build(&view)).await;
+
     let file = match built {
         Ok(Ok(file)) => {
             let index = file.meta().last.map(|last| last.index);
@@ -180,13 +194,23 @@ async fn build(node: &Node) -> Option<SnapshotFile> {
             return None;
         }
         Err(error) => {
-            tracing::error!(%error, event = "snapshot.build_interrupted", "taking a snapshot was interrupted");
+            tracing::error!(
+                %error,
+                event = "snapshot.build_interrupted",
+                "taking a snapshot was interrupted"
+            );
             return None;
         }
     };
+
     if let Err(error) = node.0.link.raft.snapshot_taken().await {
-        tracing::warn!(%error, event = "snapshot.notify_failed", "the consensus could not be notified of a snapshot");
+        tracing::warn!(
+            %error,
+            event = "snapshot.notify_failed",
+            "the consensus could not be notified of a snapshot"
+        );
     }
+
     Some(file)
 }
 
@@ -200,7 +224,9 @@ fn snapshot_reaches_log(node: &Node) -> bool {
 /// Verifies this node's published snapshot, and returns it if it is corrupt or was deleted.
 async fn find_damaged(node: &Node) -> Option<SnapshotFile> {
     let file = node.0.snapshots.current()?;
-    let (snapshots, checked) = (node.0.snapshots.clone(), file.clone());
+    let snapshots = node.0.snapshots.clone();
+    let checked = file.clone();
+
     match holdfast_core::runtime::blocking(move || snapshots.scrub(&checked)).await {
         Ok(Ok(())) => None,
         Ok(Err(error)) => {
@@ -212,7 +238,11 @@ async fn find_damaged(node: &Node) -> Option<SnapshotFile> {
             Some(file)
         }
         Err(error) => {
-            tracing::error!(%error, event = "snapshot.verify_interrupted", "verifying a snapshot was interrupted");
+            tracing::error!(
+                %error,
+                event = "snapshot.verify_interrupted",
+                "verifying a snapshot was interrupted"
+            );
             None
         }
     }
@@ -222,15 +252,17 @@ async fn find_damaged(node: &Node) -> Option<SnapshotFile> {
 /// Returns false if no snapshot could be taken.
 async fn replace(node: &Node, damaged: Option<SnapshotFile>, lock: &MutexGuard<'_, ()>) -> bool {
     let report = |remedy: &str| {
-        let what =
+        let problem =
             "the newest snapshot is damaged or missing, so the state store could not be rebuilt";
-        node.faults().report(FaultKind::Snapshot, format!("{what}: {remedy}"));
+        node.faults().report(FaultKind::Snapshot, format!("{problem}: {remedy}"));
     };
+
     let needed = damaged.as_ref().map_or(0, SnapshotFile::bytes);
     if node.0.link.disk_low() || node.0.snapshots.free_bytes().is_ok_and(|free| free <= needed) {
         report("free some disk space, and the server takes a new snapshot");
         return false;
     }
+
     report("the server is taking a new snapshot");
     // Build the new snapshot first. Without any snapshot openraft has nothing to send, which it
     // treats as fatal.
@@ -239,11 +271,13 @@ async fn replace(node: &Node, damaged: Option<SnapshotFile>, lock: &MutexGuard<'
         tokio::time::sleep(URGENT_RETRY_DELAY).await;
         return false;
     }
+
     if let Some(file) = damaged {
         let node = node.clone();
         // If the server stops in the meantime, it detects the corruption again at its next start.
         drop(holdfast_core::runtime::blocking(move || node.0.snapshots.discard(&file)).await);
     }
+
     true
 }
 
@@ -263,6 +297,7 @@ pub(crate) fn is_fault(error: &SnapshotError) -> bool {
     if is_transient {
         return false;
     }
+
     let mut cause: Option<&(dyn Error + 'static)> = Some(error);
     while let Some(error) = cause {
         let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
@@ -271,6 +306,7 @@ pub(crate) fn is_fault(error: &SnapshotError) -> bool {
         }
         cause = error.source();
     }
+
     true
 }
 
@@ -281,8 +317,10 @@ struct LogGrowth {
     /// poll, `Some(None)` if there is no snapshot.
     since: Option<Option<Position>>,
     smallest: u64,
-    /// The size of the log at the previous poll and at the latest one.
-    recent: (u64, u64),
+    /// The size of the log at the previous poll.
+    previous_bytes: u64,
+    /// The size of the log at the latest poll.
+    latest_bytes: u64,
 }
 
 impl LogGrowth {
@@ -295,17 +333,19 @@ impl LogGrowth {
     fn since(&mut self, snapshot: Option<Position>, bytes: u64) -> u64 {
         if self.since != Some(snapshot) {
             let smallest = if self.since.is_none() { 0 } else { bytes };
-            *self = Self { since: Some(snapshot), smallest, recent: (0, 0) };
+            *self = Self { since: Some(snapshot), smallest, previous_bytes: 0, latest_bytes: 0 };
         }
+
         self.smallest = self.smallest.min(bytes);
-        self.recent = (self.recent.1, bytes);
+        self.previous_bytes = self.latest_bytes;
+        self.latest_bytes = bytes;
         bytes - self.smallest
     }
 
     /// Returns true if the log has grown considerably, but hardly since the previous poll.
     const fn has_paused(&self) -> bool {
-        let (previous, bytes) = self.recent;
-        bytes - self.smallest > MIN_EARLY_GROWTH_BYTES && bytes.abs_diff(previous) < IDLE_BYTES
+        self.latest_bytes - self.smallest > MIN_EARLY_GROWTH_BYTES
+            && self.latest_bytes.abs_diff(self.previous_bytes) < IDLE_BYTES
     }
 }
 
@@ -351,6 +391,6 @@ mod tests {
         assert!(!is_fault(&StoreError::Abandoned("the state store was replaced").into()));
         assert!(is_fault(&StoreError::Engine("it failed".into()).into()));
         assert!(is_fault(&io(io::ErrorKind::Other)));
-        assert!(is_fault(&SnapshotError::Damaged { path: "x".into(), what: "changed" }));
+        assert!(is_fault(&SnapshotError::Damaged { path: "x".into(), problem: "changed" }));
     }
 }

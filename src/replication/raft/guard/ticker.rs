@@ -46,11 +46,13 @@ mod tests {
         let origin = Instant::now();
         let mut ticker = Ticker::new(origin, Duration::from_millis(200));
         let mut ticks = Vec::new();
+
         for work in [30, 0, 299, 0, 300, 0] {
             tokio::time::advance(Duration::from_millis(work)).await;
             let due = ticker.tick().await;
             ticks.push(((due - origin).as_millis(), origin.elapsed().as_millis()));
         }
+
         assert_eq!(ticks, [(0, 30), (200, 200), (400, 499), (600, 600), (800, 900), (1200, 1200)]);
     }
 }

@@ -1,4 +1,5 @@
-//! Compacts the log after an upgrade, because the next release lacks the rules of the older entries.
+//! Compacts the log after an upgrade, because the next release lacks the rules of the older
+//! entries.
 //!
 //! The node takes a snapshot, purges the log up to it, and only then records the new version in the
 //! data directory. Each step follows from what is on disk, so a node that was down during the

@@ -31,8 +31,8 @@ pub(crate) struct RoundTrips(Mutex<BTreeMap<NodeId, VecDeque<Duration>>>);
 impl RoundTrips {
     /// Records the duration of a successful call that did not wait for the member's disk.
     pub(crate) fn record(&self, member: NodeId, sample: Duration) {
-        let mut all = self.0.lock();
-        let samples = all.entry(member).or_default();
+        let mut by_member = self.0.lock();
+        let samples = by_member.entry(member).or_default();
         samples.push_front(sample);
         samples.truncate(MAX_SAMPLES);
     }
@@ -50,8 +50,8 @@ impl RoundTrips {
 
     /// Returns the round-trip time to the most distant member, or zero on a local network.
     pub(crate) fn longest(&self) -> Duration {
-        let all = self.0.lock();
-        let longest = all.values().filter_map(|samples| samples.iter().min()).max().copied();
+        let by_member = self.0.lock();
+        let longest = by_member.values().filter_map(|samples| samples.iter().min()).max().copied();
         let longest = longest.filter(|longest| *longest > MAX_LOCAL_ROUND_TRIP);
         longest.unwrap_or_default().min(MAX_COUNTED_ROUND_TRIP)
     }
@@ -70,12 +70,14 @@ mod tests {
     fn extension(samples: &[u64]) -> u128 {
         let round_trips = RoundTrips::default();
         round_trips.record(NodeId::new(2), Duration::from_millis(1));
-        samples
-            .iter()
-            .for_each(|ms| round_trips.record(NodeId::new(3), Duration::from_millis(*ms)));
+        for ms in samples {
+            round_trips.record(NodeId::new(3), Duration::from_millis(*ms));
+        }
         let extension = round_trips.extend(Duration::ZERO);
+
         round_trips.retain(|id| id.get() == 2);
         assert_eq!(round_trips.extend(Duration::ZERO), Duration::ZERO);
+
         extension.as_millis()
     }
 

@@ -19,12 +19,14 @@ impl Node {
     /// queried as well.
     pub async fn statuses(&self, all: bool) -> ClusterView {
         let mut view = self.local_view();
+
         let others =
-            view.members.iter_mut().filter(|one| all && one.member.id != self.0.identity.id);
+            view.members.iter_mut().filter(|status| all && status.member.id != self.0.identity.id);
         let queries = others.map(|status| async move {
             status.report = super::status::query(&self.0.link.peers, &status.member).await;
         });
         futures::future::join_all(queries).await;
+
         view
     }
 
@@ -40,12 +42,14 @@ impl Node {
                 .collect();
             (self.known_leader(&metrics), members)
         };
+
         let members = members.into_iter().map(|(member, voter)| {
             let is_own = member.id == self.0.identity.id;
             let report = if is_own { Ok(self.report()) } else { Err("not asked".to_owned()) };
             MemberStatus { member, voter, report }
         });
         let members = members.collect();
+
         let state_version = self.0.applied.version();
         ClusterView { state_version, leader, members, rejection_reason: self.rejection_reason() }
     }
@@ -63,6 +67,7 @@ impl Node {
         let meta = self.0.applied.meta();
         let metrics = self.0.link.raft.current_metrics();
         let (settings_revision, settings_error) = self.0.settings.lock().clone();
+
         MemberReport {
             lagging,
             settings_revision,
@@ -101,6 +106,7 @@ impl Node {
         if node == self.0.identity.id {
             return Ok(());
         }
+
         let resolved = self.0.link.peers.resolve(peer_address).await;
         resolved.map_err(|error| error.context(peer_address).to_string())
     }
@@ -169,6 +175,7 @@ impl Node {
     pub fn metrics(&self) -> NodeMetrics {
         let metrics = self.0.link.raft.current_metrics();
         let leader = self.known_leader(&metrics);
+
         let wal = &self.0.link.wal;
         let applied = self.0.applied.index().unwrap_or(0);
         let durable = self
@@ -177,6 +184,7 @@ impl Node {
             .ok()
             .flatten()
             .map_or(0, |position| position.index);
+
         let time = &self.0.link.time;
         let status = self.current_meta().clock_status();
         let clock_ahead = time.clock_is_ahead() || matches!(status, ClockStatus::Ahead(_));
@@ -184,6 +192,7 @@ impl Node {
         #[cfg(any(test, feature = "testing"))]
         let (clock_ahead, clock_behind) =
             self.0.link.staged.clock_off.lock().unwrap_or((clock_ahead, clock_behind));
+
         NodeMetrics {
             term: metrics.current_term,
             leader: leader.map_or(0, NodeId::get),

@@ -43,11 +43,12 @@ impl Probe {
         test: BoxFuture<'static, Outcome>,
     ) -> Outcome {
         let last = self.0.borrow().last.clone();
-        let (timeout, late) = match last {
+        let (timeout, late_error) = match last {
             Some((at, Ok(()))) if at.elapsed() < REUSE_PERIOD => return Ok(()),
             Some((_, Err(error))) => (RETEST_TIMEOUT, error),
             Some((_, Ok(()))) | None => (timeout, format!("no response within {timeout:.1?}")),
         };
+
         let mut started = Instant::now();
         let is_new = self.0.send_if_modified(|state| {
             let is_idle = state.running_since.is_none();
@@ -62,10 +63,14 @@ impl Probe {
                 state.send_replace(ProbeState { running_since: None, last });
             });
         }
+
         let mut state = self.0.subscribe();
         let ended = state.wait_for(|state| state.running_since != Some(started));
         let ended = tokio::time::timeout_at(started + timeout, ended).await;
-        ended.ok().and_then(|state| state.ok()?.last.clone()).map_or(Err(late), |(_, last)| last)
+        match ended.ok().and_then(|state| state.ok()?.last.clone()) {
+            Some((_, outcome)) => outcome,
+            None => Err(late_error),
+        }
     }
 }
 
@@ -80,7 +85,7 @@ pub(crate) struct SelfCheck {
     pub(in crate::raft) read: Probe,
     pub(in crate::raft) source: OnceLock<FaultSource>,
     /// The faults that this node's last tests found.
-    pub(in crate::raft) found: Mutex<Vec<Fault>>,
+    pub(in crate::raft) last_faults: Mutex<Vec<Fault>>,
     /// The result of the last check of each member.
     pub(in crate::raft) reports: Mutex<BTreeMap<NodeId, Result<MemberReport, String>>>,
     pub(in crate::raft) announcements: Announcements,
@@ -97,13 +102,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_success_is_reused_for_two_seconds_and_a_failure_never() {
-        let (probe, failure) = (Probe::default(), || Err("refused".to_owned()));
+        let probe = Probe::default();
+        let failure = || Err("refused".to_owned());
         let run = |outcome: Outcome| probe.run(TIMEOUT, ready(outcome).boxed());
+
         assert_eq!(run(failure()).await, failure());
         assert_eq!(run(Ok(())).await, Ok(()));
         assert_eq!(run(failure()).await, Ok(()));
+
         tokio::time::advance(REUSE_PERIOD).await;
         assert_eq!(run(failure()).await, failure());
+
         let begun = Instant::now();
         assert_eq!(probe.run(TIMEOUT, pending().boxed()).await, failure());
         assert_eq!(begun.elapsed(), RETEST_TIMEOUT);
@@ -111,7 +120,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_hung_test_is_waited_for_once_and_not_started_again() {
-        let (probe, begun) = (Probe::default(), Instant::now());
+        let probe = Probe::default();
+        let begun = Instant::now();
+
         probe.run(TIMEOUT, pending().boxed()).await.unwrap_err();
         probe.run(TIMEOUT, ready(Ok(())).boxed()).await.unwrap_err();
         assert_eq!(begun.elapsed(), TIMEOUT);

@@ -1,8 +1,8 @@
 //! The evidence that a server could continue without another one, and could rejoin after a restart.
 //!
-//! An idle cluster proves little: it writes nothing, and its open connections outlast a new firewall
-//! rule or a wrong DNS record. On request, each member therefore opens a new connection to each
-//! voter, writes durably to its disk, and performs a linearizable read.
+//! An idle cluster proves little: it writes nothing, and its open connections outlast a new
+//! firewall rule or a wrong DNS record. On request, each member therefore opens a new connection to
+//! each voter, writes durably to its disk, and performs a linearizable read.
 
 use std::time::Duration;
 
@@ -47,6 +47,7 @@ impl Node {
                 (status.member.id, self.check_member(&status.member).await)
             });
             let reports = join_all(checks).await;
+
             *self.0.self_check.reports.lock() = reports.into_iter().collect();
             self.last_check()
         })
@@ -69,11 +70,13 @@ impl Node {
         if member.id == self.0.identity.id {
             return Ok(self.check_self().await);
         }
+
         let peers = &self.0.link.peers;
         let request = pb::StatusRequest { check: true, announcements: self.encode_announcements() };
         let check = status::call(peers, member, request, CHECK_TIMEOUT);
         // The plain query has a shorter timeout, and so ends the wait for a dead member early.
         let (_, (report, announcements)) = try_join(status::query(peers, member), check).await?;
+
         self.merge_announcements(announcements);
         Ok(report)
     }
@@ -90,22 +93,27 @@ impl Node {
         } else {
             (self.report(), Vec::new())
         };
+
         let status = status::encode(&report);
         pb::StatusResponse { status, certificates: report.certificates, announcements }
     }
 
     fn encode_announcements(&self) -> Vec<pb::Announcement> {
-        let all = self.announcements().export().into_iter();
-        all.map(|(kind, node_id, count)| pb::Announcement { kind, node_id, count }).collect()
+        let exported = self.announcements().export().into_iter();
+        exported.map(|(kind, node_id, count)| pb::Announcement { kind, node_id, count }).collect()
     }
 
-    fn merge_announcements(&self, all: Vec<pb::Announcement>) {
-        self.announcements().merge(all.into_iter().map(|one| (one.kind, one.node_id, one.count)));
+    fn merge_announcements(&self, announcements: Vec<pb::Announcement>) {
+        self.announcements().merge(
+            announcements
+                .into_iter()
+                .map(|announcement| (announcement.kind, announcement.node_id, announcement.count)),
+        );
     }
 
     fn checked_report(&self) -> MemberReport {
         let mut report = self.report();
-        report.faults.extend(self.0.self_check.found.lock().clone());
+        report.faults.extend(self.0.self_check.last_faults.lock().clone());
         report.faults.extend(self.0.self_check.source.get().into_iter().flat_map(|read| read()));
         report
     }
@@ -113,17 +121,22 @@ impl Node {
     async fn check_self(&self) -> MemberReport {
         let mut voters = self.local_view().members;
         voters.retain(|status| status.voter && status.member.id != self.0.identity.id);
+
         let connections = join_all(voters.iter().map(|status| self.test_link(&status.member)));
         let (links, disk, read) = join3(connections, self.test_disk(), self.test_read()).await;
-        *self.0.self_check.found.lock() = links.into_iter().chain([disk, read]).flatten().collect();
+
+        *self.0.self_check.last_faults.lock() =
+            links.into_iter().chain([disk, read]).flatten().collect();
         self.checked_report()
     }
 
     async fn test_link(&self, member: &Member) -> Option<Fault> {
-        let (id, round_trips) = (member.id, &self.0.link.peers.round_trips);
+        let id = member.id;
+        let round_trips = &self.0.link.peers.round_trips;
         let probe = self.0.self_check.connections.lock().entry(id).or_default().clone();
         let timeout = round_trips.extend(LOCAL_CONNECTION_TIMEOUT).min(TEST_TIMEOUT);
         let connected = probe.run(timeout, connect(self.clone(), member.clone()).boxed()).await;
+
         let fault = match round_trips.to(id).filter(|time| *time > MAX_ROUND_TRIP) {
             Some(time) => {
                 let detail = format!("a round trip to node {id} takes {} ms", time.as_millis());
@@ -142,6 +155,7 @@ impl Node {
         if self.0.freezer.is_frozen() || self.0.link.disk_low() {
             return None;
         }
+
         let node = self.clone();
         let write = async move {
             node.write_file(TEST_FILE, vec![b'\n']).await.map_err(|error| error.to_string())
@@ -155,6 +169,7 @@ impl Node {
         if self.0.freezer.is_frozen() || !self.knows_leader() || self.is_catching_up() {
             return None;
         }
+
         let node = self.clone();
         let read =
             async move { node.read_barrier().await.map(drop).map_err(RaftError::into_reason) };
@@ -167,6 +182,7 @@ impl Node {
 async fn connect(node: Node, member: Member) -> Outcome {
     let peers = &node.0.link.peers;
     let mut client = peers.new_client(&member, TEST_TIMEOUT).map_err(RaftError::into_reason)?;
+
     let calls = async {
         client.compare(pb::CompareRequest {}).await?;
         // The only sample so far may include a handshake, which this one does not.
@@ -177,6 +193,7 @@ async fn connect(node: Node, member: Member) -> Outcome {
         }
         Ok(())
     };
+
     let ended = tokio::time::timeout(CHECK_TIMEOUT, calls).await;
     let ended = ended.map_err(|_| format!("no response within {CHECK_TIMEOUT:.1?}"))?;
     ended.map_err(|status: tonic::Status| status.message().to_owned())

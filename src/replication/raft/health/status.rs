@@ -33,9 +33,11 @@ pub(in crate::raft) async fn call(
         peers.client(member, ConnectionClass::Control).map_err(RaftError::into_reason)?;
     let mut request = tonic::Request::new(request);
     request.set_timeout(timeout);
+
     let answer = tokio::time::timeout(timeout, client.status(request)).await;
     let answer = answer.map_err(|_| format!("no answer within {timeout:.1?}"))?;
     let response = answer.map_err(|status| status.message().to_owned())?;
+
     let pb::StatusResponse { status, certificates, announcements } = response.into_inner();
     let report = decode(&status).map_err(|error| error.to_string())?;
     Ok((MemberReport { certificates, ..report }, announcements))
@@ -55,6 +57,7 @@ pub fn encode_report(report: &MemberReport) -> api::MemberStatus {
         detail: fault.detail.clone(),
         duration_ms: u64::try_from(fault.duration.as_millis()).unwrap_or(u64::MAX),
     };
+
     api::MemberStatus {
         reachable: true,
         faults: report.faults.iter().map(fault).collect(),
@@ -100,7 +103,7 @@ fn encode_node(member: &Member) -> api::NodeSpec {
 pub fn encode_member(status: &MemberStatus) -> api::MemberStatus {
     let reported = match &status.report {
         Ok(report) => encode_report(report),
-        Err(why) => api::MemberStatus { error: why.clone(), ..Default::default() },
+        Err(reason) => api::MemberStatus { error: reason.clone(), ..Default::default() },
     };
     api::MemberStatus {
         node: Some(encode_node(&status.member)),
@@ -114,6 +117,7 @@ pub(in crate::raft) fn decode(
     bytes: &[u8],
 ) -> Result<MemberReport, crate::raft::adapter::wire::WireError> {
     use crate::raft::adapter::wire::WireError;
+
     let status =
         api::MemberStatus::decode(bytes).map_err(|_| WireError("status can't be decoded"))?;
     let hash = |bytes: &[u8]| {
@@ -126,6 +130,7 @@ pub(in crate::raft) fn decode(
         detail: fault.detail.clone(),
         duration: Duration::from_millis(fault.duration_ms),
     };
+
     Ok(MemberReport {
         faults: status.faults.iter().map(fault).collect(),
         role: mirror!(status.role(), v1::MemberRole => MemberRole).unwrap_or(MemberRole::Follower),

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use crate::raft::adapter::consensus::{Metrics, MetricsWatch};
 use crate::raft::adapter::types::StoredMembership;
 use crate::raft::api::{Member, RaftError};
-use crate::storage::addresses::Addresses;
+use crate::storage::addresses::{Addresses, LoggedAddress};
 
 /// Resolves the current address of each member.
 pub(crate) struct AddressBook {
@@ -52,6 +52,7 @@ impl AddressBook {
             metrics.committed_membership_config.get_node(&node.get()).is_some()
                 || metrics.membership_config.voter_ids().any(|voter| voter == node.get())
         };
+
         let mut metrics = self.metrics.clone();
         while !has_joined(&metrics.current_and_mark_seen()) {
             metrics.changed().await?;
@@ -70,11 +71,14 @@ impl AddressBook {
         let metrics = self.metrics.current();
         let committed = &metrics.committed_membership_config;
         let members = committed.nodes().map(|(_, member)| (member.id, &*member.peer_address));
+
         let mut known = self.known.lock();
-        let now = known.addresses.with_membership(entry(committed), members);
-        if now != known.addresses {
-            (known.addresses, known.written) = (now, false);
+        let updated = known.addresses.with_membership(entry(committed), members);
+        if updated != known.addresses {
+            known.addresses = updated;
+            known.written = false;
         }
+
         (!known.written).then(|| known.addresses.clone())
     }
 
@@ -82,9 +86,10 @@ impl AddressBook {
     /// of failures.
     pub(crate) fn record_write_result(&self, written: bool) -> bool {
         let mut known = self.known.lock();
-        let first = !written && !known.failure_logged;
-        (known.written, known.failure_logged) = (written, !written);
-        first
+        let is_first_failure = !written && !known.failure_logged;
+        known.written = written;
+        known.failure_logged = !written;
+        is_first_failure
     }
 }
 
@@ -94,7 +99,7 @@ fn entry(membership: &StoredMembership) -> u64 {
 }
 
 /// Returns the log index of a membership's entry and the member's address in that membership.
-fn recorded<'a>(membership: &'a StoredMembership, member: &'a Member) -> (u64, &'a str) {
+fn recorded<'a>(membership: &'a StoredMembership, member: &'a Member) -> LoggedAddress<'a> {
     let recorded = membership.get_node(&member.id.get()).unwrap_or(member);
-    (entry(membership), recorded.peer_address.as_str())
+    LoggedAddress { log_index: entry(membership), address: &recorded.peer_address }
 }

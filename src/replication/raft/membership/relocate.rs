@@ -21,12 +21,14 @@ impl LeaderLink {
     /// Records the addresses that a member has announced. Returns the log id of the membership
     /// entry that contains them.
     pub(in crate::raft) async fn relocate(&self, member: Member) -> Result<LogId, RaftError> {
-        let refuse = |what: String| Err(RaftError::Membership(what));
-        let (id, new) = (member.id, &member.peer_address);
+        let refuse = |reason: String| Err(RaftError::Membership(reason));
+        let id = member.id;
+        let new = &member.peer_address;
         if ![new, &member.client_address].into_iter().all(|address| is_host_and_port(address)) {
             return refuse(format!("an address of node {id} is not host:port"));
         }
-        let (known, at, term) = {
+
+        let (known, log_id, term) = {
             let metrics = self.raft.current_metrics();
             let committed = &metrics.committed_membership_config;
             // A new leader may not know yet that the entry which added the member is committed.
@@ -37,42 +39,51 @@ impl LeaderLink {
             (committed.get_node(&id.get()).cloned(), *committed.log_id(), metrics.current_term)
         };
         let known = known.filter(|known| known.incarnation == member.incarnation);
-        let (Some(known), Some(at)) = (known, at) else {
+        let (Some(known), Some(log_id)) = (known, log_id) else {
             return refuse(format!("node {id} is not a member"));
         };
+
         let moved = known.peer_address != *new;
         if known == member {
-            let set = self.peers.book().and_then(|book| book.address_override(id, new));
-            return match set.filter(|_| id != self.id()) {
-                Some(set) => refuse(format!(
-                    "node {id} is called at {set}, as `holdfast server set-address` said here, and not at {new}"
+            let overridden = self.peers.book().and_then(|book| book.address_override(id, new));
+            return match overridden.filter(|_| id != self.id()) {
+                Some(overridden) => refuse(format!(
+                    "node {id} is called at {overridden}, as `holdfast server set-address` said \
+                     here, and not at {new}"
                 )),
-                None => Ok(at),
+                None => Ok(log_id),
             };
         }
+
         if moved {
             self.check_moved(&known, &member, term).await?;
         }
+
         let _one_at_a_time = self.membership_lock.lock().await;
-        let same = {
+        let is_unchanged = {
             let metrics = self.raft.current_metrics();
             metrics.membership_config.get_node(&id.get()) == Some(&known)
         };
-        if !same {
+        if !is_unchanged {
             return refuse(format!("node {id} was changed meanwhile"));
         }
         self.check_membership_size(&member)?;
+
         // The member is not contacted at any address until this change is committed, unless an
         // administrator has set an address override.
-        let set = self.peers.book().and_then(|book| book.address_override(id, &known.peer_address));
-        let excluded = moved && id != self.id() && set.is_none();
+        let overridden =
+            self.peers.book().and_then(|book| book.address_override(id, &known.peer_address));
+        let excluded = moved && id != self.id() && overridden.is_none();
         self.check_majority(|_, answering| {
-            answering.retain(|answers| !excluded || *answers != id.get());
+            answering.retain(|responder| !excluded || *responder != id.get());
         })
         .await?;
-        let (from, to) = (&known.peer_address, new.clone());
+
+        let from = &known.peer_address;
+        let to = new.clone();
         let change = MembershipChange::SetNodes(BTreeMap::from([(id.get(), member)]));
         let changed = self.raft.change_members(change).await?;
+
         tracing::info!(node = id.get(), from, to, "the address of a member was changed");
         Ok(changed)
     }
@@ -85,17 +96,21 @@ impl LeaderLink {
         member: &Member,
         term: u64,
     ) -> Result<(), RaftError> {
-        let (id, old, new) = (member.id, &known.peer_address, &member.peer_address);
-        let own = id == self.id();
-        let process = if own {
+        let id = member.id;
+        let old = &known.peer_address;
+        let new = &member.peer_address;
+
+        let is_this_node = id == self.id();
+        let process = if is_this_node {
             self.peers.process_id()
         } else {
             let hello = self.peers.handshake_at(new, member, term).await;
-            let hello = hello.map_err(|why| {
+            let hello = hello.map_err(|reason| {
                 RaftError::Membership(format!(
-                    "it can't take the place of node {id} at {new}: {why}"
+                    "it can't take the place of node {id} at {new}: {reason}"
                 ))
             })?;
+
             // The handshake has just verified the entries that the member acknowledged in this
             // term, if there are any.
             let compared = self.peers.acknowledged(id, term).is_some();
@@ -105,15 +120,18 @@ impl LeaderLink {
                 && !has_earlier_terms(&self.wal, hello.last_log, term).map_err(stopped)?
             {
                 return Err(RaftError::Membership(format!(
-                    "it is not known whether the log at {new} is the newest of node {id}: another leader was elected while it was away. If it \
-                     is no copy and no restored machine, see \"If the cluster rejects a moved server\" in the manual"
+                    "it is not known whether the log at {new} is the newest of node {id}: another \
+                     leader was elected while it was away. If it is no copy and no restored \
+                     machine, see \"If the cluster rejects a moved server\" in the manual"
                 )));
             }
+
             hello.process_id
         };
+
         // Check both the address in the log and the override that this leader uses.
-        let set = self.peers.book().and_then(|book| book.address_override(id, old));
-        for address in [Some(old.clone()), set].into_iter().flatten() {
+        let overridden = self.peers.book().and_then(|book| book.address_override(id, old));
+        for address in [Some(old.clone()), overridden].into_iter().flatten() {
             let Ok(hello) = self.peers.hello(id, &address).await else { continue };
             // Otherwise this is an alias of the new address, or a new server with an empty data
             // directory.
@@ -123,6 +141,7 @@ impl LeaderLink {
                 )));
             }
         }
+
         Ok(())
     }
 }
@@ -135,6 +154,7 @@ fn has_earlier_terms(wal: &Wal, last: Option<Position>, term: u64) -> Result<boo
     if wal.purged().is_some_and(|purged| purged.index >= next) {
         return Ok(false);
     }
+
     let missing = wal.read(next, next.saturating_add(1), 1)?;
     Ok(missing.first().is_none_or(|entry| entry.id.term == term))
 }
@@ -160,6 +180,7 @@ mod tests {
         };
         let entries = (0..).zip([1, 2, 2, 2, 3, 3]).map(command).collect();
         wal.append(entries, Box::new(|done| done.unwrap())).unwrap();
+
         let has = |term, index| has_earlier_terms(&wal, Some(Position { term, index }), 3).unwrap();
         assert!(!has(1, 0) && !has(2, 1) && !has(2, 2), "an older copy, perhaps");
         assert!(has(2, 3) && has(3, 4) && has(3, 5));

@@ -25,41 +25,47 @@ impl LeaderLink {
         if to == Some(self.id()) {
             return Ok(ChangeOutcome { position: None, leader: to });
         }
+
         let target = self.transfer_target(to)?;
         self.raft.transfer_leadership(target).await?;
+
         let mut leadership = self.raft.watch_leadership();
-        let own = self.id().get();
-        let taken = async {
+        let own_id = self.id().get();
+        let taken_over = async {
             loop {
                 let leader = leadership.current_and_mark_seen().current_leader;
-                if let Some(leader) = leader.filter(|leader| *leader != own) {
+                if let Some(leader) = leader.filter(|leader| *leader != own_id) {
                     return Ok(NodeId::new(leader));
                 }
+
                 // If all servers stop at once, no voter is left to take over.
-                if leader == Some(own) {
+                if leader == Some(own_id) {
                     self.transfer_target(to)?;
                 }
                 leadership.changed_within(POLL_INTERVAL).await?;
             }
         };
-        let leader = tokio::time::timeout(self.peers.round_trips.extend(TRANSFER_TIMEOUT), taken)
-            .await
-            .map_err(|_| RaftError::Membership(format!("node {target} did not take over")))??;
+
+        let leader =
+            tokio::time::timeout(self.peers.round_trips.extend(TRANSFER_TIMEOUT), taken_over)
+                .await
+                .map_err(|_| RaftError::Membership(format!("node {target} did not take over")))??;
         Ok(ChangeOutcome { position: None, leader: Some(leader) })
     }
 
     /// Chooses the target of a leadership transfer: `to` if it is a responsive voter, or without
-    /// `to`, the most up-to-date responsive voter, and among those the nearest. Fails if there is no
-    /// such voter.
+    /// `to`, the most up-to-date responsive voter, and among those the nearest. Fails if there is
+    /// no such voter.
     pub(in crate::raft) fn transfer_target(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
         let metrics = self.raft.current_metrics();
-        let own = self.id().get();
+        let own_id = self.id().get();
         let voters: BTreeSet<u64> =
-            metrics.membership_config.voter_ids().filter(|id| *id != own).collect();
+            metrics.membership_config.voter_ids().filter(|id| *id != own_id).collect();
         let answering: BTreeSet<u64> = last_response_ages(&metrics)
             .filter(|(id, age)| voters.contains(id) && *age <= self.responsive_window())
             .map(|(id, _)| id)
             .collect();
+
         if let Some(to) = to {
             return if answering.contains(&to.get()) {
                 Ok(to)
@@ -69,14 +75,14 @@ impl LeaderLink {
                 Err(RaftError::Membership(format!("node {to} is not another voter")))
             };
         }
+
         let replication = metrics.replication.iter().flatten();
-        let ahead =
+        let best =
             replication.filter(|(id, _)| answering.contains(*id)).max_by_key(|(id, matched)| {
                 let round_trip = self.peers.round_trips.to(NodeId::new(**id));
-                (matched.map(|m| m.index), round_trip.map(Reverse))
+                (matched.map(|log_id| log_id.index), round_trip.map(Reverse))
             });
-        ahead
-            .map(|(id, _)| NodeId::new(*id))
+        best.map(|(id, _)| NodeId::new(*id))
             .ok_or_else(|| RaftError::Membership("no other voter answers".into()))
     }
 }

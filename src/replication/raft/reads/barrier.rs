@@ -33,6 +33,7 @@ impl ReadBarrier {
     {
         let (queue, mut receiver) = mpsc::channel::<Waiter>(MAX_WAITING_READERS);
         let round = Arc::new(round);
+
         tokio::spawn(async move {
             let mut waiters = Vec::new();
             while receiver.recv_many(&mut waiters, MAX_WAITING_READERS).await > 0 {
@@ -43,6 +44,7 @@ impl ReadBarrier {
                 }
             }
         });
+
         Self { queue }
     }
 
@@ -67,29 +69,33 @@ mod tests {
         let (gate, opened) = tokio::sync::watch::channel(false);
         let counted = rounds.clone();
         let barrier = ReadBarrier::start(move || {
-            let (counted, mut opened) = (counted.clone(), opened.clone());
+            let counted = counted.clone();
+            let mut opened = opened.clone();
             async move {
                 let index = counted.fetch_add(1, Ordering::SeqCst) + 1;
                 opened.wait_for(|open| *open).await.map_err(|_| RaftError::NoLeader)?;
                 Ok(Position { term: 1, index })
             }
         });
+
         let first = tokio::spawn({
-            let b = barrier.clone();
-            async move { b.read_index().await }
+            let barrier = barrier.clone();
+            async move { barrier.read_index().await }
         });
         while rounds.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
+
         // These readers arrive while the first round is in progress, so it must not serve them.
         let mut later = Vec::new();
         for _ in 0..10 {
-            let b = barrier.clone();
-            later.push(tokio::spawn(async move { b.read_index().await }));
+            let barrier = barrier.clone();
+            later.push(tokio::spawn(async move { barrier.read_index().await }));
         }
         while barrier.queue.capacity() > MAX_WAITING_READERS - 10 {
             tokio::task::yield_now().await;
         }
+
         gate.send_replace(true);
         assert_eq!(first.await.unwrap().unwrap().index, 1);
         for reader in later {

@@ -23,35 +23,46 @@ impl LogicalTime {
     }
 }
 
+/// A request that a member has accepted. Ordered by term, and then by send time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct AcceptedRequest {
+    term: u64,
+    sent: LogicalTime,
+}
+
 /// For each member, the term and send time of the newest request that it has accepted from this
 /// node.
 #[derive(Debug, Default)]
-pub(crate) struct Confirmations(watch::Sender<BTreeMap<u64, (u64, LogicalTime)>>);
+pub(crate) struct Confirmations(watch::Sender<BTreeMap<u64, AcceptedRequest>>);
 
 impl Confirmations {
     /// Records that `member` has accepted a replication request or heartbeat of `term` that was
     /// sent at `sent`.
     pub(crate) fn record(&self, member: NodeId, term: u64, sent: LogicalTime) {
-        self.0.send_modify(|all| {
-            let newest = all.entry(member.get()).or_insert((term, sent));
-            *newest = (term, sent).max(*newest);
+        let request = AcceptedRequest { term, sent };
+        self.0.send_modify(|by_member| {
+            let newest = by_member.entry(member.get()).or_insert(request);
+            *newest = request.max(*newest);
         });
     }
 
     /// Waits until a majority of each set in `voters` has accepted a request of `term` that was
-    /// sent after `asked`. `own` is the sending node, which always counts.
+    /// sent after `read_began`. `own_id` is the sending node, which always counts.
     pub(crate) async fn wait_for_quorum(
         &self,
-        (own, term): (NodeId, u64),
-        asked: LogicalTime,
+        own_id: NodeId,
+        term: u64,
+        read_began: LogicalTime,
         voters: &[BTreeSet<u64>],
     ) {
-        let is_quorum = |all: &BTreeMap<u64, (u64, LogicalTime)>| {
-            let confirms = |id: &&u64| {
-                **id == own.get() || all.get(id).is_some_and(|(of, at)| *of == term && *at > asked)
-            };
+        let is_recent =
+            |request: &AcceptedRequest| request.term == term && request.sent > read_began;
+        let is_quorum = |by_member: &BTreeMap<u64, AcceptedRequest>| {
+            let confirms =
+                |id: &&u64| **id == own_id.get() || by_member.get(id).is_some_and(is_recent);
             voters.iter().all(|voters| voters.iter().filter(confirms).count() > voters.len() / 2)
         };
+
         // This cannot fail, because `self` holds the sender.
         drop(self.0.subscribe().wait_for(is_quorum).await);
     }
@@ -65,24 +76,32 @@ mod tests {
 
     #[test]
     fn quorum_needs_later_requests_of_the_same_term_in_every_voter_set() {
-        let (all, early, asked) =
-            (Confirmations::default(), LogicalTime::now(), LogicalTime::now());
+        let confirmations = Confirmations::default();
+        let early = LogicalTime::now();
+        let read_began = LogicalTime::now();
         let confirmed = |voters: &[BTreeSet<u64>]| {
-            all.wait_for_quorum((NodeId::new(1), 7), asked, voters).now_or_never().is_some()
+            confirmations
+                .wait_for_quorum(NodeId::new(1), 7, read_began, voters)
+                .now_or_never()
+                .is_some()
         };
-        let (old, new) = (BTreeSet::from([1, 2, 3]), BTreeSet::from([3, 4, 5]));
+        let old = BTreeSet::from([1, 2, 3]);
+        let new = BTreeSet::from([3, 4, 5]);
         assert!(confirmed(&[[1].into()]));
-        all.record(NodeId::new(2), 7, early);
-        all.record(NodeId::new(3), 6, LogicalTime::now());
-        all.record(NodeId::new(4), 7, LogicalTime::now());
-        all.record(NodeId::new(5), 8, LogicalTime::now());
+
+        confirmations.record(NodeId::new(2), 7, early);
+        confirmations.record(NodeId::new(3), 6, LogicalTime::now());
+        confirmations.record(NodeId::new(4), 7, LogicalTime::now());
+        confirmations.record(NodeId::new(5), 8, LogicalTime::now());
         assert!(!confirmed(std::slice::from_ref(&old)));
-        all.record(NodeId::new(2), 7, LogicalTime::now());
-        all.record(NodeId::new(2), 7, early);
+
+        confirmations.record(NodeId::new(2), 7, LogicalTime::now());
+        confirmations.record(NodeId::new(2), 7, early);
         assert!(confirmed(std::slice::from_ref(&old)));
         assert!(!confirmed(&[[1, 2, 3, 5].into()]));
         assert!(!confirmed(&[old.clone(), new.clone()]));
-        all.record(NodeId::new(3), 7, LogicalTime::now());
+
+        confirmations.record(NodeId::new(3), 7, LogicalTime::now());
         assert!(confirmed(&[old, new]));
     }
 }

@@ -82,10 +82,13 @@ impl Node {
         // A leader that no quorum has acknowledged yet is not trusted.
         let Some(age) = age else { return };
         let Some(acked_at) = self.0.started.elapsed().checked_sub(age) else { return };
+
         if let Some(index) = committed {
-            let (commit, applied) = (ConfirmedCommit { index, at: acked_at }, self.applied_index());
+            let commit = ConfirmedCommit { index, at: acked_at };
+            let applied = self.applied_index();
             self.0.apply_progress.lock().record(commit, applied);
         }
+
         record_ack(&self.0.last_quorum_ack_ms, acked_at);
     }
 
@@ -94,6 +97,7 @@ impl Node {
         if let Some(age) = *self.0.link.staged.age.lock() {
             return age;
         }
+
         if metrics.current_leader == Some(metrics.id) {
             let age = quorum_age(metrics).unwrap_or(Duration::MAX);
             if let Some(acked_at) = self.0.started.elapsed().checked_sub(age) {
@@ -101,6 +105,7 @@ impl Node {
             }
             return age;
         }
+
         self.time_since_ack(&self.0.last_quorum_ack_ms)
     }
 
@@ -112,13 +117,15 @@ impl Node {
     }
 
     /// Returns the time since the last contact with a quorum in any term and role, or
-    /// [`Duration::MAX`] if there has been none since the node started. This is the value to show to
-    /// people. Decisions use [`Self::freshness`], which does not count the contact in a former role.
+    /// [`Duration::MAX`] if there has been none since the node started. This is the value to show
+    /// to people. Decisions use [`Self::freshness`], which does not count the contact in a former
+    /// role.
     pub fn time_since_quorum_contact(&self) -> Duration {
         #[cfg(any(test, feature = "testing"))]
         if let Some(age) = *self.0.link.staged.age.lock() {
             return age;
         }
+
         let in_this_role = self.freshness().age;
         let as_follower = self.time_since_ack(&self.0.last_quorum_ack_ms);
         in_this_role.min(as_follower).min(self.time_since_ack(&self.0.last_own_quorum_ack_ms))
@@ -141,6 +148,7 @@ impl Node {
         if let Some(lag) = *self.0.link.staged.apply_lag.lock() {
             return lag;
         }
+
         let applied_term = self.0.applied.meta().position.map(|position| position.term);
         let contact_age = {
             let metrics = self.0.link.raft.current_metrics();
@@ -153,6 +161,7 @@ impl Node {
             }
             self.quorum_ack_age(&metrics)
         };
+
         let applied_index = self.applied_index();
         let current_at = self.0.apply_progress.lock().advance(applied_index);
         let state_age =
@@ -178,9 +187,9 @@ impl Node {
     pub async fn wait_for_leader_change(&self) {
         let mut leadership = self.0.link.raft.watch_leadership();
         if leadership.current_and_mark_seen().current_leader.is_some() {
-            let left = self.freshness_window().saturating_sub(self.freshness().age);
+            let remaining = self.freshness_window().saturating_sub(self.freshness().age);
             // A stopped Raft instance is treated like any other change.
-            drop::<Result<(), _>>(leadership.changed_within(left).await);
+            drop::<Result<(), _>>(leadership.changed_within(remaining).await);
         }
     }
 
@@ -211,13 +220,16 @@ mod tests {
         for (index, at) in [(100, 1), (200, 2), (300, 3)] {
             progress.record(ConfirmedCommit { index, at: seconds(at) }, 0);
         }
+
         assert_eq!(progress.advance(99), None);
         assert_eq!(progress.advance(100), Some(seconds(1)));
+
         // A node that always trails the leader by one message keeps advancing.
         for (index, at) in [(400, 4), (500, 5)] {
             progress.record(ConfirmedCommit { index, at: seconds(at) }, index - 100);
             assert_eq!(progress.advance(index - 1), Some(seconds(at - 1)));
         }
+
         // An idle leader confirms the same index again.
         progress.record(ConfirmedCommit { index: 500, at: seconds(9) }, 500);
         assert_eq!(progress.advance(500), Some(seconds(9)));

@@ -42,7 +42,7 @@ pub trait Dial: Send + Sync + 'static {
 /// Dialler for TLS over TCP, which verifies that the remote end is the intended node.
 pub(crate) struct TlsDial {
     cluster: ClusterId,
-    own: Arc<RwLock<(Authority, tls::Identity)>>,
+    credentials: Arc<RwLock<(Authority, tls::Identity)>>,
 }
 
 impl TlsDial {
@@ -50,8 +50,9 @@ impl TlsDial {
         let authority = Authority::from_pem_file("tls.node_ca", &files.node_ca)?;
         let certificate = tls::Identity::load(&files.cert, &files.key)?;
         certificate.expect(identity.cluster, &Actor::Node(identity.id))?;
-        let own = Arc::new(RwLock::new((authority, certificate)));
-        Ok(Self { cluster: identity.cluster, own })
+
+        let credentials = Arc::new(RwLock::new((authority, certificate)));
+        Ok(Self { cluster: identity.cluster, credentials })
     }
 }
 
@@ -62,21 +63,24 @@ impl Dial for TlsDial {
         to: NodeId,
         within: Duration,
     ) -> Result<Channel, RaftError> {
-        let (own, cluster) = (Arc::clone(&self.own), self.cluster);
+        let credentials = Arc::clone(&self.credentials);
+        let cluster = self.cluster;
         let config = move || {
-            let own = own.read();
-            tls::peer_client_config(&own.0, &own.1, cluster, to).map_err(io::Error::other)
+            let credentials = credentials.read();
+            let (authority, certificate) = &*credentials;
+            tls::peer_client_config(authority, certificate, cluster, to).map_err(io::Error::other)
         };
+
         Ok(endpoint
             .connect_with_connector_lazy(tls::Connector::with_config_factory(config, within)))
     }
 
     fn renew(&self, authority: Authority, certificate: tls::Identity) {
-        *self.own.write() = (authority, certificate);
+        *self.credentials.write() = (authority, certificate);
     }
 
     fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<(), ConnectError>> {
-        net::resolve(net::host_of(address)).map(|found| found.map(drop)).boxed()
+        net::resolve(net::host_of(address)).map(|resolved| resolved.map(drop)).boxed()
     }
 
     fn probe<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>> {

@@ -60,13 +60,13 @@ impl LeaderLink {
         time: TimeGuard,
     ) -> Self {
         let forwarder = Forwarder::new(peers.clone());
-        let changing = tokio::sync::Mutex::default();
+        let membership_lock = tokio::sync::Mutex::default();
         Self {
             raft,
             peers,
             wal,
             applied,
-            membership_lock: changing,
+            membership_lock,
             time,
             snapshot_turn: Mutex::default(),
             disk_stalled: watch::Sender::new(false),
@@ -133,10 +133,12 @@ impl LeaderLink {
         if self.disk_low() {
             return Err(AttemptError::Final(RaftError::Refused(Refusal::DiskLow)));
         }
+
         self.time.wait_for_comparison_after_jump().await;
         self.time
             .check(&command)
             .map_err(|refusal| AttemptError::Final(RaftError::Refused(refusal)))?;
+
         let reading = self.time.reading(self.applied.elapsed_ms());
         let command = codec::with_clock_reading(&command, reading);
         // Openraft treats a failed append as fatal, and another node may forward a command of any
@@ -144,11 +146,13 @@ impl LeaderLink {
         if command.len() > MAX_ENTRY_BYTES {
             return Err(AttemptError::Final(RaftError::Refused(Refusal::TooLarge)));
         }
+
         let _no_joins = self.check_entry(&command).await?;
         #[cfg(any(test, feature = "testing"))]
         if let Some(answer) = Box::pin(self.staged.write(self, &command)).await {
             return answer;
         }
+
         self.raft.write(command).await
     }
 
@@ -166,6 +170,7 @@ impl LeaderLink {
             refusal: pb::forward_error::Refusal::Unspecified.into(),
             old_member: 0,
         };
+
         match self.propose_here(command).await {
             Ok(applied) => Ok(applied),
             Err(AttemptError::NotProposed) => {
@@ -199,6 +204,7 @@ impl LeaderLink {
                     .peers
                     .client(&leader, ConnectionClass::Forward)
                     .map_err(AttemptError::Final)?;
+
                 let call = client.read_index(pb::ReadIndexRequest {});
                 let response = call.await.map_err(|_| AttemptError::NotProposed)?.into_inner();
                 let id = response.log_id.ok_or(AttemptError::NotProposed)?;
@@ -211,14 +217,18 @@ impl LeaderLink {
         if bug_injection::is(InjectedBug::LocalRead) {
             return self.applied.meta().position.ok_or(AttemptError::NotProposed);
         }
+
         #[cfg(any(test, feature = "testing"))]
         Box::pin(self.staged.read(self)).await?;
-        let asked = LogicalTime::now();
+
+        let read_began = LogicalTime::now();
         let read = self.raft.read_index().await?;
+
         let voters =
             self.raft.current_metrics().membership_config.membership().get_joint_config().clone();
         let confirmed =
-            self.peers.confirmations.wait_for_quorum((self.id(), read.term), asked, &voters);
+            self.peers.confirmations.wait_for_quorum(self.id(), read.term, read_began, &voters);
+
         // After a timeout the read starts again, because the set of voters may have changed by
         // then.
         let timeout = self.peers.round_trips.extend(self.raft.heartbeat_interval());
@@ -245,6 +255,7 @@ impl LeaderLink {
         if !self.initialized() {
             return Err(RaftError::NotInitialised);
         }
+
         let deadline = Instant::now() + within;
         let mut maybe_proposed = false;
         let mut disk_stalled = self.disk_stalled.subscribe();
@@ -253,6 +264,7 @@ impl LeaderLink {
             if *disk_stalled.borrow_and_update() {
                 return Ok(RetryOutcome::Failed { error: RaftError::NoLeader, maybe_proposed });
             }
+
             // Mark the current value as seen. Otherwise a proposal without a leader would retry
             // without any delay.
             let mut leadership = self.raft.watch_leadership();
@@ -262,7 +274,9 @@ impl LeaderLink {
                 biased;
                 result = attempt() => match result {
                     Ok(answer) => return Ok(RetryOutcome::Done(answer)),
-                    Err(AttemptError::Final(error)) => return Ok(RetryOutcome::Failed { error, maybe_proposed }),
+                    Err(AttemptError::Final(error)) => {
+                        return Ok(RetryOutcome::Failed { error, maybe_proposed });
+                    }
                     Err(AttemptError::NotProposed) => {}
                     Err(AttemptError::Unknown) => maybe_proposed = true,
                 },
@@ -273,6 +287,7 @@ impl LeaderLink {
                     continue;
                 }
             }
+
             if Instant::now() >= deadline {
                 return Ok(RetryOutcome::TimedOut { maybe_proposed });
             }
@@ -292,10 +307,11 @@ impl LeaderLink {
         let mut leadership = self.raft.watch_leadership();
         loop {
             leadership.current_and_mark_seen();
-            let now = self.leader_id();
-            if now.is_some() && now != leader {
+            let current = self.leader_id();
+            if current.is_some() && current != leader {
                 return;
             }
+
             if leadership.changed().await.is_err() {
                 // Openraft has stopped, which the attempt itself reports.
                 std::future::pending::<()>().await;

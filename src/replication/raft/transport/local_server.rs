@@ -43,15 +43,19 @@ impl LocalServer {
         let directory = DataDir::identity_of(&StdFs.into(), &options.data_dir, expected);
         let incarnation = directory.map_err(StartError::from)?.incarnation;
         let identity = Identity { cluster, id, incarnation };
+
         let dial = TlsDial::new(identity, &options.tls).map_err(StartError::from)?;
-        let own = Member { id, peer_address: address, client_address: String::new(), incarnation };
+        let member =
+            Member { id, peer_address: address, client_address: String::new(), incarnation };
         // Only a bulk connection survives the pauses of a busy host.
-        Ok(Self(Peers::new(identity, Arc::new(dial), clock).client(&own, ConnectionClass::Bulk)?))
+        Ok(Self(
+            Peers::new(identity, Arc::new(dial), clock).client(&member, ConnectionClass::Bulk)?,
+        ))
     }
 
     /// Freezes the server for up to `at_most`, or thaws it if `at_most` is `None`. Returns whether
-    /// its files were frozen before the call. A refusal is retried too, because it ends when another
-    /// server thaws.
+    /// its files were frozen before the call. A refusal is retried too, because it ends when
+    /// another server thaws.
     pub async fn freeze(&self, at_most: Option<Duration>) -> Result<bool, LocalServerError> {
         let request = pb::FreezeRequest { at_most_ms: encode_duration(at_most) };
         let call = || async move { self.0.clone().freeze(request).await };
@@ -81,6 +85,7 @@ async fn retry<T, F: Future<Output = Result<Response<T>, Status>>>(
             }
         }
     };
+
     timeout(CALL_TIMEOUT, attempts).await.unwrap_or(Err(LocalServerError::TimedOut))
 }
 
@@ -121,6 +126,7 @@ mod tests {
             };
             assert_eq!(retry(call, |_| true).await.is_ok(), succeeds);
         }
+
         let begun = Instant::now();
         let hung = retry::<(), _>(std::future::pending, |_| true).await;
         assert!(matches!(hung, Err(LocalServerError::TimedOut)));

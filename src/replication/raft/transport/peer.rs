@@ -76,33 +76,37 @@ impl PeerHandle {
             let alone = self.0.known_leader(&self.0.0.link.raft.current_metrics()).is_none();
             self.0.0.link.peers.rejections.on_refused_call(sender, refusal, alone);
         }
+
         Ok(checked)
     }
 
     fn check_sender(&self, sender: &Sender, call: Call, denied: bool) -> Result<(), PeerRefusal> {
-        let own = self.0.identity();
-        if sender.cluster != own.cluster {
+        let identity = self.0.identity();
+        if sender.cluster != identity.cluster {
             return Err(PeerRefusal::OtherCluster(sender.cluster));
         }
-        if sender.to != own.id {
+        if sender.to != identity.id {
             return Err(PeerRefusal::OtherNode(sender.to));
         }
-        if sender.to_incarnation.is_some_and(|meant| meant != own.incarnation) {
+        if sender.to_incarnation.is_some_and(|intended| intended != identity.incarnation) {
             return Err(PeerRefusal::OtherIncarnation);
         }
         if sender.to_incarnation.is_none() && call != Call::Handshake {
             return Err(PeerRefusal::NoIncarnation);
         }
+
         if denied {
             return Err(PeerRefusal::Denied(sender.id));
         }
+
         let metrics = self.0.0.link.raft.current_metrics();
         // A leader that has been removed still transfers leadership before it stops sending.
         let leads = metrics.current_leader == Some(sender.id.get());
         if !leads && self.0.0.applied.was_removed(sender.id) {
             return Err(PeerRefusal::Removed(sender.id));
         }
-        let knows_members = metrics.membership_config.get_node(&own.id.get()).is_some();
+
+        let knows_members = metrics.membership_config.get_node(&identity.id.get()).is_some();
         match metrics.membership_config.get_node(&sender.id.get()) {
             Some(member) if member.incarnation != sender.incarnation => {
                 Err(PeerRefusal::SenderIncarnation(sender.id))
@@ -118,19 +122,21 @@ impl PeerHandle {
     /// leader, knows of entries that this node has lost.
     pub fn hello(&self, sender: NodeId, request: &pb::HelloRequest) -> Hello {
         let hello = self.0.own_hello();
+
         if request.discarded {
-            crate::raft::guard::outdated::on_log_discarded(&self.0, (sender, request.term));
+            crate::raft::guard::outdated::on_log_discarded(&self.0, sender, request.term);
         }
         if let Some(acknowledged) = request.acknowledged.as_ref().filter(|_| !hello.from_disk_copy)
         {
-            let leader = (sender, request.term);
             crate::raft::guard::outdated::check_for_rollback(
                 &self.0,
                 hello.last_log,
                 acknowledged,
-                leader,
+                sender,
+                request.term,
             );
         }
+
         hello
     }
 
@@ -142,6 +148,7 @@ impl PeerHandle {
     ) -> impl Stream<Item = Result<pb::AppendResponse, Status>> + Send + 'static {
         let (fault, faults) = tokio::sync::mpsc::channel(1);
         let stream = LeaderStreamGuard::new(self.0.clone());
+
         // Stop at the first batch that cannot be decoded or accepted. The earlier batches still get
         // their responses.
         let decoded = futures::stream::unfold(Some((requests, fault)), move |state| {
@@ -153,6 +160,7 @@ impl PeerHandle {
                     Ok(None) => return None,
                     Err(status) => Err(status),
                 };
+
                 match result {
                     Ok(request) => Some((request, Some((requests, fault)))),
                     Err(status) => {
@@ -162,6 +170,7 @@ impl PeerHandle {
                 }
             }
         });
+
         let answers = self.0.0.link.raft.append(decoded).map(|answer| match answer {
             Ok(result) => Ok(append_result_to_wire(result)),
             Err(fatal) => Err(Status::unavailable(fatal.to_string())),
@@ -205,6 +214,7 @@ impl PeerHandle {
     ) -> Result<RequestVote, RaftError> {
         let request = vote_request_from_wire(request, self.0.0.link.time.now()).map_err(stopped)?;
         check_sender_vote(&request.vote, sender, false).map_err(stopped)?;
+
         if !self.0.0.link.peers.disk_copy.may_vote_for(request.last_log_id.as_ref().map(position)) {
             return Err(stopped(DISK_COPY_REFUSAL));
         }
@@ -217,11 +227,11 @@ impl PeerHandle {
         sender: NodeId,
         chunks: Streaming<pb::SnapshotChunk>,
     ) -> Result<pb::InstallSnapshotResponse, Status> {
-        let taken = self.receive_and_install(sender, chunks).await;
-        if let Err(status) = &taken {
+        let installed = self.receive_and_install(sender, chunks).await;
+        if let Err(status) = &installed {
             self.0.0.link.peers.rejections.on_snapshot_install_failed(status.message());
         }
-        taken
+        installed
     }
 
     /// Starts an election immediately at the leader's request.
@@ -232,6 +242,7 @@ impl PeerHandle {
     ) -> Result<pb::TransferLeaderResponse, RaftError> {
         let from = vote_from_wire(request.from, self.0.0.link.time.now()).map_err(stopped)?;
         check_sender_vote(&from, sender, true).map_err(stopped)?;
+
         let last = request.last_log_id.map(log_id_from_wire);
         let refusal = self.0.0.link.raft.handle_leadership_transfer(from, request.to, last).await?;
         Ok(pb::TransferLeaderResponse {
@@ -287,9 +298,10 @@ impl PeerHandle {
     /// this node.
     pub async fn freeze(&self, sender: NodeId, at_most: Duration) -> Result<bool, RaftError> {
         if sender != self.0.identity().id {
-            let what = format!("node {sender} may not freeze node {}", self.0.identity().id);
-            return Err(RaftError::Membership(what));
+            let reason = format!("node {sender} may not freeze node {}", self.0.identity().id);
+            return Err(RaftError::Membership(reason));
         }
+
         if at_most.is_zero() {
             return Ok(self.0.thaw().await);
         }
@@ -304,12 +316,14 @@ impl PeerHandle {
     ) -> Result<pb::MembershipResponse, RaftError> {
         let change = change_from_wire(request)?;
         let link = &self.0.0.link;
+
         if let Change::Relocate(member) = &change {
             if member.id != sender {
-                let what =
+                let reason =
                     format!("node {sender} may not change the address of node {}", member.id);
-                return Err(RaftError::Membership(what));
+                return Err(RaftError::Membership(reason));
             }
+
             // A leader that has moved records its new address itself, provided that another member
             // can reach it there.
             if link.raft.current_metrics().current_leader == Some(sender.get()) {
@@ -319,6 +333,7 @@ impl PeerHandle {
                 return reached.map(|_| pb::MembershipResponse::default()).map_err(stopped);
             }
         }
+
         if !link.raft.is_leader() {
             return Err(RaftError::NoLeader);
         }
@@ -335,17 +350,21 @@ fn accept(node: &Node, sender: NodeId, request: pb::AppendRequest) -> Result<App
     if node.0.link.disk_low() && has_new_commands(&node.0.link.wal, &request.entries) {
         return Err(Status::resource_exhausted(Refusal::DiskLow.to_string()));
     }
+
     let age = request.quorum_age_ms.map(Duration::from_millis);
     let malformed = |error: WireError| Status::invalid_argument(error.to_string());
     let request = append_from_wire(request, node.0.link.time.now()).map_err(malformed)?;
     check_sender_vote(&request.vote, sender, true).map_err(malformed)?;
+
     let term = request.vote.leader_id.term;
     if age.is_some_and(|age| age < node.0.started.elapsed()) {
         node.0.link.peers.disk_copy.confirm_leader(term);
     }
+
     let entries = request.entries.iter().map(|entry| &entry.log_id);
     let known = entries.chain(&request.prev_log_id).chain(&request.leader_commit);
     check_leader(node, term, known.map(position))?;
+
     node.record_leader_contact(age, request.leader_commit.as_ref().map(|id| id.index));
     Ok(request)
 }
@@ -362,6 +381,7 @@ pub(in crate::raft) fn check_leader(
     if crate::raft::guard::outdated::stop_if_contradicted(node, term, entries) {
         return Err(Status::failed_precondition("the leader lacks committed entries"));
     }
+
     Ok(())
 }
 
@@ -375,8 +395,9 @@ fn has_new_commands(wal: &Wal, entries: &[pb::Entry]) -> bool {
     if wal.purged().is_some_and(|purged| id.index <= purged.index) {
         return false;
     }
-    let own = wal.read(id.index, id.index.saturating_add(1), usize::MAX);
-    !own.is_ok_and(|own| own.first().is_some_and(|entry| entry.id.term == id.term))
+
+    let stored = wal.read(id.index, id.index.saturating_add(1), usize::MAX);
+    !stored.is_ok_and(|stored| stored.first().is_some_and(|entry| entry.id.term == id.term))
 }
 
 #[cfg(test)]
@@ -407,6 +428,7 @@ mod tests {
             log_id: Some(pb::LogId { term: 3, index: 6 }),
             payload: Some(pb::entry::Payload::Blank(true)),
         };
+
         assert!(!has_new_commands(&wal, &[entry(2, 4), entry(2, 5), blank.clone()]));
         assert!(!has_new_commands(&wal, &[blank]));
         assert!(has_new_commands(&wal, &[entry(2, 5), entry(2, 6)]));

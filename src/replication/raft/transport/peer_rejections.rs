@@ -30,28 +30,34 @@ impl PeerRejections {
     /// the caller is at fault, for example a server left over from before a restore.
     pub(crate) fn on_refused_call(&self, sender: &Sender, refusal: &PeerRefusal, alone: bool) {
         if self.should_log(format!("{} {refusal}", sender.id), Instant::now()) {
-            tracing::warn!(from = sender.id.get(), %refusal, event = "peer.call_refused", "a call on the peer port is refused");
+            tracing::warn!(
+                from = sender.id.get(),
+                %refusal,
+                event = "peer.call_refused",
+                "a call on the peer port is refused"
+            );
         }
+
         if alone && *refusal == PeerRefusal::OtherIncarnation {
             self.record_rejection(format!(
-                "node {} knows this node by another data directory: this one is new or was emptied, \
-                 and the node must be replaced under a new id",
+                "node {} knows this node by another data directory: this one is new or was \
+                 emptied, and the node must be replaced under a new id",
                 sender.id
             ));
         }
     }
 
     /// Records that a member refused a call from this node.
-    pub(crate) fn on_refused_by(&self, member: NodeId, why: &str) {
-        self.record_rejection(format!("node {member} refuses this node: {why}"));
+    pub(crate) fn on_refused_by(&self, member: NodeId, reason: &str) {
+        self.record_rejection(format!("node {member} refuses this node: {reason}"));
     }
 
     /// Logs that the other members can reach this node, but not at its configured address.
-    pub(crate) fn on_address_not_accepted(&self, peer_address: &str, why: &str) {
-        if self.should_log(format!("not recorded: {why}"), Instant::now()) {
+    pub(crate) fn on_address_not_accepted(&self, peer_address: &str, reason: &str) {
+        if self.should_log(format!("not recorded: {reason}"), Instant::now()) {
             tracing::warn!(
                 peer_address,
-                why,
+                why = reason,
                 event = "peer.address_not_accepted",
                 "the cluster does not accept this node's configured address"
             );
@@ -91,33 +97,36 @@ impl PeerRejections {
         last_rejection
             .as_ref()
             .filter(|(at, _)| now.duration_since(*at) < REJECTION_TTL)
-            .map(|(_, why)| why.clone())
+            .map(|(_, reason)| reason.clone())
     }
 
-    fn record_rejection(&self, why: String) {
+    fn record_rejection(&self, reason: String) {
         let now = Instant::now();
-        if self.should_log(why.clone(), now) {
+        if self.should_log(reason.clone(), now) {
             tracing::warn!(
-                why,
+                why = reason,
                 event = "peer.rejected_by_cluster",
                 "this node is shut out of its cluster"
             );
         }
-        *self.last_rejection.lock() = Some((now, why));
+
+        *self.last_rejection.lock() = Some((now, reason));
     }
 
-    /// Returns true if the message `what` has not been logged recently, and records it as logged.
-    fn should_log(&self, what: String, now: Instant) -> bool {
+    /// Returns true if `message` has not been logged recently, and records it as logged.
+    fn should_log(&self, message: String, now: Instant) -> bool {
         let mut logged = self.logged.lock();
-        if logged.get(&what).is_some_and(|at| now.duration_since(*at) < LOG_INTERVAL) {
+        if logged.get(&message).is_some_and(|at| now.duration_since(*at) < LOG_INTERVAL) {
             return false;
         }
+
         if logged.len() >= MAX_TRACKED_REFUSALS {
             logged.retain(|_, at| now.duration_since(*at) < LOG_INTERVAL);
         }
         if logged.len() < MAX_TRACKED_REFUSALS {
-            logged.insert(what, now);
+            logged.insert(message, now);
         }
+
         true
     }
 }
@@ -128,25 +137,27 @@ mod tests {
 
     #[test]
     fn refusal_is_logged_once_a_minute_and_rejection_expires_unless_repeated() {
-        let shut_out = PeerRejections::default();
+        let rejections = PeerRejections::default();
         let now = Instant::now();
-        assert_eq!(shut_out.reason(), None);
-        assert!(shut_out.should_log("a".into(), now));
-        assert!(!shut_out.should_log("a".into(), now + LOG_INTERVAL / 2));
-        assert!(shut_out.should_log("b".into(), now));
-        assert!(shut_out.should_log("a".into(), now + LOG_INTERVAL));
-        shut_out.on_refused_by(NodeId::new(2), "node 1 was removed from the cluster");
-        let why = shut_out.reason().unwrap();
-        assert_eq!(why, "node 2 refuses this node: node 1 was removed from the cluster");
-        assert_eq!(shut_out.reason_at(Instant::now() + REJECTION_TTL), None);
+        assert_eq!(rejections.reason(), None);
+
+        assert!(rejections.should_log("a".into(), now));
+        assert!(!rejections.should_log("a".into(), now + LOG_INTERVAL / 2));
+        assert!(rejections.should_log("b".into(), now));
+        assert!(rejections.should_log("a".into(), now + LOG_INTERVAL));
+
+        rejections.on_refused_by(NodeId::new(2), "node 1 was removed from the cluster");
+        let reason = rejections.reason().unwrap();
+        assert_eq!(reason, "node 2 refuses this node: node 1 was removed from the cluster");
+        assert_eq!(rejections.reason_at(Instant::now() + REJECTION_TTL), None);
     }
 
     #[test]
     fn number_of_tracked_refusals_is_bounded() {
-        let shut_out = PeerRejections::default();
+        let rejections = PeerRejections::default();
         for n in 0..1000 {
-            assert!(shut_out.should_log(n.to_string(), Instant::now()));
+            assert!(rejections.should_log(n.to_string(), Instant::now()));
         }
-        assert_eq!(shut_out.logged.lock().len(), MAX_TRACKED_REFUSALS);
+        assert_eq!(rejections.logged.lock().len(), MAX_TRACKED_REFUSALS);
     }
 }

@@ -99,6 +99,7 @@ impl Interceptor for IdentityInterceptor {
         for (key, value) in self.values.iter() {
             request.metadata_mut().insert(*key, value.clone());
         }
+
         Ok(request)
     }
 }
@@ -117,6 +118,14 @@ fn endpoint(address: &str) -> Result<Endpoint, RaftError> {
         .map_err(|error| RaftError::Membership(format!("peer address {address}: {error}")))
 }
 
+/// The key of a cached connection.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ChannelKey {
+    to: NodeId,
+    address: String,
+    class: ConnectionClass,
+}
+
 /// Connections to the other nodes.
 pub(crate) struct Peers {
     identity: Identity,
@@ -124,7 +133,7 @@ pub(crate) struct Peers {
     process_id: Uuid,
     dial: Arc<dyn Dial>,
     clock: SharedClock,
-    channels: Mutex<BTreeMap<(NodeId, String, ConnectionClass), Channel>>,
+    channels: Mutex<BTreeMap<ChannelKey, Channel>>,
     acknowledged: Mutex<BTreeMap<NodeId, (u64, Position)>>,
     /// Members that were started from a disk copy, to which the log is replicated again from where
     /// their copy ends.
@@ -211,7 +220,7 @@ impl Peers {
     /// Returns true if responses from a member at `address` are still valid: the member has not
     /// moved and is not on the deny-list.
     pub(crate) fn is_valid_at(&self, member: &Member, address: &str) -> bool {
-        !self.is_denied(member.id) && self.address(member).is_ok_and(|now| now == address)
+        !self.is_denied(member.id) && self.address(member).is_ok_and(|current| current == address)
     }
 
     /// Sets the source of the quorum age. Only the first call has an effect.
@@ -322,9 +331,10 @@ impl Peers {
     ) -> Result<IdentityInterceptor, RaftError> {
         let denied = self.applied.get().map_or(Ok(false), |applied| applied.is_denied(to));
         if denied.map_err(|error| RaftError::Membership(error.to_string()))? {
-            let what = format!("the certificate of node/{to} was denied by an administrator");
-            return Err(RaftError::Membership(what));
+            let reason = format!("the certificate of node/{to} was denied by an administrator");
+            return Err(RaftError::Membership(reason));
         }
+
         let mut values = vec![
             (PROTOCOL, PROTOCOL_VERSION.to_string()),
             (CLUSTER, self.identity.cluster.to_string()),
@@ -333,6 +343,7 @@ impl Peers {
             (TO_NODE, to.to_string()),
         ];
         values.extend(incarnation.map(|incarnation| (TO_INCARNATION, incarnation.to_string())));
+
         let values: Result<Vec<_>, _> = values
             .into_iter()
             .map(|(key, value)| MetadataValue::try_from(value).map(|value| (key, value)))
@@ -348,10 +359,11 @@ impl Peers {
         address: &str,
         class: ConnectionClass,
     ) -> Result<Channel, RaftError> {
-        let key = (to, address.to_owned(), class);
+        let key = ChannelKey { to, address: address.to_owned(), class };
         if let Some(channel) = self.channels.lock().get(&key) {
             return Ok(channel.clone());
         }
+
         let (ping, keepalive) = match class {
             ConnectionClass::Log | ConnectionClass::Bulk => {
                 (BULK_PING_INTERVAL, BULK_KEEPALIVE_TIMEOUT)
@@ -366,7 +378,8 @@ impl Peers {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(PEER_WINDOW_BYTES)
             .initial_connection_window_size(PEER_WINDOW_BYTES);
-        let _there = self.runtime.enter();
+
+        let _runtime_context = self.runtime.enter();
         let channel = self.dial.channel(&endpoint, to, CONNECT_TIMEOUT)?;
         self.channels.lock().insert(key, channel.clone());
         Ok(channel)
@@ -375,13 +388,14 @@ impl Peers {
     /// Drops the cached connection of this class to a member, so that the next call opens a new
     /// one.
     pub(crate) fn disconnect(&self, member: &Member, class: ConnectionClass) {
-        self.channels.lock().retain(|(id, _, of), _| (*id, *of) != (member.id, class));
+        self.channels.lock().retain(|key, _| key.to != member.id || key.class != class);
     }
 
     /// Records that `member` has acknowledged all entries up to `position` as durable to this
     /// leader in `term`.
     pub(crate) fn record_acknowledged(&self, member: NodeId, term: u64, position: Position) {
         self.reverted.lock().remove(&member);
+
         let mut acknowledged = self.acknowledged.lock();
         let entry = acknowledged.entry(member).or_insert((term, position));
         if entry.0 != term || entry.1 < position {
@@ -420,7 +434,10 @@ impl Peers {
     /// Returns the last position that a member acknowledged to this leader in `term`.
     pub(crate) fn acknowledged(&self, member: NodeId, term: u64) -> Option<Position> {
         let acknowledged = self.acknowledged.lock();
-        acknowledged.get(&member).filter(|(of, _)| *of == term).map(|(_, position)| *position)
+        acknowledged
+            .get(&member)
+            .filter(|(acknowledged_term, _)| *acknowledged_term == term)
+            .map(|(_, position)| *position)
     }
 
     /// Performs the same handshake as `handshake`, but at `address`, which may be one that the
@@ -435,18 +452,21 @@ impl Peers {
         let client =
             self.client_at(member.id, address, Some(member.incarnation), ConnectionClass::Control);
         let client = client.map_err(RaftError::into_reason)?;
-        let known = pb::HelloRequest {
+
+        let request = pb::HelloRequest {
             acknowledged: seen.map(|seen| pb::LogId { term: seen.term, index: seen.index }),
             term,
             discarded: false,
         };
-        let hello = self.send_hello(client.clone(), member.id, known).await;
+        let hello = self.send_hello(client.clone(), member.id, request).await;
         let hello = hello.map_err(|error| error.to_string())?;
+
         if hello.last_log.is_some_and(|last| self.is_discarded(last)) {
             let notice = pb::HelloRequest { acknowledged: None, term, discarded: true };
             self.send_hello(client, member.id, notice).await.map_err(|error| error.to_string())?;
             return Err(format!("node {} has entries that a rollback has given up", member.id));
         }
+
         let lost = seen.filter(|seen| hello.last_log.is_none_or(|last| last.index < seen.index));
         match lost {
             None => Ok(hello),
@@ -456,6 +476,7 @@ impl Peers {
                     event = "raft.member_from_disk_copy",
                     "a member was started from a disk copy; it cannot vote until it has caught up"
                 );
+
                 if let Some(revert) = self.revert.get() {
                     revert(member.id);
                 }
@@ -486,7 +507,10 @@ impl Peers {
     pub(crate) async fn try_hello(&self, node: NodeId, address: &str) -> Option<Hello> {
         let client = self.client_at(node, address, None, ConnectionClass::Control).ok()?;
         let answer = self.send_hello(client, node, pb::HelloRequest::default()).await;
-        self.channels.lock().remove(&(node, address.to_owned(), ConnectionClass::Control));
+
+        let key =
+            ChannelKey { to: node, address: address.to_owned(), class: ConnectionClass::Control };
+        self.channels.lock().remove(&key);
         answer.ok()
     }
 
@@ -502,8 +526,8 @@ impl Peers {
                     tokio::time::sleep(HANDSHAKE_RETRY_DELAY).await;
                 }
                 Err(status) => {
-                    let what = format!("node {to} at {address}: {}", status.message());
-                    return Err(RaftError::Membership(what));
+                    let reason = format!("node {to} at {address}: {}", status.message());
+                    return Err(RaftError::Membership(reason));
                 }
             }
         }
@@ -513,11 +537,12 @@ impl Peers {
         &self,
         mut client: PeerClient,
         to: NodeId,
-        known: pb::HelloRequest,
+        message: pb::HelloRequest,
     ) -> Result<Hello, Status> {
-        let mut request = Request::new(known);
+        let mut request = Request::new(message);
         request.set_timeout(RESPONSE_TIMEOUT);
         let hello = client.hello(request).await?.into_inner();
+
         check_protocol(hello.protocol_version)
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         if hello.node_id != to.get() {
@@ -526,12 +551,14 @@ impl Peers {
                 hello.node_id
             )));
         }
+
         let incarnation = Incarnation::from_slice(&hello.incarnation)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let last_log = hello.last_log.map(|id| Position { term: id.term, index: id.index });
         let process = Uuid::from_slice(&hello.process)
             .map_err(|_| Status::invalid_argument("process must have 16 bytes"))?;
         let supported_version = StateVersion::new(hello.state_version);
+
         Ok(Hello {
             id: to,
             incarnation,

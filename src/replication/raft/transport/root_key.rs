@@ -45,16 +45,17 @@ pub fn encode_response(given: &GivenRootKey) -> pb::GetRootKeyResponse {
 }
 
 pub(in crate::raft) fn decode_response(
-    answer: pb::GetRootKeyResponse,
+    response: pb::GetRootKeyResponse,
 ) -> Result<GivenRootKey, WireError> {
-    let encapsulated_key = answer.encapsulated_key;
+    let encapsulated_key = response.encapsulated_key;
     if encapsulated_key.len() != RootKeyTransfer::SUITE.encapsulated_key_bytes() {
         return Err(WireError("encapsulated_key has the wrong length"));
     }
-    let log_id = answer.log_id.ok_or(WireError("log_id is missing"))?;
+
+    let log_id = response.log_id.ok_or(WireError("log_id is missing"))?;
     Ok(GivenRootKey {
-        sealed: SealedRootKey { encapsulated_key, ciphertext: answer.ciphertext },
-        seals: answer.seals,
+        sealed: SealedRootKey { encapsulated_key, ciphertext: response.ciphertext },
+        seals: response.seals,
         position: position(&log_id_from_wire(log_id)),
     })
 }
@@ -63,22 +64,25 @@ impl Node {
     /// Requests the root key from a member, encrypted to the given public key.
     pub async fn request_root_key(
         &self,
-        of: NodeId,
+        node: NodeId,
         public_key: KemPublicKey,
     ) -> Result<GivenRootKey, String> {
         let member: Option<Member> = {
             let metrics = self.0.link.raft.current_metrics();
-            metrics.membership_config.get_node(&of.get()).cloned()
+            metrics.membership_config.get_node(&node.get()).cloned()
         };
-        let member = member.ok_or_else(|| format!("node {of} is not a member"))?;
+        let member = member.ok_or_else(|| format!("node {node} is not a member"))?;
+
         let client = self.0.link.peers.unseal_client(&member);
         let mut client = client.map_err(|error: RaftError| error.to_string())?;
+
         let public_key = public_key.bytes().clone();
         let call = client.get_root_key(pb::GetRootKeyRequest { public_key });
         let answer = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
         let answer =
             answer.map_err(|_| format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()))?;
         let answer = answer.map_err(|status| status.message().to_owned())?;
+
         decode_response(answer.into_inner()).map_err(|error| error.to_string())
     }
 }

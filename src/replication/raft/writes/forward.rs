@@ -59,10 +59,11 @@ impl Forwarder {
         command: Bytes,
     ) -> Result<Applied, ForwardFailure> {
         let queue = self.queue_to(leader);
-        let (answer, outcome) = oneshot::channel();
-        if queue.send((command, answer)).await.is_err() {
+        let (reply_sender, outcome) = oneshot::channel();
+        if queue.send((command, reply_sender)).await.is_err() {
             return Err(ForwardFailure::NotLeader);
         }
+
         outcome.await.unwrap_or(Err(ForwardFailure::Unknown))
     }
 
@@ -73,6 +74,7 @@ impl Forwarder {
         {
             return stream.queue.clone();
         }
+
         let (queue, receiver) = mpsc::channel(MAX_QUEUED_COMMANDS);
         self.peers.runtime.spawn(run_stream(self.peers.clone(), leader.clone(), receiver));
         *current = Some(LeaderStream { leader: leader.clone(), queue: queue.clone() });
@@ -94,19 +96,23 @@ async fn run_stream(
         let opened = client.forward(ReceiverStream::new(outgoing)).await;
         opened.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
     };
+
     let mut answers = match opening.await {
         Ok(answers) => answers,
         Err(message) => {
             tracing::debug!(leader = leader.id.get(), why = message, "no stream to the leader");
             receiver.close();
-            while let Some((_, answer)) = receiver.recv().await {
-                reply(answer, Err(ForwardFailure::NotLeader));
+            while let Some((_, reply_sender)) = receiver.recv().await {
+                reply(reply_sender, Err(ForwardFailure::NotLeader));
             }
             return;
         }
     };
-    let (mut sequence, mut pending) = (0u64, BTreeMap::new());
-    let (mut gather, mut unsent) = (BatchCollector::default(), Vec::new());
+
+    let mut sequence = 0u64;
+    let mut pending = BTreeMap::new();
+    let mut collector = BatchCollector::default();
+    let mut unsent = Vec::new();
     loop {
         tokio::select! {
             biased;
@@ -115,33 +121,39 @@ async fn run_stream(
             answer = answers.message() => match answer {
                 Ok(Some(response)) => {
                     let waiting = pending.remove(&response.sequence);
-                    if let Some(waiting) = waiting { reply(waiting, decode_response(response)) }
+                    if let Some(waiting) = waiting {
+                        reply(waiting, decode_response(response))
+                    }
                 }
                 Ok(None) | Err(_) => break,
             },
             permit = requests.reserve_many(unsent.len()), if !unsent.is_empty() => {
                 let Ok(permit) = permit else { break };
-                for (permit, (command, answer)) in permit.zip(unsent.drain(..)) {
+                for (permit, (command, reply_sender)) in permit.zip(unsent.drain(..)) {
                     sequence = sequence.wrapping_add(1);
-                    pending.insert(sequence, answer);
+                    pending.insert(sequence, reply_sender);
                     permit.send(pb::ForwardRequest { sequence, command });
                 }
             }
-            batch = gather.next(&mut receiver, pending.len()), if unsent.is_empty() => {
+            batch = collector.next(&mut receiver, pending.len()), if unsent.is_empty() => {
                 let Some(batch) = batch else { break };
                 unsent = batch;
             }
         }
     }
+
     receiver.close();
-    for (_, answer) in unsent {
-        reply(answer, Err(ForwardFailure::NotLeader));
+
+    // Commands that were never sent cannot have been proposed.
+    for (_, reply_sender) in unsent {
+        reply(reply_sender, Err(ForwardFailure::NotLeader));
     }
-    while let Some((_, answer)) = receiver.recv().await {
-        reply(answer, Err(ForwardFailure::NotLeader));
+    while let Some((_, reply_sender)) = receiver.recv().await {
+        reply(reply_sender, Err(ForwardFailure::NotLeader));
     }
-    for (_, answer) in pending {
-        reply(answer, Err(ForwardFailure::Unknown));
+
+    for (_, reply_sender) in pending {
+        reply(reply_sender, Err(ForwardFailure::Unknown));
     }
 }
 
@@ -178,10 +190,10 @@ const fn refusal_from_wire(refusal: pb::forward_error::Refusal, old_member: u64)
     ForwardFailure::Refused(RaftError::Refused(refusal))
 }
 
-fn reply(answer: ReplySender, result: Result<Applied, ForwardFailure>) {
+fn reply(reply_sender: ReplySender, result: Result<Applied, ForwardFailure>) {
     // The receiver is dropped once the caller's deadline has passed, and the result is then no
     // longer needed.
-    drop(answer.send(result));
+    drop(reply_sender.send(result));
 }
 
 pub(in crate::raft) fn decode_response(
@@ -190,7 +202,11 @@ pub(in crate::raft) fn decode_response(
     match response.result {
         Some(pb::forward_response::Result::Applied(bytes)) => codec::decode_applied(&bytes)
             .map_err(|error| {
-                tracing::error!(%error, event = "raft.forward_response_invalid", "failed to decode the leader's response to a forwarded command");
+                tracing::error!(
+                    %error,
+                    event = "raft.forward_response_invalid",
+                    "failed to decode the leader's response to a forwarded command"
+                );
                 ForwardFailure::Unknown
             }),
         Some(pb::forward_response::Result::Error(error)) => Err(match error.kind() {
@@ -230,8 +246,9 @@ mod tests {
                 ..pb::ForwardError::default()
             };
             let result = Some(pb::forward_response::Result::Error(error));
-            let read = decode_response(pb::ForwardResponse { sequence: 1, result });
-            assert_eq!(read, Err(ForwardFailure::Refused(RaftError::Refused(refusal))));
+
+            let decoded = decode_response(pb::ForwardResponse { sequence: 1, result });
+            assert_eq!(decoded, Err(ForwardFailure::Refused(RaftError::Refused(refusal))));
         }
     }
 }

@@ -35,9 +35,11 @@ impl BatchCollector {
         if let Some(until) = self.until.filter(|_| in_flight >= BUSY_THRESHOLD) {
             tokio::time::sleep_until(until).await;
         }
+
         let mut batch = Vec::new();
         queue.recv_many(&mut batch, MAX_BATCH_COMMANDS).await;
         self.until = Some(Instant::now() + LINGER_DELAY);
+
         (!batch.is_empty()).then_some(batch)
     }
 }
@@ -50,16 +52,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn batch_is_delayed_only_under_load_and_only_briefly() {
-        let ((sender, mut queue), mut collector) =
-            (tokio::sync::mpsc::channel(2 * MAX_BATCH_COMMANDS), BatchCollector::default());
+        let (sender, mut queue) = tokio::sync::mpsc::channel(2 * MAX_BATCH_COMMANDS);
+        let mut collector = BatchCollector::default();
         let send = |count| (0..count).for_each(|n| sender.try_send(n).unwrap());
+
         for in_flight in 0..BUSY_THRESHOLD {
             send(1);
             assert_eq!(collector.next(&mut queue, in_flight).now_or_never(), Some(Some(vec![0])));
         }
+
         send(2);
         assert_eq!(collector.next(&mut queue, BUSY_THRESHOLD).now_or_never(), None);
         assert_eq!(collector.next(&mut queue, 0).now_or_never(), Some(Some(vec![0, 1])));
+
         send(MAX_BATCH_COMMANDS + 1);
         let begun = Instant::now();
         assert_eq!(
@@ -67,6 +72,7 @@ mod tests {
             MAX_BATCH_COMMANDS
         );
         assert_eq!(begun.elapsed(), LINGER_DELAY);
+
         drop(sender);
         assert_eq!(collector.next(&mut queue, 0).await, Some(vec![MAX_BATCH_COMMANDS]));
         assert_eq!(collector.next(&mut queue, 0).await, None);

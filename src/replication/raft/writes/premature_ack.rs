@@ -24,19 +24,23 @@ pub(in crate::raft) async fn answer(link: &Arc<LeaderLink>, command: &Command) -
         CommandBody::Disclose(_) => bug_injection::is(InjectedBug::DiscloseBeforeAudit),
         _ => false,
     };
-    let leads = link.leader().is_some_and(|leader| leader.id == link.id());
-    if !bug_enabled || !leads {
+    let is_leader = link.leader().is_some_and(|leader| leader.id == link.id());
+    if !bug_enabled || !is_leader {
         return None;
     }
+
     let bytes = codec::encode_command(command);
-    let (proposing, proposed) = (Arc::clone(link), bytes.clone());
+    let proposing = Arc::clone(link);
+    let proposed = bytes.clone();
     let mut proposal = tokio::spawn(async move { proposing.propose(proposed).await });
+
     loop {
         tokio::select! {
             biased;
             done = &mut proposal => return done.ok()?.ok(),
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
+
         if let Some(applied) = predict_result(link, &bytes) {
             return Some(applied);
         }
@@ -47,10 +51,12 @@ pub(in crate::raft) async fn answer(link: &Arc<LeaderLink>, command: &Command) -
 fn predict_result(link: &LeaderLink, command: &Bytes) -> Option<Applied> {
     let next = link.applied.meta().position?.index + 1;
     let entries = link.wal.read(next, u64::MAX, usize::MAX).ok()?;
+
     // The leader appends its clock reading to the command.
     let offset = entries.iter().position(
         |entry| matches!(&entry.payload, Payload::Command(bytes) if bytes.starts_with(command)),
     )?;
+
     let entries = entries.into_iter().take(offset + 1).map(|entry| match entry.payload {
         Payload::Command(bytes) => (entry.id, Entry::Command(bytes)),
         Payload::Blank | Payload::Membership(_) => (entry.id, Entry::Blank),

@@ -15,10 +15,11 @@ pub(in crate::storage) fn with_checksum(mut text: String) -> Vec<u8> {
 
 /// Reads a file, verifies its checksum, and returns the text without the checksum line.
 pub(in crate::storage) fn read_checked(fs: &Fs, file: &Path) -> Result<String, LayoutError> {
-    let damaged = |what| LayoutError::Damaged { file: file.to_owned(), what };
+    let damaged = |problem| LayoutError::Damaged { file: file.to_owned(), problem };
     let contents = fs.read_file(file)?;
     let text = String::from_utf8(contents).map_err(|_| damaged("it is not UTF-8 text"))?;
-    let body = text.rfind("crc32c ").and_then(|at| text.get(..at)).unwrap_or_default().to_owned();
+
+    let body = text.rfind("crc32c ").and_then(|end| text.get(..end)).unwrap_or_default().to_owned();
     if with_checksum(body.clone()) == text.as_bytes() {
         Ok(body)
     } else {
@@ -30,7 +31,7 @@ pub(in crate::storage) fn read_checked(fs: &Fs, file: &Path) -> Result<String, L
 #[cfg(any(test, feature = "testing"))]
 pub(in crate::storage) fn with_fixed_checksum(contents: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(contents);
-    let body = text.rfind("crc32c ").and_then(|at| text.get(..at)).unwrap_or_default();
+    let body = text.rfind("crc32c ").and_then(|end| text.get(..end)).unwrap_or_default();
     with_checksum(body.to_owned())
 }
 

@@ -18,20 +18,22 @@ pub enum LayoutError {
     InUse { path: PathBuf },
     /// The data directory belongs to another cluster than the configured one.
     #[error(
-        "{} belongs to cluster {found}, and the configuration says {expected}: correct one of them; never copy a data \
-         directory to another cluster", path.display()
+        "{} belongs to cluster {actual}, and the configuration says {expected}: correct one of \
+         them; never copy a data directory to another cluster",
+        path.display()
     )]
     AnotherCluster {
         path: PathBuf,
         /// The cluster in the `IDENTITY` file.
-        found: ClusterId,
+        actual: ClusterId,
         /// The configured cluster.
         expected: ClusterId,
     },
     /// The data directory belongs to another node than the configured one.
     #[error(
-        "{} belongs to node {found}, and the configuration says {expected}: correct one of them; never give a data \
-         directory to another node", path.display()
+        "{} belongs to node {found}, and the configuration says {expected}: correct one of them; \
+         never give a data directory to another node",
+        path.display()
     )]
     AnotherNode {
         path: PathBuf,
@@ -44,26 +46,34 @@ pub enum LayoutError {
     #[error(transparent)]
     Owner(#[from] OwnerError),
     /// The data directory was written by a preview, whose rules this program lacks.
-    #[error("{} was written by a preview of Holdfast, and is left unchanged. {UPGRADE_REMEDY}", path.display())]
+    #[error(
+        "{} was written by a preview of Holdfast, and is left unchanged. {UPGRADE_REMEDY}",
+        path.display()
+    )]
     Preview { path: PathBuf },
     /// The log may have entries from before the previous release.
-    #[error("{} is too old for this program, and is left unchanged: {why}", path.display())]
+    #[error("{} is too old for this program, and is left unchanged: {reason}", path.display())]
     OlderState {
         path: PathBuf,
         /// The state versions and the remedy.
-        why: StoreError,
+        reason: StoreError,
     },
     /// The data directory has a newer layout version than this program can read.
-    #[error("{} has layout version {found}; this program reads up to {FORMAT}: start the newer version", path.display())]
+    #[error(
+        "{} has layout version {version}; this program reads up to {FORMAT}: start the newer \
+         version",
+        path.display()
+    )]
     NewerFormat {
         path: PathBuf,
         /// The layout version of the directory.
-        found: u32,
+        version: u32,
     },
     /// The data directory contains files but no `IDENTITY` file.
     #[error(
-        "{} is not empty ({example:?} is in it) and has no IDENTITY: name an empty directory. If this node's IDENTITY \
-         was lost, replace the node by one with a fresh node id", path.display()
+        "{} is not empty ({example:?} is in it) and has no IDENTITY: name an empty directory. If \
+         this node's IDENTITY was lost, replace the node by one with a fresh node id",
+        path.display()
     )]
     NoIdentity {
         path: PathBuf,
@@ -73,8 +83,10 @@ pub enum LayoutError {
     /// A leader has shown that the data directory is an older copy, which lacks entries that the
     /// node had acknowledged (I7).
     #[error(
-        "{} says that this data directory is an older copy: the node had acknowledged entries that are not in it. \
-         Replace the node by one with a fresh node id (see \"Replace a server\" in the manual)", file.display()
+        "{} says that this data directory is an older copy: the node had acknowledged entries that \
+         are not in it. Replace the node by one with a fresh node id (see \"Replace a server\" in \
+         the manual)",
+        file.display()
     )]
     Outdated {
         /// The path of the `OUTDATED` marker file.
@@ -82,32 +94,46 @@ pub enum LayoutError {
     },
     /// The server has accepted a fence order.
     #[error(
-        "this server is fenced, because its cluster was restored on other servers. Its data is kept: `holdfast server \
-         fence-status --config FILE` lists the keys that are newer than the backup (see \"Stop a superseded cluster\" in the manual)"
+        "this server is fenced, because its cluster was restored on other servers. Its data is \
+         kept: `holdfast server fence-status --config FILE` lists the keys that are newer than the \
+         backup (see \"Stop a superseded cluster\" in the manual)"
     )]
     Fenced,
     /// The cluster has gone back to a state that lacks entries of this directory's log.
     #[error(
-        "the other servers have gone back to an older state, and {} may hold the only copy of newer keys. \
-         Keep it, and save it with `holdfast backup from-data-dir` (see \"If a server is newer than the cluster\" in the manual)", path.display()
+        "the other servers have gone back to an older state, and {} may hold the only copy of \
+         newer keys. Keep it, and save it with `holdfast backup from-data-dir` (see \"If a server \
+         is newer than the cluster\" in the manual)",
+        path.display()
     )]
     Ahead {
         /// The data directory, which has the `AHEAD` marker file.
         path: PathBuf,
     },
     /// A restore from a backup is in progress or was interrupted.
-    #[error("{} is half-restored from a backup: run `holdfast backup restore` again", path.display())]
+    #[error(
+        "{} is half-restored from a backup: run `holdfast backup restore` again",
+        path.display()
+    )]
     Restoring { path: PathBuf },
     /// The target of a restore already contains a server's data.
-    #[error("{} has the data of a server, and a restore never overwrites it: specify an empty data_dir", path.display())]
+    #[error(
+        "{} has the data of a server, and a restore never overwrites it: specify an empty data_dir",
+        path.display()
+    )]
     Used { path: PathBuf },
     /// One of the data directory's small text files, such as `FORMAT` or `IDENTITY`, is damaged or
     /// missing.
-    #[error("{} is damaged: {what}. Restore the file, or replace the node by one with a fresh node id", file.display())]
-    Damaged { file: PathBuf, what: &'static str },
+    #[error(
+        "{} is damaged: {problem}. Restore the file, or replace the node by one with a fresh node \
+         id",
+        file.display()
+    )]
+    Damaged { file: PathBuf, problem: &'static str },
     /// The `ADDRESSES` file is damaged. The server can also get the addresses from its log.
     #[error(
-        "{} is damaged: the server rewrites it when it runs; addresses that were set by hand have to be set again",
+        "{} is damaged: the server rewrites it when it runs; addresses that were set by hand have \
+         to be set again",
         file.display()
     )]
     Addresses { file: PathBuf },

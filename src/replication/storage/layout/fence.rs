@@ -1,7 +1,7 @@
 //! The files with the fence orders that a server has accepted.
 //!
-//! Only their names decide, so a damaged file neither lifts a fence nor prevents its undoing, and one
-//! rename both lifts a fence and makes its order void.
+//! Only their names decide, so a damaged file neither lifts a fence nor prevents its undoing, and
+//! one rename both lifts a fence and makes its order void.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,6 +33,7 @@ impl FenceMarkers {
         if self.fs.exists(&file.with_extension(UNFENCED))? {
             return Ok(false);
         }
+
         self.fs.write_atomically(&file.with_extension(FENCED), &order.to_bytes())?;
         Ok(true)
     }
@@ -41,7 +42,9 @@ impl FenceMarkers {
     pub fn order(&self) -> Result<Option<FenceOrder>, LayoutError> {
         let Some(file) = self.in_force()?.pop() else { return Ok(None) };
         let order = FenceOrder::from_bytes(&self.fs.read_file(&file)?);
-        order.map(Some).map_err(|_| LayoutError::Damaged { file, what: "it is not a fence order" })
+        order
+            .map(Some)
+            .map_err(|_| LayoutError::Damaged { file, problem: "it is not a fence order" })
     }
 
     /// Makes all orders that are in force permanently void. Returns false if there was none.
@@ -50,6 +53,7 @@ impl FenceMarkers {
         for file in &files {
             self.fs.rename(file, &file.with_extension(UNFENCED))?;
         }
+
         self.fs.sync_dir(&self.path)?;
         Ok(!files.is_empty())
     }

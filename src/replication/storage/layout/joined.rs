@@ -24,6 +24,7 @@ impl JoinedMarker {
         if self.is_set()? {
             return Ok(());
         }
+
         self.fs.rename(&self.ready, &self.file)?;
         Ok(self.fs.sync_dir(fs::parent(&self.file))?)
     }
@@ -33,6 +34,7 @@ impl JoinedMarker {
         if self.fs.exists(&self.file)? || self.fs.exists(&self.ready)? {
             return Ok(());
         }
+
         let text = with_checksum(format!("incarnation {}\n", self.incarnation));
         Ok(self.fs.write_atomically(&self.ready, &text)?)
     }
@@ -45,6 +47,7 @@ impl JoinedMarker {
         if !self.fs.exists(&self.file)? {
             return Ok(false);
         }
+
         let text = read_checked(&self.fs, &self.file)?;
         let incarnation = field(&text, "incarnation");
         if incarnation == Some(self.incarnation) {
@@ -52,7 +55,7 @@ impl JoinedMarker {
         } else {
             Err(LayoutError::Damaged {
                 file: self.file.clone(),
-                what: "it belongs to another incarnation",
+                problem: "it belongs to another incarnation",
             })
         }
     }

@@ -11,6 +11,7 @@ pub(super) fn run<T: Send>(
     if holdfast_core::runtime::simulated() {
         return work();
     }
+
     std::thread::scope(|scope| {
         let lowered = || {
             crate::storage::lower_thread_priority();

@@ -27,6 +27,7 @@ impl PeerSnapshot {
             StateStore::open(&dir.path().join("state"), StateStoreOptions::default()).unwrap();
         let model = MemoryStore::default();
         (0..30).for_each(|index| commit(&store, &model, index));
+
         let snapshots = Snapshots::open(StdFs, &dir.path().join("snapshots")).unwrap();
         let file = snapshots.build(&store).unwrap();
         Self { _dir: dir, file }
@@ -48,6 +49,7 @@ fn script(fs: &SimFs, other: &PeerSnapshot) -> Vec<u64> {
     let dir = tempfile::tempdir().unwrap();
     let store = StateStore::open(&dir.path().join("state"), StateStoreOptions::default()).unwrap();
     let model = MemoryStore::default();
+
     let mut published = Vec::new();
     let mut run = || -> Result<(), SnapshotError> {
         let snapshots = Snapshots::open(fs.clone(), Path::new(DIR))?;
@@ -56,6 +58,7 @@ fn script(fs: &SimFs, other: &PeerSnapshot) -> Vec<u64> {
             let before = model.records();
             (next..=last).for_each(|index| commit(&store, &model, index));
             next = last + 1;
+
             match snapshots.current().filter(|_| last == 19) {
                 Some(base) => {
                     let changes = difference(&before, &model);
@@ -64,6 +67,7 @@ fn script(fs: &SimFs, other: &PeerSnapshot) -> Vec<u64> {
                 None => snapshots.build(&store)?,
             };
             published.push(last);
+
             if last == 19 {
                 receive(&snapshots, &other.file)?;
                 published.push(29);
@@ -71,6 +75,7 @@ fn script(fs: &SimFs, other: &PeerSnapshot) -> Vec<u64> {
         }
         Ok(())
     };
+
     match run() {
         Ok(()) => assert_eq!(published, [9, 19, 29, 39]),
         Err(error) => assert!(matches!(error, SnapshotError::Io(_)), "{error}"),
@@ -78,31 +83,36 @@ fn script(fs: &SimFs, other: &PeerSnapshot) -> Vec<u64> {
     published
 }
 
-fn receive(to: &Snapshots, file: &SnapshotFile) -> Result<(), SnapshotError> {
-    let mut receiver = to.receiver(file.bytes(), StateStore::in_memory().into())?;
+fn receive(snapshots: &Snapshots, file: &SnapshotFile) -> Result<(), SnapshotError> {
+    let mut receiver = snapshots.receiver(file.bytes(), StateStore::in_memory().into())?;
+
     let mut offset = 0;
     while offset < file.bytes() {
         let chunk = file.read_chunk(offset, 20_000).unwrap();
         receiver.write_chunk(offset, &chunk)?;
         offset += chunk.len() as u64;
     }
+
     receiver.finish().map(drop)
 }
 
 /// Checks the invariants of the disk after a power cut, given the snapshots that had been
 /// published.
 fn check_invariants(fs: &SimFs, published: &[u64]) -> Result<(), String> {
-    let found = Snapshots::open(fs.clone(), Path::new(DIR)).map_err(|error| error.to_string())?;
-    for file in found.all() {
+    let snapshots =
+        Snapshots::open(fs.clone(), Path::new(DIR)).map_err(|error| error.to_string())?;
+    for file in snapshots.all() {
         file.verify().map_err(|error| format!("a published file is not whole: {error}"))?;
     }
-    let newest = found.current().and_then(|file| file.meta().last);
+
+    let newest = snapshots.current().and_then(|file| file.meta().last);
     if newest < published.last().and_then(|index| at(*index)) {
         return Err(format!("{newest:?} is the newest, and {published:?} were published"));
     }
+
     let names = fs.read_dir(Path::new(DIR)).unwrap();
     match names.iter().find(|name| name.ends_with(TEMPORARY_SUFFIX)) {
-        Some(left) => Err(format!("{left} is left")),
+        Some(leftover) => Err(format!("{leftover} is left")),
         None => Ok(()),
     }
 }
@@ -114,15 +124,17 @@ fn i5_published_snapshots_survive_a_power_cut_at_any_operation() {
     script(&whole, &other);
     let points = whole.operations();
     assert!(points > 20, "{points}");
+
     for point in sample(0..points) {
         let fs = disk();
         fs.power_cut_at(point);
         let published = script(&fs, &other);
+
         for survivors in
             [Survivors::None, Survivors::All, Survivors::Random(point), Survivors::Random(!point)]
         {
-            let held = check_invariants(&fs.crash(survivors), &published);
-            assert_eq!(held, Ok(()), "cut at operation {point} of {points}, {survivors:?}");
+            let result = check_invariants(&fs.crash(survivors), &published);
+            assert_eq!(result, Ok(()), "cut at operation {point} of {points}, {survivors:?}");
         }
     }
 }
@@ -133,6 +145,7 @@ fn i5_crash_check_detects_a_disk_that_ignores_fsync() {
     let fs = disk();
     fs.lying_sync(true);
     let published = script(&fs, &other);
+
     assert!(check_invariants(&fs.crash(Survivors::None), &published).is_err());
 }
 
@@ -141,6 +154,7 @@ fn i5_a_snapshot_whose_sync_or_write_fails_is_not_published() {
     let other = PeerSnapshot::new();
     let whole = disk();
     script(&whole, &other);
+
     for n in sample(1..whole.syncs()) {
         let fs = disk();
         fs.fail_sync(n);
@@ -149,6 +163,7 @@ fn i5_a_snapshot_whose_sync_or_write_fails_is_not_published() {
         assert_eq!(check_invariants(&fs.crash(Survivors::None), &published), Ok(()), "sync {n}");
         assert_eq!(check_invariants(&fs.restart(), &published), Ok(()), "sync {n}");
     }
+
     for n in sample(1..=whole.operations()) {
         let fs = disk();
         fs.fail_write(n);

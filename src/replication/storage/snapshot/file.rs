@@ -41,12 +41,14 @@ impl SnapshotFile {
         let file = fs.open(path, OpenMode::Read).map_err(SnapshotError::Io)?;
         let bytes = file.len().map_err(SnapshotError::Io)?;
         let state_meta = reader(&file, bytes, path)?.state_meta().clone();
+
         let mut trailer = [0; TRAILER_BYTES];
         file.read_at(&mut trailer, bytes - TRAILER_BYTES as u64).map_err(SnapshotError::Io)?;
         if format::trailer(state_meta.records, state_meta.sum) != trailer[..] {
-            let what = "it has no valid trailer: it is truncated or corrupt";
-            return Err(SnapshotError::damaged(path, what));
+            let problem = "it has no valid trailer: it is truncated or corrupt";
+            return Err(SnapshotError::damaged(path, problem));
         }
+
         let meta = SnapshotMeta {
             last: state_meta.position,
             version: state_meta.version,

@@ -89,13 +89,15 @@ pub(super) fn records(mut body: Bytes) -> Option<Vec<TableRecord>> {
     let mut records = Vec::new();
     while !body.is_empty() {
         let table = Table::from_tag(body.try_get_u8().ok()?)?;
-        let key = body.try_get_u32_le().ok()? as usize;
-        let value = body.try_get_u32_le().ok()? as usize;
-        if body.len() < key.checked_add(value)? {
+        let key_length = body.try_get_u32_le().ok()? as usize;
+        let value_length = body.try_get_u32_le().ok()? as usize;
+        if body.len() < key_length.checked_add(value_length)? {
             return None;
         }
-        let key = body.split_to(key);
-        records.push((table, (key, body.split_to(value))));
+
+        let key = body.split_to(key_length);
+        let value = body.split_to(value_length);
+        records.push((table, (key, value)));
     }
     Some(records)
 }

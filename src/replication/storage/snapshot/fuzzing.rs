@@ -18,29 +18,34 @@ const CHUNK_BYTES: usize = 300;
 /// one, contain the number of records that it declares, and be found again after a restart. A
 /// rejected snapshot must leave no files behind.
 pub(crate) fn is_accepted(bytes: &[u8]) -> bool {
-    let (fs, dir) = (SimFs::new(), Path::new("/snapshots"));
+    let fs = SimFs::new();
+    let dir = Path::new("/snapshots");
     let Ok(snapshots) = Snapshots::open(fs.clone(), dir) else { return false };
     let store = StateStore::in_memory().into();
     let Ok(mut receiver) = snapshots.receiver(bytes.len() as u64, store) else { return false };
+
     let mut offset = 0;
     for chunk in bytes.chunks(CHUNK_BYTES) {
         let written = receiver.write_chunk(offset, chunk);
         assert!(written.is_ok(), "{written:?}");
         offset = offset.saturating_add(chunk.len() as u64);
     }
+
     let Ok(file) = receiver.finish() else {
         let left = fs.read_dir(dir);
         assert!(left.is_ok_and(|left| left.is_empty()), "a refused snapshot left something");
         return false;
     };
+
     let records = file.reader().map(|mut reader| {
         let blocks = std::iter::from_fn(|| reader.next_records().ok()?);
         blocks.flatten().filter(|(table, _)| *table != Table::Meta).count()
     });
     assert_eq!(records.ok(), usize::try_from(file.meta().records).ok());
-    let again = Snapshots::open(fs.restart(), dir);
-    let found = again.ok().and_then(|again| again.current());
-    assert_eq!(found.map(|found| found.meta().clone()).as_ref(), Some(file.meta()));
+
+    let reopened = Snapshots::open(fs.restart(), dir);
+    let current = reopened.ok().and_then(|reopened| reopened.current());
+    assert_eq!(current.map(|current| current.meta().clone()).as_ref(), Some(file.meta()));
     true
 }
 
@@ -51,11 +56,18 @@ pub(crate) fn with_fixed_checksums(bytes: &[u8]) -> Vec<u8> {
 
 fn try_fix_checksums(bytes: &[u8]) -> Option<Vec<u8>> {
     let blocks_end = bytes.len().checked_sub(TRAILER_BYTES)?;
-    let state_meta = length(bytes, HEADER_BYTES.checked_sub(4)?)?;
+    let state_meta_length = length(bytes, HEADER_BYTES.checked_sub(4)?)?;
     let mut out = Vec::new();
-    let mut offset =
-        copy_with_checksum(bytes, 0, HEADER_BYTES.checked_add(state_meta)?, blocks_end, &mut out)?;
-    let (mut sum, mut count) = (Digest::ZERO, 0);
+    let mut offset = copy_with_checksum(
+        bytes,
+        0,
+        HEADER_BYTES.checked_add(state_meta_length)?,
+        blocks_end,
+        &mut out,
+    )?;
+
+    let mut sum = Digest::ZERO;
+    let mut count = 0;
     while offset < blocks_end {
         let end = length(bytes, offset.checked_add(1)?)?.checked_add(5)?;
         let body = bytes.get(offset.checked_add(5)?..offset.checked_add(end)?)?;
@@ -67,8 +79,10 @@ fn try_fix_checksums(bytes: &[u8]) -> Option<Vec<u8>> {
                 }
             }
         }
+
         offset = copy_with_checksum(bytes, offset, end, blocks_end, &mut out)?;
     }
+
     out.extend_from_slice(&format::trailer(count, sum));
     Some(out)
 }
@@ -84,14 +98,15 @@ fn copy_with_checksum(
 ) -> Option<usize> {
     let end = offset.checked_add(length)?;
     let next = end.checked_add(CHECKSUM_BYTES).filter(|next| *next <= limit)?;
+
     let body = bytes.get(offset..end)?;
     out.extend_from_slice(body);
     out.extend_from_slice(&crc32c::crc32c(body).to_le_bytes());
     Some(next)
 }
 
-fn length(bytes: &[u8], at: usize) -> Option<usize> {
-    let length = bytes.get(at..)?.first_chunk::<4>()?;
+fn length(bytes: &[u8], offset: usize) -> Option<usize> {
+    let length = bytes.get(offset..)?.first_chunk::<4>()?;
     usize::try_from(u32::from_le_bytes(*length)).ok()
 }
 
@@ -110,10 +125,13 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
             }
             bytes.extend_from_slice(&format::block(&body).unwrap());
         }
+
         bytes.extend_from_slice(&[0; TRAILER_BYTES]);
         with_fixed_checksums(&bytes)
     };
+
     let mut seeds = vec![("snapshot", "empty".to_owned(), file(&StateMeta::default(), &[]))];
+
     let mut state: Vec<(Table, &[u8], &[u8])> = vec![
         (Table::Devices, &[1; 16], b"a device"),
         (Table::Audit, &[0, 0, 0, 0, 0, 0, 0, 1], b"a record"),
@@ -123,12 +141,14 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     for (table, key, value) in &state {
         sum.add(Digest::of_record(*table, key, value));
     }
+
     let state_meta = StateMeta {
         position: Some(Position { term: 2, index: 9 }),
         sum,
         records: 3,
         ..StateMeta::default()
     };
+
     let encoded = state_meta.encode();
     let (table, key) = StateMeta::record_key();
     state.insert(0, (table, key, &encoded));

@@ -19,7 +19,7 @@ const DIGEST_MISMATCH: &str = "its records do not match its state metadata";
 /// A reader of a snapshot. It verifies the checksums and the order of the records. Their digest is
 /// computed once, by [`SnapshotReader::verify`] or by the state store that they are loaded into.
 pub(crate) struct SnapshotReader<'a> {
-    from: Box<dyn Read + 'a>,
+    input: Box<dyn Read + 'a>,
     /// The name of the snapshot in errors.
     path: PathBuf,
     size_bytes: u64,
@@ -27,20 +27,23 @@ pub(crate) struct SnapshotReader<'a> {
     /// The state metadata in the header.
     declared: StateMeta,
     /// The state metadata among the records that have been read.
-    found: StateMeta,
+    recorded: StateMeta,
     last_key: Option<(Table, Bytes)>,
 }
 
 impl<'a> SnapshotReader<'a> {
     /// Reads and verifies the header of a snapshot of `size_bytes`.
     pub(crate) fn new(
-        from: Box<dyn Read + 'a>,
+        input: Box<dyn Read + 'a>,
         size_bytes: u64,
         path: &Path,
     ) -> Result<Self, SnapshotError> {
-        let (path, declared, found) = (path.to_owned(), StateMeta::default(), StateMeta::default());
+        let path = path.to_owned();
+        let declared = StateMeta::default();
+        let recorded = StateMeta::default();
         let mut reader =
-            Self { from, path, size_bytes, offset: 0, declared, found, last_key: None };
+            Self { input, path, size_bytes, offset: 0, declared, recorded, last_key: None };
+
         reader.declared = reader.read_header()?;
         Ok(reader)
     }
@@ -56,14 +59,18 @@ impl<'a> SnapshotReader<'a> {
 
     /// Verifies the rest of the snapshot in full (I4, I5).
     pub(super) fn verify(mut self) -> Result<(), SnapshotError> {
-        let (mut sum, mut count) = (Digest::ZERO, 0);
+        let mut sum = Digest::ZERO;
+        let mut count = 0;
         while let Some(records) = self.next_records()? {
             let (block_sum, block_count) = Digest::recount(records);
             sum.add(block_sum);
             count += block_count;
         }
-        let is_complete = (sum, count) == (self.declared.sum, self.declared.records);
-        is_complete.then_some(()).ok_or_else(|| self.damaged(DIGEST_MISMATCH))
+
+        if (sum, count) != (self.declared.sum, self.declared.records) {
+            return Err(self.damaged(DIGEST_MISMATCH));
+        }
+        Ok(())
     }
 
     /// Verifies a file whose records were checked against their digest while they were written.
@@ -74,8 +81,11 @@ impl<'a> SnapshotReader<'a> {
         while let Some(body) = self.next_block()? {
             checksum = crc32c::crc32c_append(checksum, &body);
         }
-        let is_same = checksum == written;
-        is_same.then_some(()).ok_or_else(|| self.damaged("it is not the file that was written"))
+
+        if checksum != written {
+            return Err(self.damaged("it is not the file that was written"));
+        }
+        Ok(())
     }
 
     /// Stages the records in `store`, and verifies the snapshot in full while doing so. `observe`
@@ -94,6 +104,7 @@ impl<'a> SnapshotReader<'a> {
             }
             Ok(block.next())
         };
+
         match store.stage(std::iter::from_fn(|| next_record().transpose())) {
             Err(SnapshotError::StateStore(StateStoreError::Digest { .. })) => {
                 Err(self.damaged(DIGEST_MISMATCH))
@@ -105,13 +116,16 @@ impl<'a> SnapshotReader<'a> {
     /// Returns the records of the next block, or `None` after the trailer.
     pub(super) fn next_records(&mut self) -> Result<Option<Vec<TableRecord>>, SnapshotError> {
         let Some(body) = self.next_block()? else {
-            let differs = "the state metadata in its header differs from that in its records";
-            return (self.found == self.declared)
-                .then_some(None)
-                .ok_or_else(|| self.damaged(differs));
+            if self.recorded != self.declared {
+                let problem = "the state metadata in its header differs from that in its records";
+                return Err(self.damaged(problem));
+            }
+            return Ok(None);
         };
+
         let records = format::records(body);
         let records = records.ok_or_else(|| self.damaged("a block can't be decoded"))?;
+
         // The digest does not depend on the order, so it would not reveal exchanged blocks.
         let mut last = self.last_key.as_ref().map(|(table, key)| (*table, key));
         for (table, (key, value)) in &records {
@@ -119,9 +133,10 @@ impl<'a> SnapshotReader<'a> {
                 return Err(self.damaged("its records are out of order"));
             }
             if (*table, key.as_ref()) == StateMeta::record_key() {
-                self.found = self.decode_state_meta(value)?;
+                self.recorded = self.decode_state_meta(value)?;
             }
         }
+
         self.last_key = last.map(|(table, key)| (table, key.clone()));
         Ok(Some(records))
     }
@@ -130,17 +145,20 @@ impl<'a> SnapshotReader<'a> {
     pub(super) fn next_block(&mut self) -> Result<Option<Bytes>, SnapshotError> {
         if self.bytes_before_trailer() == 0 {
             let expected = format::trailer(self.declared.records, self.declared.sum);
-            let is_expected = self.read(&[], TRAILER_BYTES)? == expected;
-            return is_expected
-                .then_some(None)
-                .ok_or_else(|| self.damaged("its trailer is corrupt"));
+            if self.read(&[], TRAILER_BYTES)? != expected {
+                return Err(self.damaged("its trailer is corrupt"));
+            }
+            return Ok(None);
         }
+
         let start = self.read(&[], BLOCK_HEADER_BYTES)?;
         let mut fields = &start[..];
-        let (kind, length) = (fields.get_u8(), fields.get_u32_le() as usize);
+        let kind = fields.get_u8();
+        let length = fields.get_u32_le() as usize;
         if kind != format::BLOCK || length > MAX_BLOCK_BYTES {
             return Err(self.damaged("a block header is corrupt"));
         }
+
         self.read_body(&start, length, "a block is corrupt").map(Some)
     }
 
@@ -148,16 +166,19 @@ impl<'a> SnapshotReader<'a> {
         if self.bytes_before_trailer() < HEADER_BYTES as u64 {
             return Err(self.damaged("it is too short"));
         }
+
         let start = self.read(&[], HEADER_BYTES)?;
         let fields = start.strip_prefix(format::MAGIC);
         let mut fields = fields.ok_or_else(|| self.damaged("it is not a snapshot"))?;
         if fields.get_u32_le() != format::VERSION {
             return Err(self.damaged("its format version is unknown, or its header is corrupt"));
         }
+
         let length = fields.get_u32_le() as usize;
         if length > MAX_STATE_META_BYTES {
             return Err(self.damaged("the length of its state metadata is invalid"));
         }
+
         let encoded = self.read_body(&start, length, "its header is corrupt")?;
         self.decode_state_meta(&encoded)
     }
@@ -172,6 +193,7 @@ impl<'a> SnapshotReader<'a> {
         if (length + CHECKSUM_BYTES) as u64 > self.bytes_before_trailer() {
             return Err(self.damaged(damage));
         }
+
         let piece = format::strip_checksum(self.read(start, length + CHECKSUM_BYTES)?);
         Ok(piece.ok_or_else(|| self.damaged(damage))?.slice(start.len()..))
     }
@@ -179,7 +201,7 @@ impl<'a> SnapshotReader<'a> {
     /// Returns `start`, followed by the next `length` bytes.
     fn read(&mut self, start: &[u8], length: usize) -> Result<Bytes, SnapshotError> {
         let mut bytes = vec![0; start.len() + length];
-        Read::chain(start, &mut self.from).read_exact(&mut bytes).map_err(SnapshotError::Io)?;
+        Read::chain(start, &mut self.input).read_exact(&mut bytes).map_err(SnapshotError::Io)?;
         self.offset += length as u64;
         Ok(bytes.into())
     }
@@ -192,7 +214,7 @@ impl<'a> SnapshotReader<'a> {
         StateMeta::decode(encoded).map_err(|_| self.damaged("its state metadata can't be decoded"))
     }
 
-    fn damaged(&self, what: &'static str) -> SnapshotError {
-        SnapshotError::damaged(&self.path, what)
+    fn damaged(&self, problem: &'static str) -> SnapshotError {
+        SnapshotError::damaged(&self.path, problem)
     }
 }

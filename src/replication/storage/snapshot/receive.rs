@@ -1,7 +1,7 @@
 //! Receives a snapshot from another node, and loads it into a second state store while it arrives.
 //!
-//! The loader reads the growing file and not the chunks. A slow state store therefore neither delays
-//! the transfer nor makes chunks accumulate in memory.
+//! The loader reads the growing file and not the chunks. A slow state store therefore neither
+//! delays the transfer nor makes chunks accumulate in memory.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,6 +12,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::{
     IncomingPhase, IncomingProgress, SnapshotError, SnapshotFile, SnapshotReader, Snapshots,
+    StagedSnapshot,
 };
 use crate::storage::state_store::{StagedState, StateStore};
 
@@ -28,6 +29,7 @@ fn spawn<T: Send + 'static>(
     if holdfast_core::runtime::simulated() {
         return Ok(Box::new(work));
     }
+
     let thread = std::thread::Builder::new().name("snapshot".to_owned()).spawn(work);
     let thread = thread.map_err(|_| SnapshotError::Thread("can't be started"))?;
     Ok(Box::new(move || thread.join().map_err(|_| SnapshotError::Thread("panicked"))?))
@@ -62,6 +64,7 @@ impl io::Read for GrowingFileCursor {
             self.growing.changed.wait(&mut length);
         }
         drop(length);
+
         self.growing.file.read_at(buffer, self.offset)?;
         self.offset = end;
         Ok(buffer.len())
@@ -98,11 +101,13 @@ impl Snapshots {
         size_bytes: u64,
         store: Arc<StateStore>,
     ) -> Result<SnapshotReceiver, SnapshotError> {
-        let (snapshots, path) = (self.clone(), self.temporary_path("receive"));
+        let snapshots = self.clone();
+        let path = self.temporary_path("receive");
         let file = self.fs.open(&path, OpenMode::CreateNew).map_err(SnapshotError::Io)?;
         let growing =
             Arc::new(GrowingFile { file, length: Mutex::new(Some(0)), changed: Condvar::new() });
         let cursor = GrowingFileCursor { growing: Arc::clone(&growing), offset: 0 };
+
         let mut receiver = SnapshotReceiver {
             snapshots: self.clone(),
             path: path.clone(),
@@ -112,6 +117,7 @@ impl Snapshots {
             sync: None,
             loader: None,
         };
+
         receiver.loader = Some(spawn(move || {
             snapshots.stage(SnapshotReader::new(Box::new(cursor), size_bytes, &path)?, &store)
         })?);
@@ -128,6 +134,7 @@ impl SnapshotReceiver {
         if offset != self.offset {
             return Err(SnapshotError::OutOfOrder { expected: self.offset, got: offset });
         }
+
         self.growing.file.write_at(data, offset).map_err(SnapshotError::Io)?;
         self.offset += data.len() as u64;
         *self.snapshots.incoming.lock() = Some(IncomingProgress {
@@ -136,6 +143,7 @@ impl SnapshotReceiver {
             size_bytes: self.size_bytes,
         });
         self.growing.set_length(Some(self.offset));
+
         if offset / SYNC_BYTES != self.offset / SYNC_BYTES {
             self.wait_for_sync()?;
             let growing = Arc::clone(&self.growing);
@@ -157,13 +165,16 @@ impl SnapshotReceiver {
     pub fn finish(mut self) -> Result<SnapshotFile, SnapshotError> {
         self.wait_for_sync()?;
         self.growing.file.sync_all().map_err(SnapshotError::Io)?;
+
         let Some(join_loader) = self.loader.take_if(|_| self.offset == self.size_bytes) else {
             return Err(SnapshotError::damaged(&self.path, "it does not have the announced size"));
         };
         let staged = join_loader()?;
+
         let file = SnapshotFile::open(&self.snapshots.fs, &self.path)?;
         let file = self.snapshots.publish(&self.path, &file)?;
-        let _deleted_after_the_lock = self.snapshots.staged.lock().replace((file.clone(), staged));
+        let staged = StagedSnapshot { file: file.clone(), state: staged };
+        let _deleted_after_the_lock = self.snapshots.staged.lock().replace(staged);
         Ok(file)
     }
 }
@@ -174,6 +185,7 @@ impl Drop for SnapshotReceiver {
         if let Some(Err(error)) = self.loader.take().map(|join| join()) {
             tracing::debug!(?error, "stopped loading an unfinished snapshot");
         }
+
         if let Err(error) = self.wait_for_sync() {
             tracing::warn!(
                 ?error,
@@ -182,13 +194,18 @@ impl Drop for SnapshotReceiver {
             );
         }
         *self.snapshots.incoming.lock() = None;
+
         let fs = &self.snapshots.fs;
         // After the rename there is nothing to delete. A file that cannot be deleted now is deleted
         // at the next open.
         if fs.exists(&self.path).unwrap_or(false)
             && let Err(error) = fs.remove_file(&self.path)
         {
-            tracing::warn!(%error, event = "snapshot.receive_cleanup_failed", "an unfinished snapshot can't be removed now");
+            tracing::warn!(
+                %error,
+                event = "snapshot.receive_cleanup_failed",
+                "an unfinished snapshot can't be removed now"
+            );
         }
     }
 }

@@ -23,7 +23,8 @@ pub(super) fn commit(store: &StateStore, model: &MemoryStore, index: u64) {
 
 /// Returns the changes that lead from the records `before` to those of `model`.
 pub(super) fn difference(before: &[TableRecord], model: &MemoryStore) -> WriteSet {
-    let (after, mut changes) = (model.records(), WriteSet::default());
+    let after = model.records();
+    let mut changes = WriteSet::default();
     for (table, (key, _)) in before.iter().filter(|old| after.binary_search(old).is_err()) {
         changes.0.insert((*table, key.clone()), None);
     }
@@ -35,9 +36,11 @@ pub(super) fn difference(before: &[TableRecord], model: &MemoryStore) -> WriteSe
 
 fn commit_changes(store: &StateStore, model: &MemoryStore, index: u64, mut changes: WriteSet) {
     model.commit(changes.clone()).unwrap();
+
     let (sum, records) = Digest::recount(model.records());
     let position = Some(Position { term: 1, index });
     let state_meta = StateMeta { position, sum, records, ..StateMeta::default() };
+
     let (table, key) = StateMeta::record_key();
     changes.0.insert((table, key.into()), Some(state_meta.encode()));
     model.commit(changes.clone()).unwrap();
@@ -84,6 +87,7 @@ fn i5_installed_snapshot_equals_the_state_at_its_position() {
     let node = Node::new();
     let store = node.open(None, 9).unwrap();
     (0..10).for_each(|index| commit(&store, &node.model, index));
+
     let file = node.snapshots.build(&store).unwrap();
     assert_eq!(file.meta().last, at(9));
     assert_eq!(
@@ -101,19 +105,24 @@ fn i5_installed_snapshot_equals_the_state_at_its_position() {
         receiver.write_chunk(offset, &chunk).unwrap();
         offset += chunk.len() as u64;
     }
+
     let received = receiver.finish().unwrap();
     other.snapshots.install(&received, &target).unwrap();
+
     assert_eq!(records(&target), node.model.records());
     target.verify().unwrap();
+
     drop(target);
     assert_eq!(records(&other.open(Some(9), 9).unwrap()), node.model.records());
 }
 
 #[test]
 fn i5_received_state_is_invisible_until_it_is_installed_even_after_a_crash() {
-    let (leader, source) = (Node::new(), StateStore::in_memory());
+    let leader = Node::new();
+    let source = StateStore::in_memory();
     (0..10).for_each(|index| commit(&source, &leader.model, index));
     let bytes = std::fs::read(leader.snapshots.build(&source).unwrap().path()).unwrap();
+
     let node = Node::new();
     let store = Arc::new(node.open(None, 0).unwrap());
     let receive = |bytes: &[u8]| {
@@ -125,6 +134,7 @@ fn i5_received_state_is_invisible_until_it_is_installed_even_after_a_crash() {
         let entries = std::fs::read_dir(node.store()).unwrap();
         entries.filter(|entry| entry.as_ref().unwrap().path().is_dir()).count()
     };
+
     let mut damaged = bytes.clone();
     damaged[bytes.len() / 2] ^= 1;
     assert!(matches!(receive(&damaged), Err(SnapshotError::Damaged { .. })));
@@ -155,27 +165,32 @@ fn i5_received_state_is_invisible_until_it_is_installed_even_after_a_crash() {
 
 #[test]
 fn i5_snapshot_built_from_an_earlier_one_equals_the_state() {
-    let (node, store) = (Node::new(), StateStore::in_memory());
+    let node = Node::new();
+    let store = StateStore::in_memory();
     // Two values fill a block, so that changes fall on the boundaries and leave blocks untouched.
     let change = |index: u8, written: &[u8], deleted: &[u8]| {
         let key = |key: &u8| (Table::Keys, Bytes::from(vec![*key]));
         let value = Bytes::from(vec![index; format::BLOCK_BYTES / 2]);
-        let written = written.iter().map(|one| (key(one), Some(value.clone())));
-        let changes = written.chain(deleted.iter().map(|one| (key(one), None))).collect();
+        let written = written.iter().map(|byte| (key(byte), Some(value.clone())));
+        let changes = written.chain(deleted.iter().map(|byte| (key(byte), None))).collect();
         commit_changes(&store, &node.model, index.into(), WriteSet(changes));
     };
+
     change(0, &[10, 20, 30, 40, 50, 60, 70, 80], &[]);
     let mut base = node.snapshots.build(&store).unwrap();
     let steps: [(&[u8], &[u8]); 4] =
         [(&[40], &[]), (&[], &[50, 60]), (&[5, 41, 90, 91, 92], &[]), (&[30], &[5, 92])];
+
     for (index, (written, deleted)) in (1..).zip(steps) {
         let before = node.model.records();
         change(index, written, deleted);
+
         let build =
             |changes| node.snapshots.build_from(&store, base.reader().unwrap(), changes, &mut drop);
         let mut incomplete = difference(&before, &node.model);
         incomplete.0.pop_last();
         assert!(matches!(build(incomplete), Err(SnapshotError::Damaged { .. })));
+
         base = build(difference(&before, &node.model)).unwrap();
         let loaded = StateStore::in_memory();
         node.snapshots.install(&base, &loaded).unwrap();
@@ -191,6 +206,7 @@ fn i5_two_snapshots_are_kept_and_leftovers_are_removed() {
         commit(&store, &node.model, index);
         node.snapshots.build(&store).unwrap();
     }
+
     let dir = node.dir.path().join("snapshots");
     overwrite(&dir.join("build-7.partial"), b"half");
     let again = Snapshots::open(StdFs, &dir).unwrap();
@@ -205,12 +221,14 @@ fn i5_corrupt_or_truncated_snapshot_is_rejected() {
     let store = node.open(None, 0).unwrap();
     commit(&store, &node.model, 0);
     let intact = std::fs::read(node.snapshots.build(&store).unwrap().path()).unwrap();
+
     let refused = |bytes: &[u8]| {
         let store = StateStore::in_memory().into();
         let mut receiver = node.snapshots.receiver(bytes.len() as u64, store).unwrap();
         receiver.write_chunk(0, bytes).unwrap();
         receiver.finish().is_err()
     };
+
     for round in 0..40 {
         let mut flipped = intact.clone();
         let byte = round * 7919 % intact.len();
@@ -227,6 +245,7 @@ fn i4_deleted_state_store_is_rebuilt_from_snapshot_or_log() {
     for index in 0..6 {
         let purged = (index >= 3).then_some(2);
         let store = node.open(purged, index).unwrap();
+
         // Replay the log from the state store's applied position.
         let from = store.durable_position().unwrap().map_or(0, |position| position.index + 1);
         let model = MemoryStore::default();
@@ -235,6 +254,7 @@ fn i4_deleted_state_store_is_rebuilt_from_snapshot_or_log() {
             commit(if entry >= from { &store } else { &before }, &model, entry);
         });
         assert_eq!(records(&store), model.records(), "after {index}");
+
         if index == 2 {
             node.snapshots.build(&store).unwrap();
         }
@@ -243,6 +263,7 @@ fn i4_deleted_state_store_is_rebuilt_from_snapshot_or_log() {
         } else {
             store.flush().unwrap()
         }
+
         drop(store);
         std::fs::remove_dir_all(node.store()).unwrap();
     }
@@ -255,6 +276,7 @@ fn i7_state_store_ahead_of_the_log_reveals_lost_entries() {
     (0..5).for_each(|index| commit(&store, &node.model, index));
     store.close_clean().unwrap();
     drop(store);
+
     let error = node.open(None, 3).unwrap_err().to_string();
     assert!(error.contains("ends at index 3") && error.contains("up to 4"), "{error}");
 }
@@ -268,12 +290,14 @@ fn i4_recovery_falls_back_from_a_damaged_snapshot_to_an_older_one() {
         node.snapshots.build(&store).unwrap();
         commit(&store, &node.model, 1);
         let newest = node.snapshots.build(&store).unwrap();
+
         drop(store);
         std::fs::remove_dir_all(node.store()).unwrap();
         let mut bytes = std::fs::read(newest.path()).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         overwrite(newest.path(), &bytes);
+
         match node.open(Some(purged), 1) {
             Ok(store) => assert_eq!((store.durable_position().unwrap(), purged), (at(0), 0)),
             Err(error) => {
@@ -289,20 +313,24 @@ fn corrupt_published_snapshot_is_replaced_and_deleted() {
     let node = Node::new();
     let store = node.open(None, 9).unwrap();
     (0..10).for_each(|index| commit(&store, &node.model, index));
+
     // Nothing is applied between the two builds, so the new snapshot gets the same name.
     let corrupt = node.snapshots.build(&store).unwrap();
     flip_bit(corrupt.path());
     assert!(matches!(corrupt.verify(), Err(SnapshotError::Damaged { .. })));
+
     let new = node.snapshots.build(&store).unwrap();
     node.snapshots.discard(&corrupt);
     assert_eq!(node.snapshots.all().len(), 1);
     new.verify().unwrap();
     assert!(new.path().exists());
+
     // With an entry applied in between, the corrupt snapshot would be kept as the second newest.
     flip_bit(new.path());
     commit(&store, &node.model, 10);
     let newer = node.snapshots.build(&store).unwrap();
     assert_eq!(node.snapshots.all().len(), 2);
+
     node.snapshots.discard(&new);
     assert!(!new.path().exists());
     let left: Vec<_> = node.snapshots.all().iter().map(|file| file.meta().last).collect();
@@ -315,10 +343,13 @@ fn i5_file_that_reads_back_differently_is_rejected() {
     let node = Node::new();
     let store = node.open(None, 9).unwrap();
     (0..10).for_each(|index| commit(&store, &node.model, index));
-    let (fs, path) = (&node.snapshots.fs, node.snapshots.temporary_path("build"));
+
+    let fs = &node.snapshots.fs;
+    let path = node.snapshots.temporary_path("build");
     let written = write::write_frozen(fs, &path, store.freeze().unwrap(), &mut drop).unwrap();
     let read_back = || SnapshotFile::open(fs, &path)?.reader()?.verify_written(written);
     read_back().unwrap();
+
     // Every checksum in the file is valid, but its blocks occur twice.
     let intact = std::fs::read(&path).unwrap();
     let header = format::header(&StateMeta::load(&store).unwrap().encode()).unwrap().len();
@@ -326,6 +357,7 @@ fn i5_file_that_reads_back_differently_is_rejected() {
     let replace = |mut bytes: &[u8]| std::io::copy(&mut bytes, &mut std::fs::File::create(&path)?);
     replace(&doubled).unwrap();
     assert!(read_back().unwrap_err().to_string().contains("not the file that was written"));
+
     replace(&intact).unwrap();
     flip_bit(&path);
     assert!(matches!(read_back(), Err(SnapshotError::Damaged { .. })));
@@ -359,6 +391,7 @@ fn i4_state_store_is_discarded_after_too_many_recovery_attempts() {
     let node = killed_after_a_snapshot();
     let attempts_file = node.store().join("DOUBT");
     overwrite(&attempts_file, b"??");
+
     let store = node.open(None, 9).unwrap();
     assert_eq!(store.durable_position().unwrap(), at(5), "rebuilt from the snapshot");
     assert!(!attempts_file.exists());
@@ -369,6 +402,7 @@ fn i4_state_store_is_kept_after_one_interrupted_verification() {
     let node = killed_after_a_snapshot();
     let attempts_file = node.store().join("DOUBT");
     overwrite(&attempts_file, b"?");
+
     let store = node.open(None, 9).unwrap();
     assert_eq!(store.durable_position().unwrap(), at(9));
     assert!(!attempts_file.exists());
@@ -382,8 +416,10 @@ fn i4_state_store_that_cannot_be_rebuilt_gets_more_attempts() {
     }
     let attempts_file = node.store().join("DOUBT");
     overwrite(&attempts_file, b"??");
+
     let store = node.open(Some(3), 9).unwrap();
     assert_eq!(store.durable_position().unwrap(), at(9));
+
     drop(store);
     overwrite(&attempts_file, b"????????");
     assert!(matches!(node.open(Some(3), 9), Err(RecoveryError::Unrecoverable { .. })));
@@ -394,17 +430,20 @@ fn i4_state_store_of_a_newer_version_is_kept_for_a_newer_program() {
     let node = Node::new();
     let store = node.open(None, 1).unwrap();
     commit(&store, &node.model, 1);
+
     let next = StateVersion::NEWEST.next();
     let newer = StateMeta { version: next, ..StateMeta::load(&store).unwrap() };
     let (table, key) = StateMeta::record_key();
     store.commit(WriteSet([((table, key.into()), Some(newer.encode()))].into())).unwrap();
     store.close_clean().unwrap();
     drop(store);
+
     // Start more often than the limit on recovery attempts.
     for _ in 0..20 {
         let refused = node.open(Some(1), 1).unwrap_err();
         assert!(matches!(refused, RecoveryError::Newer(_)), "{refused}");
     }
+
     let options = StateStoreOptions { newest_version: next, ..StateStoreOptions::default() };
     let bounds = LogBounds { purged: at(1), last: at(1), committed: at(1) };
     let store = open_state_store(&node.store(), options, bounds, &node.snapshots).unwrap();
@@ -423,6 +462,7 @@ fn i4_large_state_store_is_verified_in_background_and_rebuilt_if_damaged() {
         let bounds = LogBounds { purged: None, last: at(9), committed: at(9) };
         open_state_store(&node.store(), options, bounds, &node.snapshots).unwrap()
     };
+
     // Add a record that the state metadata does not account for.
     let spoil = |store: StateStore| {
         store
@@ -430,10 +470,12 @@ fn i4_large_state_store_is_verified_in_background_and_rebuilt_if_damaged() {
             .unwrap();
         store.flush().unwrap();
     };
+
     let intact = open(records - 1);
     drop(intact.pause_writer());
     assert!(!node.store().join("DOUBT").exists());
     spoil(intact);
+
     let damaged = open(records - 1);
     drop(damaged.pause_writer());
     let error = damaged.get(Table::Grants, b"more").unwrap_err().to_string();
@@ -441,10 +483,12 @@ fn i4_large_state_store_is_verified_in_background_and_rebuilt_if_damaged() {
         error.contains("the state store is damaged: the records do not match the state metadata"),
         "{error}"
     );
+
     drop(damaged);
     let rebuilt = open(0);
     assert_eq!(rebuilt.durable_position().unwrap(), at(5));
     spoil(rebuilt);
+
     // A damaged state store within the size limit is never used.
     let records =
         StateMeta::load(&StateStore::open(&node.store(), StateStoreOptions::default()).unwrap())
@@ -455,9 +499,12 @@ fn i4_large_state_store_is_verified_in_background_and_rebuilt_if_damaged() {
 
 #[test]
 fn i5_exchanged_missing_or_altered_blocks_with_valid_checksums_are_rejected() {
-    let (node, store) = (Node::new(), StateStore::in_memory());
+    let node = Node::new();
+    let store = StateStore::in_memory();
     commit(&store, &node.model, 0);
-    let (meta, intact) = (StateMeta::load(&store).unwrap(), records(&store));
+    let meta = StateMeta::load(&store).unwrap();
+    let intact = records(&store);
+
     let outcomes = |records: &[TableRecord]| {
         let mut bytes = format::header(&meta.encode()).unwrap().to_vec();
         for record in records {
@@ -470,7 +517,9 @@ fn i5_exchanged_missing_or_altered_blocks_with_valid_checksums_are_rejected() {
         let reader = || SnapshotReader::new(Box::new(&bytes[..]), size, Path::new("x")).unwrap();
         [reader().verify(), reader().stage_in(&store, &mut |_, _| {}).map(drop)]
     };
+
     assert!(outcomes(&intact).iter().all(Result::is_ok));
+
     let damages: [fn(&mut Vec<TableRecord>); 5] = [
         |records| records.swap(3, 4),
         |records| drop(records.remove(0)),
@@ -493,11 +542,13 @@ fn failed_sync_during_a_transfer_is_reported() {
     let fs = holdfast_core::fs::sim::SimFs::new();
     let snapshots = Snapshots::open(fs.clone(), Path::new("/snapshots")).unwrap();
     let chunk = vec![0; receive::SYNC_BYTES.try_into().unwrap()];
+
     for is_last_chunk in [false, true] {
         let store = StateStore::in_memory().into();
         let mut receiver = snapshots.receiver(2 * receive::SYNC_BYTES, store).unwrap();
         fs.fail_sync(1);
         receiver.write_chunk(0, &chunk).unwrap();
+
         let next = match is_last_chunk {
             true => receiver.finish().map(drop),
             false => receiver.write_chunk(receive::SYNC_BYTES, &chunk),
@@ -508,29 +559,35 @@ fn failed_sync_during_a_transfer_is_reported() {
 
 #[test]
 fn loading_starts_before_the_last_chunk_and_a_transfer_of_another_size_leaves_nothing() {
-    let (leader, source) = (Node::new(), StateStore::in_memory());
+    let leader = Node::new();
+    let source = StateStore::in_memory();
     (0..10).for_each(|index| commit(&source, &leader.model, index));
     let bytes = std::fs::read(leader.snapshots.build(&source).unwrap().path()).unwrap();
+
     let node = Node::new();
     let store = Arc::new(node.open(None, 0).unwrap());
     let entries = |dir: &Path| std::fs::read_dir(dir).unwrap().count();
     let before = entries(&node.store());
     let (last, first) = bytes.split_last().unwrap();
+
     for rest in [None, Some(vec![]), Some(vec![*last, 0])] {
         let mut receiver = node.snapshots.receiver(bytes.len() as u64, store.clone()).unwrap();
         receiver.write_chunk(0, first).unwrap();
+
         let started = std::time::Instant::now();
         while entries(&node.store()) == before {
             assert!(started.elapsed().as_secs() < 60, "no second state store was created");
             std::thread::yield_now();
         }
         assert_eq!(node.snapshots.incoming().unwrap().phase, IncomingPhase::Receiving);
+
         if let Some(rest) = rest {
             receiver.write_chunk(first.len() as u64, &rest).unwrap();
             assert!(matches!(receiver.finish(), Err(SnapshotError::Damaged { .. })));
         } else {
             drop(receiver);
         }
+
         assert_eq!((entries(&node.store()), entries(&node.snapshots.dir)), (before, 0));
         assert_eq!(node.snapshots.incoming(), None);
     }

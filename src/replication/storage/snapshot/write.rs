@@ -51,16 +51,20 @@ impl SnapshotWriter {
 
     /// Like [`Self::copy_block`], but applies `changes` to the records and to the digest.
     fn change_block(&mut self, body: Bytes, changes: WriteSet) -> Result<(), SnapshotError> {
-        let old = format::records(body).unwrap_or_default();
-        let (sum, records) = Digest::recount(old.clone());
+        let old_records = format::records(body).unwrap_or_default();
+        let (sum, records) = Digest::recount(old_records.clone());
         self.sum.remove(sum);
         self.records = self.records.saturating_sub(records);
-        let mut all: BTreeMap<_, _> =
-            old.into_iter().map(|(table, (key, value))| ((table, key), Some(value))).collect();
-        all.extend(changes.0);
-        let mut new =
-            all.into_iter().filter_map(|((table, key), value)| Some(Ok((table, (key, value?)))));
-        while let Some(body) = next_block(&mut new)? {
+
+        let mut merged: BTreeMap<_, _> = old_records
+            .into_iter()
+            .map(|(table, (key, value))| ((table, key), Some(value)))
+            .collect();
+        merged.extend(changes.0);
+
+        let mut new_records =
+            merged.into_iter().filter_map(|((table, key), value)| Some(Ok((table, (key, value?)))));
+        while let Some(body) = next_block(&mut new_records)? {
             self.put_block(body)?;
         }
         Ok(())
@@ -70,6 +74,7 @@ impl SnapshotWriter {
     /// their encoding.
     fn put_block(&mut self, body: Bytes) -> Result<(), SnapshotError> {
         self.copy_block(&body)?;
+
         let (sum, records) = Digest::recount(format::records(body).unwrap_or_default());
         self.sum.add(sum);
         self.records += records;
@@ -87,6 +92,7 @@ impl SnapshotWriter {
     fn write_throttled(&mut self) -> Result<(), SnapshotError> {
         let before = self.offset;
         self.write()?;
+
         let started = Instant::now();
         if before / SYNC_BYTES != self.offset / SYNC_BYTES {
             self.file.sync_data().map_err(SnapshotError::Io)?;
@@ -98,6 +104,7 @@ impl SnapshotWriter {
     fn finish(mut self) -> Result<(), SnapshotError> {
         self.buffer.extend_from_slice(&format::trailer(self.records, self.sum));
         self.write()?;
+
         if bug_injection::is(InjectedBug::PurgeBeforeSnapshot) {
             return Ok(());
         }
@@ -107,9 +114,9 @@ impl SnapshotWriter {
 
 /// Sleeps to leave the disk to the WAL for as long as the snapshot has just occupied it.
 #[allow(clippy::disallowed_methods, reason = "the sleep only throttles the work")]
-fn pause(time: Duration) {
+fn pause(duration: Duration) {
     if !holdfast_core::runtime::simulated() {
-        std::thread::sleep(time);
+        std::thread::sleep(duration);
     }
 }
 
@@ -123,16 +130,19 @@ pub(super) fn write_frozen(
 ) -> Result<u32, SnapshotError> {
     let state_meta = frozen.state_meta().cloned().unwrap_or_default();
     let mut out = SnapshotWriter::create(fs, path, &state_meta)?;
+
     let batches = std::iter::from_fn(|| {
         let blocks = std::iter::from_fn(|| next_block(&mut frozen).transpose());
         let batch = blocks.take(BLOCKS_PER_WRITE).collect::<Result<Vec<_>, _>>();
         Some(batch).filter(|batch| !batch.as_ref().is_ok_and(Vec::is_empty))
     });
+
     pipeline::run(batches, |batch| {
         batch.into_iter().try_for_each(|body| out.put_block(body))?;
         progress(SnapshotProgress { done_records: out.records, total_records: state_meta.records });
         out.write_throttled()
     })?;
+
     check_state_meta(path, &state_meta, out.sum, out.records)?;
     let checksum = out.checksum;
     out.finish().map(|()| checksum)
@@ -149,11 +159,15 @@ pub(super) fn write_changed(
     progress: &mut (dyn FnMut(SnapshotProgress) + Send),
 ) -> Result<u32, SnapshotError> {
     let mut out = SnapshotWriter::create(fs, path, state_meta)?;
-    (out.sum, out.records) = (base.state_meta().sum, base.state_meta().records);
-    let (mut done_records, total_records) = (0_u64, out.records);
+    out.sum = base.state_meta().sum;
+    out.records = base.state_meta().records;
+
+    let mut done_records = 0_u64;
+    let total_records = out.records;
     pipeline::run(std::iter::from_fn(|| base.next_block().transpose()), |body: Bytes| {
         let mut records = format::records(body.clone()).unwrap_or_default();
         done_records = total_records.min(done_records + records.len() as u64);
+
         let last = records.pop().map(|(table, (key, _))| (table, key));
         let mut due = WriteSet::default();
         while let Some(first) = changes.0.first_entry()
@@ -161,13 +175,17 @@ pub(super) fn write_changed(
         {
             due.0.extend([first.remove_entry()]);
         }
-        match due.0.is_empty() {
-            true => out.copy_block(&body)?,
-            false => out.change_block(body, due)?,
+
+        if due.0.is_empty() {
+            out.copy_block(&body)?;
+        } else {
+            out.change_block(body, due)?;
         }
+
         progress(SnapshotProgress { done_records, total_records });
         out.write()
     })?;
+
     out.change_block(Bytes::new(), changes)?;
     check_state_meta(path, state_meta, out.sum, out.records)?;
     let checksum = out.checksum;
@@ -186,6 +204,7 @@ fn next_block(
         if bug_injection::is(InjectedBug::SnapshotLacksTable) && *table == Table::Grants {
             continue;
         }
+
         if body.len() + key.len() + value.len() > format::MAX_BLOCK_BYTES - 1024 {
             return Err(SnapshotError::TooLarge);
         }
@@ -204,6 +223,7 @@ fn check_state_meta(
     if (state_meta.sum, state_meta.records) == (sum, records) {
         return Ok(());
     }
+
     Err(SnapshotError::damaged(
         path,
         "the records of the state store do not match its state metadata",

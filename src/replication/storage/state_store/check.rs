@@ -46,19 +46,24 @@ impl StateStore {
         &self,
         dir: &Path,
     ) -> Result<(), StateStoreError> {
-        let (inner, dir) = (Arc::clone(&self.inner), dir.to_owned());
+        let inner = Arc::clone(&self.inner);
+        let dir = dir.to_owned();
         let failed = StateStoreError::io("start the check of", &dir);
         self.mark_unverified(&dir)?;
-        let (held, is_held) = mpsc::channel::<()>();
+
+        let (lock_signal, lock_taken) = mpsc::channel::<()>();
         let check = move || {
             let _writer_lock = inner.drain.lock();
-            drop(held);
+            drop(lock_signal);
             lower_thread_priority();
-            let (begun, checked) = (Instant::now(), Arc::clone(&inner));
+
+            let begun = Instant::now();
+            let checked = Arc::clone(&inner);
             let verdict = run_with_watchdog(STALL_TIMEOUT, move |progress| {
                 catch_engine_panic(|| checked.verify(progress)).ok()
             });
-            let (give_up, why): (fn(&Path), _) = match verdict {
+
+            let (give_up, problem): (fn(&Path), _) = match verdict {
                 Ok(Some(Some(Ok(())))) => return inner.mark_verified(&dir, begun),
                 Ok(Some(Some(Err(StateStoreError::Store(StoreError::Closed))))) => {
                     return StoreDir::cancel_recovery_attempt(&dir);
@@ -74,12 +79,14 @@ impl StateStore {
                 Ok(None) => (StoreDir::mark_hung, "makes its engine hang".to_owned()),
                 Err(error) => (StoreDir::mark_hung, format!("can't be checked: {error}")),
             };
+
             give_up(&dir);
-            inner.poison(&StoreError::Engine(format!("the state store {why}")));
+            inner.poison(&StoreError::Engine(format!("the state store {problem}")));
         };
+
         std::thread::Builder::new().name("state-check".to_owned()).spawn(check).map_err(failed)?;
         // Nothing is ever sent: the iteration ends once the thread holds the lock.
-        is_held.iter().for_each(drop);
+        lock_taken.iter().for_each(drop);
         Ok(())
     }
 
@@ -89,6 +96,7 @@ impl StateStore {
         let sums = SectionChecksums::load(Inner::opened(slot.as_deref())?)?;
         let unverified = Arc::clone(&self.inner.unverified);
         unverified.store(true, Ordering::Release);
+
         *slot = slot.take().map(|engine| {
             Box::new(UnverifiedEngine::new(engine, sums, unverified, dir.to_owned())) as _
         });
@@ -108,7 +116,11 @@ impl Inner {
         self.unverified.store(false, Ordering::Release);
         tracing::info!(seconds = begun.elapsed().as_secs_f32(), "the state store is intact");
         if let Err(error) = StoreDir::reset_recovery_attempts(dir) {
-            tracing::warn!(%error, event = "state_store.attempts_reset_failed", "failed to reset the state store's count of recovery attempts");
+            tracing::warn!(
+                %error,
+                event = "state_store.attempts_reset_failed",
+                "failed to reset the state store's count of recovery attempts"
+            );
         }
     }
 
@@ -116,12 +128,16 @@ impl Inner {
         progress.tick();
         let slot = self.engine.read();
         let engine = Self::opened(slot.as_deref())?;
-        let (mut sum, mut records, mut sums) = (Digest::ZERO, 0, SectionChecksums::default());
+
+        let mut sum = Digest::ZERO;
+        let mut records = 0;
+        let mut sums = SectionChecksums::default();
         engine.visit(&[], Some(&TABLES_END), &mut |pairs| {
             progress.tick();
             if self.control.lock().closed {
                 return Err(StoreError::Closed);
             }
+
             for (key, stored) in pairs {
                 sums.change(key, None, Some(stored));
                 for (table, (key, value)) in unpack(key.clone(), stored)? {
@@ -131,11 +147,13 @@ impl Inner {
             }
             Ok(())
         })?;
+
         let state_meta = read_state_meta(engine)?.unwrap_or_default();
         check_digest(state_meta.sum, state_meta.records, sum, records)?;
-        (sums == SectionChecksums::load(engine)?)
-            .then_some(())
-            .ok_or(StateStoreError::SectionChecksums)
+        if sums != SectionChecksums::load(engine)? {
+            return Err(StateStoreError::SectionChecksums);
+        }
+        Ok(())
     }
 }
 
@@ -149,6 +167,7 @@ pub(super) fn check_digest(
     if (expected, expected_records) == (found, found_records) {
         return Ok(());
     }
+
     Err(StateStoreError::Digest {
         found_records,
         found_digest: hex::encode(found.to_bytes()),

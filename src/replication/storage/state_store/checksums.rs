@@ -22,7 +22,12 @@ const SEQUENTIAL_BITS: u32 = 16;
 /// A section: the records of a table whose keys start with the same byte or, in a sequential table,
 /// a range of adjacent records. Sections sort like their keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Section(u8, u64);
+pub(super) struct Section {
+    /// The tag of the section's table.
+    tag: u8,
+    /// The first byte of the keys or, in a sequential table, the number of the range.
+    number: u64,
+}
 
 fn is_sequential(tag: u8) -> bool {
     Table::from_tag(tag).is_some_and(Table::is_sequential)
@@ -32,22 +37,25 @@ impl Section {
     /// Returns the section of an engine key of any length.
     pub(super) fn of(key: &[u8]) -> Self {
         let (tag, rest) = key.split_first().unwrap_or((&0, &[]));
-        let number = match is_sequential(*tag) {
-            true => pack::sequence_at_or_after(rest).unwrap_or(u64::MAX) >> SEQUENTIAL_BITS,
-            false => rest.first().copied().unwrap_or_default().into(),
+        let number = if is_sequential(*tag) {
+            pack::sequence_at_or_after(rest).unwrap_or(u64::MAX) >> SEQUENTIAL_BITS
+        } else {
+            rest.first().copied().unwrap_or_default().into()
         };
-        Self(*tag, number)
+        Self { tag: *tag, number }
     }
 
     /// Returns the section's smallest engine key, and the smallest key after the section.
     pub(super) fn bounds(self) -> (Vec<u8>, Option<Bytes>) {
-        let Self(tag, number) = self;
+        let Self { tag, number } = self;
         let [_, _, sequential @ ..] = number.to_be_bytes();
         let [.., first] = sequential;
         let prefix =
             if is_sequential(tag) { [&[tag], &sequential[..]].concat() } else { vec![tag, first] };
+
         let end = successor(&prefix);
-        (if number == 0 { vec![tag] } else { prefix }, end)
+        let start = if number == 0 { vec![tag] } else { prefix };
+        (start, end)
     }
 }
 
@@ -63,13 +71,18 @@ pub(super) struct SectionChecksum {
 impl SectionChecksum {
     /// Updates the checksums for a change of the value stored under an engine key.
     pub(super) fn change(&mut self, key: &[u8], old: Option<&Bytes>, new: Option<&Bytes>) {
-        let of = |stored: Option<&Bytes>| {
+        let contribution = |stored: Option<&Bytes>| {
             let checksum = stored.and_then(|stored| stored.first_chunk());
-            checksum.map_or((0, 0), |sum| (crc32c::crc32c(key), u32::from_le_bytes(*sum)))
+            checksum.map_or_else(Self::default, |sum| Self {
+                keys: crc32c::crc32c(key),
+                values: u32::from_le_bytes(*sum),
+            })
         };
-        let (old, new) = (of(old), of(new));
-        self.keys = self.keys.wrapping_sub(old.0).wrapping_add(new.0);
-        self.values = self.values.wrapping_sub(old.1).wrapping_add(new.1);
+        let old = contribution(old);
+        let new = contribution(new);
+
+        self.keys = self.keys.wrapping_sub(old.keys).wrapping_add(new.keys);
+        self.values = self.values.wrapping_sub(old.values).wrapping_add(new.values);
     }
 }
 
@@ -90,7 +103,8 @@ impl SectionChecksums {
     pub(super) fn decode(mut bytes: Bytes) -> Option<Self> {
         let mut sums = Self::default();
         while !bytes.is_empty() {
-            let section = Section(bytes.try_get_u8().ok()?, bytes.try_get_u64().ok()?);
+            let section =
+                Section { tag: bytes.try_get_u8().ok()?, number: bytes.try_get_u64().ok()? };
             let sum = SectionChecksum {
                 keys: bytes.try_get_u32().ok()?,
                 values: bytes.try_get_u32().ok()?,
@@ -105,6 +119,7 @@ impl SectionChecksums {
         let section = Section::of(key);
         let sum = self.0.entry(section).or_default();
         sum.change(key, old, new);
+
         if *sum == SectionChecksum::default() {
             self.0.remove(&section);
         }
@@ -113,7 +128,7 @@ impl SectionChecksums {
     /// Returns the engine write that stores the checksums.
     pub(super) fn write(&self) -> EngineWrite {
         let mut bytes = Vec::new();
-        for (Section(tag, number), sum) in &self.0 {
+        for (Section { tag, number }, sum) in &self.0 {
             bytes.put_u8(*tag);
             bytes.put_u64(*number);
             bytes.put_u32(sum.keys);

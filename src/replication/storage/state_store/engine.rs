@@ -117,6 +117,7 @@ impl Engine for MemoryEngine {
         if end.is_some_and(|end| end <= from) {
             return Ok(Vec::new());
         }
+
         let records = self.0.read();
         let end = end.map_or(Bound::Unbounded, Bound::Excluded);
         let range = records.range::<[u8], _>((Bound::Included(from), end)).take(limit);
@@ -146,8 +147,8 @@ impl Engine for MemoryEngine {
 /// Returns the smallest key greater than every key that starts with `prefix`, or `None` if there is
 /// no such key.
 pub(super) fn successor(prefix: &[u8]) -> Option<Bytes> {
-    let (at, last) = prefix.iter().enumerate().rfind(|(_, byte)| **byte < u8::MAX)?;
-    let mut end = prefix.get(..at)?.to_vec();
+    let (index, last) = prefix.iter().enumerate().rfind(|(_, byte)| **byte < u8::MAX)?;
+    let mut end = prefix.get(..index)?.to_vec();
     end.push(last.wrapping_add(1));
     Some(end.into())
 }

@@ -15,10 +15,10 @@ pub enum StateStoreError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// An operation on one of the state store's files failed.
-    #[error("can't {what} {path}")]
+    #[error("can't {operation} {path}")]
     Io {
         /// The file operation that failed, as a verb phrase for the error message.
-        what: &'static str,
+        operation: &'static str,
         path: PathBuf,
         #[source]
         source: io::Error,
@@ -38,8 +38,8 @@ pub enum StateStoreError {
     SectionChecksums,
     /// The records do not match the state metadata (I4).
     #[error(
-        "the records do not match the state metadata: found {found_records} with digest {found_digest}, expected \
-         {expected_records} with digest {expected_digest}"
+        "the records do not match the state metadata: found {found_records} with digest \
+         {found_digest}, expected {expected_records} with digest {expected_digest}"
     )]
     Digest {
         /// Number of records actually found in the state store.
@@ -54,9 +54,12 @@ pub enum StateStoreError {
 }
 
 impl StateStoreError {
-    pub(super) fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
+    pub(super) fn io(
+        operation: &'static str,
+        path: &Path,
+    ) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
-        move |source| Self::Io { what, path, source }
+        move |source| Self::Io { operation, path, source }
     }
 }
 

@@ -31,11 +31,12 @@ impl ChangeFeed {
 
     pub(super) fn record_commit(&self, changes: &WriteSet) {
         let Some(pending) = &mut *self.0.lock() else { return };
-        let followed = changes.0.iter().filter(|((table, _), _)| TRACKED_TABLES.contains(table));
+
+        let tracked = changes.0.iter().filter(|((table, _), _)| TRACKED_TABLES.contains(table));
         let record = |((table, key), value): (&(Table, Bytes), &Option<Bytes>)| {
             (*table, key.clone(), value.clone())
         };
-        pending.records.extend(followed.map(record));
+        pending.records.extend(tracked.map(record));
     }
 
     pub(super) fn record_replacement(&self) {

@@ -25,8 +25,8 @@ use super::partitions::{BULK_READ_PAIRS, bulk_read_prefix};
 use super::record::{TABLES_END, split_key, verify_checksum};
 use super::{STATE_META_KEY, TableRecord};
 
-/// Number of key-value pairs that an export reads from the engine at a time, unless it reads a whole
-/// partition.
+/// Number of key-value pairs that an export reads from the engine at a time, unless it reads a
+/// whole partition.
 const PAGE_PAIRS: usize = 128;
 /// Maximum memory, in bytes, for the old values that are saved for one export (its undo map).
 /// Beyond this, the export is abandoned.
@@ -69,11 +69,10 @@ impl ExportState {
         if self.first_new.is_empty() {
             return Ok(false);
         }
+
         let Some(first) = self.first_new.get(&Section::of(key)) else { return Ok(false) };
-        Ok(engine
-            .insertion_order(key)?
-            .and_then(|at| at.number)
-            .is_none_or(|number| number >= *first))
+        let number = engine.insertion_order(key)?.and_then(|order| order.number);
+        Ok(number.is_none_or(|number| number >= *first))
     }
 }
 
@@ -101,6 +100,7 @@ impl Export {
         if epoch <= self.epoch {
             return Ok(());
         }
+
         let mut state = self.state.lock();
         for (key, _) in writes {
             let passed = state.cursor.as_ref().is_none_or(|cursor| key < cursor);
@@ -108,12 +108,14 @@ impl Export {
             if passed || is_past_end || state.abandoned.is_some() || state.undo.contains_key(key) {
                 continue;
             }
+
             if let Some(order) = engine.insertion_order(key)? {
                 state.first_new.entry(Section::of(key)).or_insert(order.next);
             }
             if state.is_new(engine, key)? {
                 continue;
             }
+
             let old = engine.get(key)?;
             state.undo_bytes += key.len() + old.as_ref().map_or(0, Bytes::len) + UNDO_OVERHEAD;
             state.undo.insert(key.clone(), old);
@@ -131,10 +133,10 @@ impl Export {
     }
 
     /// Aborts the export because its source is going away.
-    pub(super) fn abandon(&self, why: &'static str) {
+    pub(super) fn abandon(&self, reason: &'static str) {
         let mut state = self.state.lock();
         state.undo.clear();
-        state.abandoned = Some(why);
+        state.abandoned = Some(reason);
     }
 
     /// Returns the next page of engine pairs as they were when the export began, or `None` after
@@ -143,6 +145,7 @@ impl Export {
         let Some(cursor) = self.state.lock().cursor.clone() else { return Ok(None) };
         let partition = bulk_read_prefix(&cursor);
         let end = partition.and_then(|prefix| successor(&prefix));
+
         // Callers choose key ids and user names, so one partition can have most of a table.
         let is_bulk = partition.is_some()
             && engine
@@ -150,6 +153,7 @@ impl Export {
                 .is_none_or(|order| order.next as usize <= BULK_READ_PAIRS);
         let limit = if is_bulk { BULK_READ_PAIRS } else { PAGE_PAIRS };
         let read = engine.range(&cursor, Some(end.as_deref().unwrap_or(&self.end)), limit)?;
+
         let (last, cursor) = match read.last().filter(|_| read.len() == limit) {
             Some((last, _)) => (Some(last.clone()), Some([last, &[0][..]].concat().into())),
             None => {
@@ -158,16 +162,19 @@ impl Export {
                 (cursor.as_ref().and(partition).map(|prefix| highest(prefix).into()), cursor)
             }
         };
+
         let mut state = self.state.lock();
-        if let Some(why) = state.abandoned {
-            return Err(StoreError::Abandoned(why));
+        if let Some(reason) = state.abandoned {
+            return Err(StoreError::Abandoned(reason));
         }
+
         let mut pairs = Vec::with_capacity(read.len());
         for (key, stored) in read {
             if !state.is_new(engine, &key)? {
                 pairs.push((key, stored));
             }
         }
+
         let rest = match &cursor {
             Some(cursor) => state.undo.split_off(cursor),
             None => BTreeMap::new(),
@@ -179,6 +186,7 @@ impl Export {
                 .undo_bytes
                 .saturating_sub(key.len() + old.as_ref().map_or(0, Bytes::len) + UNDO_OVERHEAD);
         }
+
         Ok(Some(Page { pairs: with_changes(pairs, undo), last }))
     }
 }
@@ -191,10 +199,11 @@ fn with_changes<K: Ord>(
     if changes.is_empty() {
         return pairs;
     }
+
     let unchanged = pairs.into_iter().filter(|(key, _)| !changes.contains_key(key));
     let mut pairs: Vec<_> = unchanged.collect();
     pairs.extend(changes.into_iter().filter_map(|(key, value)| Some((key, value?))));
-    pairs.sort_by(|(one, _), (other, _)| one.cmp(other));
+    pairs.sort_by(|(left, _), (right, _)| left.cmp(right));
     pairs
 }
 
@@ -226,7 +235,8 @@ impl FrozenState {
     pub(super) fn new(
         inner: Arc<Inner>,
         overlays: Vec<Arc<Overlay>>,
-        (export, (from, last)): (Arc<Export>, TableRange),
+        export: Arc<Export>,
+        (from, last): TableRange,
     ) -> Result<Self, StoreError> {
         let mut frozen = Self {
             inner,
@@ -238,6 +248,7 @@ impl FrozenState {
             passed: Bound::Excluded((from, Bytes::new())),
             ended: false,
         };
+
         // `Table::Meta` sorts first, so the state metadata is among the first records read.
         while frozen.ready.iter().all(|(table, _)| *table == Table::Meta) && frozen.fill()? {}
         let mut meta = frozen.ready.iter().take_while(|(table, _)| *table == Table::Meta);
@@ -262,17 +273,21 @@ impl FrozenState {
         };
         let Some(page) = page else { return Ok(false) };
         let upto = page.last.as_ref().map(last_record).transpose()?;
-        let (mut records, mut changed) = (Vec::with_capacity(page.pairs.len()), BTreeMap::new());
+
+        let mut records = Vec::with_capacity(page.pairs.len());
+        let mut changed = BTreeMap::new();
         for (key, stored) in page.pairs {
             records
                 .extend(unpack(key, &stored)?.map(|(table, (key, value))| ((table, key), value)));
         }
+
         for overlay in &self.overlays {
             let within = |table: Table| self.last.is_none_or(|last| table <= last);
             for (table, changes) in overlay.tables().iter().filter(|(table, _)| within(**table)) {
                 self.overlay_table(*table, changes, upto.as_ref(), &mut changed);
             }
         }
+
         let records = with_changes(records, changed);
         self.ready.extend(records.into_iter().map(|((table, key), value)| (table, (key, value))));
         if let Some(upto) = upto {
@@ -281,25 +296,26 @@ impl FrozenState {
         Ok(true)
     }
 
-    /// Adds to `found` the changes that lie between the last passed key and `upto`.
+    /// Adds to `changed` the changes that lie between the last passed key and `upto`.
     fn overlay_table(
         &self,
         table: Table,
         changes: &Changes,
         upto: Option<&(Table, Bytes)>,
-        found: &mut BTreeMap<(Table, Bytes), Option<Bytes>>,
+        changed: &mut BTreeMap<(Table, Bytes), Option<Bytes>>,
     ) {
         let from = match &self.passed {
             Bound::Excluded((passed, _)) if *passed > table => return,
             Bound::Excluded((passed, key)) if *passed == table => Bound::Excluded(key.as_ref()),
             _ => Bound::Unbounded,
         };
+
         let range = changes.range::<[u8], _>((from, Bound::Unbounded));
         for (key, value) in range {
             if upto.is_some_and(|(last, last_key)| (table, key) > (*last, last_key)) {
                 break;
             }
-            found.insert((table, key.clone()), value.clone());
+            changed.insert((table, key.clone()), value.clone());
         }
     }
 }
@@ -337,6 +353,7 @@ pub(super) fn unpack(
 ) -> Result<impl Iterator<Item = TableRecord> + use<>, StoreError> {
     let payload = verify_checksum(&key, stored)?;
     let (table, rest) = split_key(key)?;
+
     let (single, block) = if table.is_sequential() {
         let start = pack::sequence(&rest).filter(|start| pack::block_start(*start) == *start);
         let start = start.ok_or_else(|| StoreError::Corrupt {
@@ -347,6 +364,7 @@ pub(super) fn unpack(
     } else {
         (Some((rest, payload)), pack::Block::new())
     };
+
     let record =
         |(number, value): (u64, Bytes)| (Bytes::copy_from_slice(&number.to_be_bytes()), value);
     Ok(single.into_iter().chain(block.into_iter().map(record)).map(move |record| (table, record)))

@@ -31,6 +31,7 @@ fn pair(bytes: &[u8]) -> bool {
     let unmodified = frozen::unpack(key.clone(), &Bytes::copy_from_slice(payload)).is_ok();
     let records = frozen::unpack(key.clone(), &record::add_checksum(&key, payload));
     let records = records.map(Iterator::collect::<Vec<_>>);
+
     records.is_ok_and(|records| {
         let keys = records.iter().map(|(_, (key, _))| key);
         assert!(keys.is_sorted_by(|a, b| a < b), "records of a block are not in order");
@@ -40,6 +41,7 @@ fn pair(bytes: &[u8]) -> bool {
 
 fn whole_batch(bytes: &[u8]) -> bool {
     let unmodified = batch::take(&mut Bytes::copy_from_slice(bytes)).is_some();
+
     let body = bytes.get(..bytes.len().saturating_sub(4)).unwrap_or_default();
     let fixed = [body, &crc32c::crc32c(body).to_le_bytes()].concat();
     batch::take(&mut fixed.into()).is_some() || unmodified
@@ -62,10 +64,12 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         let bytes = [&[0], join([&key, &payload]).as_slice()].concat();
         seeds.push(("state_store", name.to_owned(), bytes));
     }
+
     let writes: Vec<EngineWrite> = vec![("a".into(), Some("1".into())), ("b".into(), None)];
     let mut whole = vec![1];
     batch::write(&mut whole, &writes).unwrap();
     seeds.push(("state_store", "batch".to_owned(), whole));
+
     seeds.push(("state_store", "directory".to_owned(), b"\x02\x02id\xff\x03key".to_vec()));
     seeds.push(("state_store", "sums".to_owned(), vec![3; 18]));
     seeds

@@ -104,12 +104,14 @@ impl Control {
         if self.held || self.failure.is_some() {
             return None;
         }
+
         let urgent = self.frozen
             || self.active_bytes >= options.flush_bytes
             || self.bytes > options.overlay_bytes;
         if urgent || self.flush_target > self.flushed {
             return Some(Duration::ZERO);
         }
+
         let since = self.active_since?;
         Some(options.overlay_age.saturating_sub(now.saturating_duration_since(since)))
     }
@@ -133,20 +135,28 @@ impl Inner {
                     }
                     match control.due_in(&self.options, Instant::now()) {
                         Some(Duration::ZERO) => break,
-                        Some(rest) => {
-                            let _timed_out = self.wake.wait_for(&mut control, rest);
+                        Some(remaining) => {
+                            let _timed_out = self.wake.wait_for(&mut control, remaining);
                         }
                         None => self.wake.wait(&mut control),
                     }
                 }
             }
-            match if self.may_fit() { self.write_out() } else { Ok(()) } {
+
+            let written = if self.may_fit() { self.write_out() } else { Ok(()) };
+            match written {
                 Ok(()) => {}
                 Err(StoreError::Closed) => return,
                 Err(error) => {
-                    return tracing::error!(%error, event = "state_store.write_failed", "failed to write the state store; it is no longer usable");
+                    tracing::error!(
+                        %error,
+                        event = "state_store.write_failed",
+                        "failed to write the state store; it is no longer usable"
+                    );
+                    return;
                 }
             }
+
             let mut control = self.control.lock();
             if control.disk_full && !control.stopping {
                 let _timed_out = self.wake.wait_for(&mut control, DISK_SPACE_POLL_INTERVAL);
@@ -161,6 +171,7 @@ impl Inner {
         let path = store_dir.lock().engine_dir();
         // If the free space cannot be queried, the write itself will reveal the problem.
         let free = StdFs.available_bytes(&path).unwrap_or(u64::MAX);
+
         let mut control = self.control.lock();
         let fits = free >= (control.bytes as u64).saturating_mul(AMPLIFICATION) + SPARE_BYTES;
         if !fits {
@@ -189,6 +200,7 @@ impl Inner {
     pub(super) fn write_out(&self) -> Result<(), StoreError> {
         let _drain = self.drain.lock();
         self.control.lock().check()?;
+
         let commits = self.freeze_locked(&mut self.overlays.write());
         loop {
             let oldest = self.overlays.read().frozen.front().cloned();
@@ -204,17 +216,20 @@ impl Inner {
                     return Err(error);
                 }
             }
-            let more = {
+
+            let has_more = {
                 let mut overlays = self.overlays.write();
                 overlays.frozen.pop_front();
                 !overlays.frozen.is_empty()
             };
+
             let mut control = self.control.lock();
             control.bytes = control.bytes.saturating_sub(overlay.bytes());
             control.flushed = overlay.commits;
-            control.frozen = more;
+            control.frozen = has_more;
             self.progress.notify_all();
         }
+
         // A commit without changes leaves no overlay, but still counts as flushed.
         let mut control = self.control.lock();
         control.flushed = control.flushed.max(commits);
@@ -253,14 +268,15 @@ impl Inner {
     /// waiting for a flush and the next overlay is not full. All servers reach the same overlay at
     /// the same moment, so without throttling every majority would be slowed down by it.
     #[allow(clippy::disallowed_methods, reason = "the sleep only throttles the work")]
-    fn throttle(&self, took: Duration) {
+    fn throttle(&self, elapsed: Duration) {
         let control = self.control.lock();
         let has_time = control.active_bytes < self.options.flush_bytes
             && control.bytes <= self.options.overlay_bytes / 2
             && control.flush_target <= control.flushed;
         drop(control);
+
         if has_time && self.store_dir.is_some() {
-            std::thread::sleep((took * THROTTLE_FACTOR).min(MAX_THROTTLE_DELAY));
+            std::thread::sleep((elapsed * THROTTLE_FACTOR).min(MAX_THROTTLE_DELAY));
         }
     }
 
@@ -274,6 +290,7 @@ impl Inner {
             for export in exports {
                 export.before_write(engine, overlay.epoch, chunk)?;
             }
+
             let begun = Instant::now();
             engine.apply(chunk)?;
             self.throttle(begun.elapsed());
@@ -298,11 +315,13 @@ pub(super) fn engine_writes(
             );
         }
     }
+
     if let Some(changes) = overlay.tables().get(&Table::Meta) {
         writes.extend(
             changes.iter().map(|(key, value)| record_write(Table::Meta, key, value.as_ref())),
         );
     }
+
     if overlay.sums.get().is_none() {
         let mut sums = SectionChecksums::load(engine)?;
         for (key, new) in &writes {
@@ -310,6 +329,7 @@ pub(super) fn engine_writes(
         }
         overlay.sums.get_or_init(|| sums.write());
     }
+
     writes.extend(overlay.sums.get().cloned());
     Ok(writes)
 }
@@ -349,6 +369,7 @@ fn pack_changes(
             }
             open = Some((start, stored_block(engine, table, start)?));
         }
+
         if let Some((_, block)) = &mut open {
             match value {
                 Some(value) => block.insert(number, value.clone()),
@@ -356,6 +377,7 @@ fn pack_changes(
             };
         }
     }
+
     if let Some((start, block)) = open {
         writes.push(block_write(table, start, &block)?);
     }
@@ -378,7 +400,7 @@ pub(super) fn stored_block(
     number: u64,
 ) -> Result<pack::Block, StoreError> {
     let key = pack::block_key(table, number);
-    match engine.get(&key).map_err(|EngineError(what)| StoreError::Engine(what))? {
+    match engine.get(&key).map_err(|EngineError(message)| StoreError::Engine(message))? {
         Some(stored) => {
             pack::decode(table, pack::block_start(number), &verify_checksum(&key, &stored)?)
         }

@@ -58,7 +58,7 @@ impl Entry {
 fn padded<const N: usize>(key: &[u8]) -> [u8; N] {
     key.first_chunk().copied().unwrap_or_else(|| {
         let mut bytes = [0; N];
-        bytes.iter_mut().zip(key).for_each(|(to, byte)| *to = *byte);
+        bytes.iter_mut().zip(key).for_each(|(slot, byte)| *slot = *byte);
         bytes
     })
 }
@@ -69,34 +69,46 @@ fn sort_prefix(key: &[u8]) -> u64 {
 }
 
 /// Returns the length of the common prefix of two keys.
-fn common(one: &[u8], other: &[u8]) -> usize {
-    one.iter().zip(other).take_while(|(one, other)| one == other).count()
+fn common(left: &[u8], right: &[u8]) -> usize {
+    left.iter().zip(right).take_while(|(left, right)| left == right).count()
 }
 
 /// Appends an entry that shares `shared` leading bytes with the previous entry.
-fn push(chunk: &mut Vec<u8>, shared: usize, own: &[u8], number: u32) {
-    chunk.extend([shared, own.len()].map(|length| u8::try_from(length).unwrap_or(u8::MAX)));
-    chunk.extend_from_slice(own);
+fn push(chunk: &mut Vec<u8>, shared: usize, suffix: &[u8], number: u32) {
+    chunk.extend([shared, suffix.len()].map(|length| u8::try_from(length).unwrap_or(u8::MAX)));
+    chunk.extend_from_slice(suffix);
     encode_varint(number.into(), chunk);
+}
+
+/// An entry as it is stored in a chunk.
+struct EncodedEntry<'a> {
+    /// Length of the prefix that the entry shares with the previous entry.
+    shared: usize,
+    /// The remaining bytes of the stored prefix.
+    suffix: &'a [u8],
+    number: u32,
 }
 
 /// Removes the first entry from `chunk` and returns the values that were passed to [`push`].
 #[inline]
-fn pop<'a>(chunk: &mut &'a [u8]) -> Option<(usize, &'a [u8], u32)> {
-    let ([shared, own], rest) = chunk.split_first_chunk()?;
-    let (own, mut rest) = rest.split_at_checked((*own).into())?;
+fn pop<'a>(chunk: &mut &'a [u8]) -> Option<EncodedEntry<'a>> {
+    let ([shared, suffix_length], rest) = chunk.split_first_chunk()?;
+    let (suffix, mut rest) = rest.split_at_checked((*suffix_length).into())?;
     let number = decode_varint(&mut rest).ok()?.try_into().ok()?;
+
     *chunk = rest;
-    Some(((*shared).into(), own, number))
+    Some(EncodedEntry { shared: (*shared).into(), suffix, number })
 }
 
 fn encode(entries: &[Entry]) -> Box<[u8]> {
-    let (mut chunk, mut before) = (Vec::with_capacity(entries.len() * 16), &[][..]);
+    let mut chunk = Vec::with_capacity(entries.len() * 16);
+    let mut previous = &[][..];
     for entry in entries {
-        let shared = common(before, entry.prefix());
+        let shared = common(previous, entry.prefix());
         push(&mut chunk, shared, entry.prefix().get(shared..).unwrap_or_default(), entry.number);
-        before = entry.prefix();
+        previous = entry.prefix();
     }
+
     // Copy the chunk, because an allocator need not reclaim excess capacity.
     chunk.as_slice().into()
 }
@@ -106,9 +118,9 @@ fn encode(entries: &[Entry]) -> Box<[u8]> {
 fn decode<'a>(mut chunk: &'a [u8], before: &[u8]) -> impl Iterator<Item = Entry> + use<'a> {
     let mut bytes = padded(before);
     std::iter::from_fn(move || {
-        let (shared, own, number) = pop(&mut chunk)?;
-        let length = shared + own.len();
-        bytes.get_mut(shared..length)?.copy_from_slice(own);
+        let EncodedEntry { shared, suffix, number } = pop(&mut chunk)?;
+        let length = shared + suffix.len();
+        bytes.get_mut(shared..length)?.copy_from_slice(suffix);
         Some(Entry { bytes, length, number })
     })
 }
@@ -128,19 +140,21 @@ impl<'a> ChunkPosition<'a> {
     /// its predecessor than the key does also sorts before the key, and an entry that shares fewer
     /// sorts after it.
     fn of(key: &[u8], chunk: &'a [u8]) -> Self {
-        let (mut position, mut rest) = (Self { after: chunk, common: 0, candidate: None }, chunk);
-        while let Some((shared, own, number)) = pop(&mut rest)
+        let mut position = Self { after: chunk, common: 0, candidate: None };
+        let mut rest = chunk;
+        while let Some(EncodedEntry { shared, suffix, number }) = pop(&mut rest)
             && shared >= position.common
         {
             if shared == position.common {
                 let target = key.get(shared..).unwrap_or_default();
-                let more = common(own, target);
-                if own.get(more) > target.get(more) {
+                let matched = common(suffix, target);
+                if suffix.get(matched) > target.get(matched) {
                     break;
                 }
-                position.common += more;
+                position.common += matched;
             }
-            position.candidate = (position.common == shared + own.len()).then_some(number);
+
+            position.candidate = (position.common == shared + suffix.len()).then_some(number);
             position.after = rest;
         }
         position
@@ -156,21 +170,29 @@ impl KeyIndex {
     pub(super) fn of<'a>(keys: impl Iterator<Item = (&'a [u8], u32)>) -> Option<Self> {
         let mut keys: Vec<_> = keys.map(|(key, number)| (sort_prefix(key), key, number)).collect();
         keys.sort_unstable();
-        let (mut all, mut entries, mut before) = (Self::default(), Vec::new(), 0);
-        for (at, (_, key, number)) in keys.iter().enumerate() {
-            let next = keys.get(at + 1).map(|(_, next, _)| next);
+
+        let mut index = Self::default();
+        let mut entries = Vec::new();
+        let mut before = 0;
+        for (position, (_, key, number)) in keys.iter().enumerate() {
+            let next = keys.get(position + 1).map(|(_, next, _)| next);
             if next == Some(key) {
                 return None;
             }
+
             let after = next.map_or(0, |next| common(key, next));
             entries.push(Entry::new(key, after.max(before), *number));
             before = after;
+
             if entries.len() == KEYS_PER_CHUNK || next.is_none() {
-                all.replace(all.chunks.len()..all.chunks.len(), entries.chunks(KEYS_PER_CHUNK));
+                index.replace(
+                    index.chunks.len()..index.chunks.len(),
+                    entries.chunks(KEYS_PER_CHUNK),
+                );
                 entries.clear();
             }
         }
-        Some(all)
+        Some(index)
     }
 
     /// Returns the only index entry that can belong to `key`, or `None` if the key is certainly
@@ -188,9 +210,9 @@ impl KeyIndex {
     /// Returns the entries whose keys may be at or after `key`, in ascending order. Only the first
     /// of them may sort before `key`.
     pub(super) fn entries_from(&self, key: &[u8]) -> impl Iterator<Item = Entry> {
-        let at = self.chunk_of(key);
-        let position = ChunkPosition::of(key, self.chunk(at));
-        let later = self.chunks.iter().skip(at + 1).flat_map(|chunk| decode(chunk, &[]));
+        let chunk_index = self.chunk_of(key);
+        let position = ChunkPosition::of(key, self.chunk(chunk_index));
+        let later = self.chunks.iter().skip(chunk_index + 1).flat_map(|chunk| decode(chunk, &[]));
         position.entry(key).into_iter().chain(decode(position.after, key)).chain(later)
     }
 
@@ -198,56 +220,67 @@ impl KeyIndex {
     /// `colliding_key` is the full key of its [`KeyIndex::candidate`], if it has one.
     pub(super) fn insert(&mut self, key: &[u8], number: u32, colliding_key: Option<&[u8]>) {
         if let Some(colliding_key) = colliding_key
-            && let Some(its) = self.candidate(key)
+            && let Some(colliding_number) = self.candidate(key)
         {
             self.remove(key);
-            self.put(colliding_key, common(colliding_key, key), its);
+            self.put(colliding_key, common(colliding_key, key), colliding_number);
         }
+
         self.put(key, 0, number);
     }
 
     /// Removes the [`KeyIndex::candidate`] of a key, if it has one.
     pub(super) fn remove(&mut self, key: &[u8]) {
         let Some(number) = self.candidate(key) else { return };
-        let at = self.chunk_of(key);
-        let left: Vec<_> = self.entries(at).filter(|entry| entry.number != number).collect();
-        self.replace(at..at + 1, left.chunks(usize::MAX));
+        let chunk_index = self.chunk_of(key);
+        let remaining: Vec<_> =
+            self.entries(chunk_index).filter(|entry| entry.number != number).collect();
+        self.replace(chunk_index..chunk_index + 1, remaining.chunks(usize::MAX));
     }
 
     /// Inserts an entry. Of the existing entries only the next one is re-encoded, because it may
     /// share a longer prefix with the new entry.
     fn put(&mut self, key: &[u8], common_with_colliding: usize, number: u32) {
-        let at = self.chunk_of(key);
-        let chunk = self.chunk(at);
+        let chunk_index = self.chunk_of(key);
+        let chunk = self.chunk(chunk_index);
         let ChunkPosition { mut after, common: before, .. } = ChunkPosition::of(key, chunk);
-        let next = decode(after, key).next().or_else(|| self.entries(at + 1).next());
+
+        let next = decode(after, key).next().or_else(|| self.entries(chunk_index + 1).next());
         let behind = next.map_or(0, |next| common(next.prefix(), key));
         let entry = Entry::new(key, before.max(behind).max(common_with_colliding), number);
-        let mut new = Vec::with_capacity(chunk.len() + 2 * MAX_KEY_BYTES);
-        new.extend_from_slice(chunk.get(..chunk.len() - after.len()).unwrap_or_default());
-        let is_first = new.is_empty();
-        push(&mut new, before, entry.prefix().get(before..).unwrap_or_default(), number);
+
+        let mut encoded = Vec::with_capacity(chunk.len() + 2 * MAX_KEY_BYTES);
+        encoded.extend_from_slice(chunk.get(..chunk.len() - after.len()).unwrap_or_default());
+        let is_first = encoded.is_empty();
+        push(&mut encoded, before, entry.prefix().get(before..).unwrap_or_default(), number);
         if let Some(next) = pop(&mut after).and(next) {
-            push(&mut new, behind, next.prefix().get(behind..).unwrap_or_default(), next.number);
+            push(
+                &mut encoded,
+                behind,
+                next.prefix().get(behind..).unwrap_or_default(),
+                next.number,
+            );
         }
-        new.extend_from_slice(after);
-        match self.chunks.get_mut(at).filter(|_| new.len() < CHUNK_BYTES && !is_first) {
-            Some(chunk) => *chunk = new.as_slice().into(),
+        encoded.extend_from_slice(after);
+
+        match self.chunks.get_mut(chunk_index).filter(|_| encoded.len() < CHUNK_BYTES && !is_first)
+        {
+            Some(chunk) => *chunk = encoded.as_slice().into(),
             None => {
-                let entries: Vec<_> = decode(&new, &[]).collect();
-                let parts = if new.len() < CHUNK_BYTES { 1 } else { 2 };
-                let old = at..self.chunks.len().min(at + 1);
+                let entries: Vec<_> = decode(&encoded, &[]).collect();
+                let parts = if encoded.len() < CHUNK_BYTES { 1 } else { 2 };
+                let old = chunk_index..self.chunks.len().min(chunk_index + 1);
                 self.replace(old, entries.chunks(entries.len().div_ceil(parts)));
             }
         }
     }
 
-    fn chunk(&self, at: usize) -> &[u8] {
-        self.chunks.get(at).map_or(&[], |chunk| chunk)
+    fn chunk(&self, chunk_index: usize) -> &[u8] {
+        self.chunks.get(chunk_index).map_or(&[], |chunk| chunk)
     }
 
-    fn entries(&self, at: usize) -> impl Iterator<Item = Entry> {
-        decode(self.chunk(at), &[])
+    fn entries(&self, chunk_index: usize) -> impl Iterator<Item = Entry> {
+        decode(self.chunk(chunk_index), &[])
     }
 
     /// Replaces a range of chunks with new chunks.
@@ -261,10 +294,12 @@ impl KeyIndex {
     fn chunk_of(&self, key: &[u8]) -> usize {
         let target = sort_prefix(key);
         let before = self.sort_prefixes.partition_point(|first| *first < target);
+
         // A user name that every device reports gives thousands of chunks the same sort prefix.
         let after = self.sort_prefixes.partition_point(|first| *first <= target);
         let alike = self.chunks.get(before..after).unwrap_or_default();
-        let is_begun = |mut chunk: &[u8]| pop(&mut chunk).is_some_and(|(_, first, _)| first <= key);
+
+        let is_begun = |mut chunk: &[u8]| pop(&mut chunk).is_some_and(|first| first.suffix <= key);
         (before + alike.partition_point(|chunk| is_begun(chunk))).saturating_sub(1)
     }
 }
@@ -282,24 +317,27 @@ mod tests {
 
     /// A key index, and the full keys by number.
     #[derive(Default)]
-    struct TestPartition(KeyIndex, Vec<Bytes>);
+    struct TestPartition {
+        index: KeyIndex,
+        keys: Vec<Bytes>,
+    }
 
     impl TestPartition {
         fn colliding_key(&self, key: &[u8]) -> Option<Bytes> {
-            self.0.candidate(key).map(|number| self.1[number as usize].clone())
+            self.index.candidate(key).map(|number| self.keys[number as usize].clone())
         }
 
         fn add(&mut self, key: Bytes) -> u32 {
-            let (number, colliding_key) =
-                (u32::try_from(self.1.len()).unwrap(), self.colliding_key(&key));
-            self.0.insert(&key, number, colliding_key.as_deref());
-            self.1.push(key);
+            let number = u32::try_from(self.keys.len()).unwrap();
+            let colliding_key = self.colliding_key(&key);
+            self.index.insert(&key, number, colliding_key.as_deref());
+            self.keys.push(key);
             number
         }
 
         fn agrees_with(&self, tree: &BTreeMap<Bytes, u32>, key: &Bytes) -> bool {
-            let numbers = self.0.entries_from(key).map(|entry| entry.number);
-            let numbers = numbers.skip_while(|number| self.1[*number as usize] < key);
+            let numbers = self.index.entries_from(key).map(|entry| entry.number);
+            let numbers = numbers.skip_while(|number| self.keys[*number as usize] < key);
             (self.colliding_key(key).as_ref() == Some(key)) == tree.contains_key(key)
                 && numbers.take(3).eq(tree.range(key.clone()..).map(|(_, n)| *n).take(3))
         }
@@ -309,21 +347,28 @@ mod tests {
         #![proptest_config(property_config(16))]
 
         #[test]
-        fn key_index_behaves_like_a_btree_map(acts in vec((vec(0..2_u8, 0..14), 0..4), 0..1500), alike in 0..9_usize) {
-            let (mut partition, mut tree) = (TestPartition::default(), BTreeMap::new());
-            for (key, act) in acts {
-                let key = Bytes::from([vec![7; alike], key].concat());
+        fn key_index_behaves_like_a_btree_map(
+            actions in vec((vec(0..2_u8, 0..14), 0..4), 0..1500),
+            common_bytes in 0..9_usize,
+        ) {
+            let mut partition = TestPartition::default();
+            let mut tree = BTreeMap::new();
+
+            for (key, action) in actions {
+                let key = Bytes::from([vec![7; common_bytes], key].concat());
                 prop_assert!(partition.agrees_with(&tree, &key));
                 if !tree.contains_key(&key) {
                     tree.insert(key.clone(), partition.add(key));
-                } else if act == 0 {
-                    partition.0.remove(&key);
+                } else if action == 0 {
+                    partition.index.remove(&key);
                     tree.remove(&key);
                 }
             }
             prop_assert!(tree.keys().all(|key| partition.agrees_with(&tree, key)));
-            partition.0 = KeyIndex::of(tree.iter().rev().map(|(key, n)| (&key[..], *n))).unwrap();
-            prop_assert!(partition.1.iter().all(|key| partition.agrees_with(&tree, key)));
+
+            let keys = tree.iter().rev().map(|(key, number)| (&key[..], *number));
+            partition.index = KeyIndex::of(keys).unwrap();
+            prop_assert!(partition.keys.iter().all(|key| partition.agrees_with(&tree, key)));
         }
     }
 
@@ -335,13 +380,16 @@ mod tests {
         };
         // Two key shapes: random ids, and a device id followed by the id of one of its ten keys.
         for (of_device, max_bytes) in [(0, 10), (16, 13)] {
-            let (mut partition, mut mistaken) = (TestPartition::default(), 0);
+            let mut partition = TestPartition::default();
+            let mut mistaken = 0;
+
             for n in 0..3000 {
                 let key = [&id(n / 10)[..of_device], &id(n)[16..]].concat();
                 mistaken += usize::from(n % 10 != 1 && partition.colliding_key(&key).is_some());
                 partition.add(key.into());
             }
-            let bytes: usize = partition.0.chunks.iter().map(|chunk| chunk.len() + 24).sum();
+
+            let bytes: usize = partition.index.chunks.iter().map(|chunk| chunk.len() + 24).sum();
             assert!(bytes < 3000 * max_bytes && mistaken < 4, "{bytes} bytes, {mistaken} mistaken");
         }
     }

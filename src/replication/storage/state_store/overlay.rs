@@ -101,6 +101,7 @@ impl Overlays {
         if self.active.is_empty() {
             return;
         }
+
         self.epoch += 1;
         let mut overlay = std::mem::take(&mut self.active);
         overlay.epoch = self.epoch;
@@ -126,6 +127,7 @@ impl Overlays {
     ) -> (Changes, Option<Bytes>) {
         let mut captured = Changes::new();
         let mut bound: Option<Bytes> = None;
+
         let frozen = self.frozen.iter().map(Arc::as_ref);
         for overlay in frozen.chain([&self.active]) {
             let changes = overlay.changes(table, Bound::Included(start));
@@ -155,10 +157,12 @@ mod tests {
         let mut overlay = Overlay::default();
         overlay.merge(set(Table::Keys, "a", Some("long value")));
         let once = overlay.bytes();
+
         for _ in 0..10 {
             overlay.merge(set(Table::Keys, "a", Some("long value")));
         }
         assert_eq!(overlay.bytes(), once);
+
         overlay.merge(set(Table::Keys, "a", None));
         assert_eq!(overlay.bytes(), once - "long value".len());
         assert_eq!(overlay.get(Table::Keys, b"a"), Some(None));
@@ -172,6 +176,7 @@ mod tests {
         overlays.active.merge(set(Table::Keys, "a", Some("2")));
         overlays.freeze(2);
         assert_eq!(overlays.get(Table::Keys, b"a"), Some(Some("2".into())));
+
         overlays.active.merge(set(Table::Keys, "a", None));
         assert_eq!(overlays.get(Table::Keys, b"a"), Some(None));
         let (captured, bound) = overlays.capture(Table::Keys, b"", b"", 5);

@@ -34,7 +34,7 @@ pub(super) fn sequence_at_or_after(from: &[u8]) -> Option<u64> {
         Some((number, _)) => u64::from_be_bytes(*number).checked_add(1),
         None => {
             let mut number = [0; 8];
-            number.iter_mut().zip(from).for_each(|(to, from)| *to = *from);
+            number.iter_mut().zip(from).for_each(|(slot, from)| *slot = *from);
             Some(u64::from_be_bytes(number))
         }
     }
@@ -86,9 +86,13 @@ pub(super) fn find(
     offset: u64,
     payload: &Bytes,
 ) -> Result<Option<Bytes>, StoreError> {
-    let found = records(table, payload)
-        .find(|record| record.as_ref().map_or(true, |(at, _)| *at == offset));
-    Ok(found.transpose()?.map(|(_, value)| payload.slice_ref(value)))
+    for record in records(table, payload) {
+        let (record_offset, value) = record?;
+        if record_offset == offset {
+            return Ok(Some(payload.slice_ref(value)));
+        }
+    }
+    Ok(None)
 }
 
 /// Iterates over the offsets and values of the records in a block's payload, in ascending order.
@@ -97,11 +101,12 @@ fn records(
     table: Table,
     mut payload: &[u8],
 ) -> impl Iterator<Item = Result<(u64, &[u8]), StoreError>> {
-    let mut least = 0;
+    let mut min_offset = 0;
     std::iter::from_fn(move || {
         let (offset, rest) = std::mem::take(&mut payload).split_first()?;
         let offset = u64::from(*offset);
-        let split = rest.split_first_chunk().filter(|_| (least..BLOCK_RECORDS).contains(&offset));
+        let split =
+            rest.split_first_chunk().filter(|_| (min_offset..BLOCK_RECORDS).contains(&offset));
         let split = split
             .and_then(|(length, rest)| rest.split_at_checked(u32::from_le_bytes(*length) as usize));
         let Some((value, rest)) = split else {
@@ -110,7 +115,9 @@ fn records(
                 what: "its block can't be decoded".to_owned(),
             }));
         };
-        (least, payload) = (offset + 1, rest);
+
+        min_offset = offset + 1;
+        payload = rest;
         Some(Ok((offset, value)))
     })
 }
@@ -131,10 +138,12 @@ mod tests {
                 block.get(&(128 + offset))
             );
         }
+
         let twice = Bytes::from([&payload[..5], &payload[..5]].concat());
         assert!(
             decode(Table::Audit, 128, &twice).is_err() && find(Table::Audit, 2, &twice).is_err()
         );
+
         for length in 1..payload.len() {
             let cut = decode(Table::Audit, 128, &payload.slice(..length));
             assert!(cut.map_or(true, |part| part.len() < block.len()), "cut at {length}");

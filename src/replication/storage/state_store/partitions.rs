@@ -23,8 +23,8 @@ use super::pack;
 use super::record::engine_key;
 use layout::{KEYS_PER_SEGMENT, KeyListSegment, PARTITIONED_TABLES, PartitionId};
 
-/// The limit of a range read from which a partition's blocks are read in one pass. It covers a whole
-/// partition of a table with eight million records.
+/// The limit of a range read from which a partition's blocks are read in one pass. It covers a
+/// whole partition of a table with eight million records.
 pub(super) const BULK_READ_PAIRS: usize = 32 * 1024;
 
 /// Returns the prefix of the engine keys in the partition of `key`, if a read of that whole
@@ -68,8 +68,10 @@ impl<E: Engine> PartitionedEngine<E> {
 
     /// Loads a partition by building its key index from its key list.
     fn load_partition(&self, id: PartitionId) -> Result<Partition, EngineError> {
-        let (from, end) = (id.list_key(0), id.list_key(u32::MAX));
-        let (mut keys, mut segments) = (KeyListSegment::new(), 0);
+        let from = id.list_key(0);
+        let end = id.list_key(u32::MAX);
+        let mut keys = KeyListSegment::new();
+        let mut segments = 0;
         for (_, stored) in self.engine.range(&from, Some(&end), usize::MAX)? {
             // A segment's checksum matches only under the engine key of the expected segment
             // number.
@@ -77,6 +79,7 @@ impl<E: Engine> PartitionedEngine<E> {
             segments += 1;
         }
         keys.extend(self.keys_from(id, segments, u32::MAX)?);
+
         let next = u32::try_from(keys.len()).map_err(|_| id.damaged("its key list is too long"))?;
         let keys = keys.iter().zip(0..).filter_map(|(key, number)| Some((key.as_deref()?, number)));
         let sum = keys.clone().map(|(key, _)| id.sum_of(key)).fold(0, u32::wrapping_add);
@@ -92,11 +95,13 @@ impl<E: Engine> PartitionedEngine<E> {
         segment: u32,
         end: u32,
     ) -> Result<KeyListSegment, EngineError> {
-        let (first, mut keys) =
-            (segment.saturating_mul(KEYS_PER_SEGMENT) / id.block_records, KeyListSegment::new());
-        let (from, end) = (id.key(first), id.key(end / id.block_records));
-        for (at, stored) in self.engine.range(&from, Some(&end), usize::MAX)? {
-            let block = at.last_chunk().map_or(first, |block| u32::from_be_bytes(*block));
+        let first = segment.saturating_mul(KEYS_PER_SEGMENT) / id.block_records;
+        let mut keys = KeyListSegment::new();
+        let from = id.key(first);
+        let end = id.key(end / id.block_records);
+
+        for (block_key, stored) in self.engine.range(&from, Some(&end), usize::MAX)? {
+            let block = block_key.last_chunk().map_or(first, |block| u32::from_be_bytes(*block));
             for (offset, record) in id.records(Some(stored))? {
                 let number =
                     u64::from(block.saturating_sub(first)) * u64::from(id.block_records) + offset;
@@ -126,6 +131,7 @@ impl<E: Engine> PartitionedEngine<E> {
             }
             visitor(&records)
         })?;
+
         if sum != self.partition(id)?.read().sum {
             return Err(id.damaged("its key list does not match its records").into());
         }
@@ -138,7 +144,8 @@ impl<E: Engine> PartitionedEngine<E> {
         if let Some((id, _)) = PartitionId::of(from) {
             return successor(&id.prefix);
         }
-        let tags = PARTITIONED_TABLES.iter().map(|(table, ..)| [table.tag()]);
+
+        let tags = PARTITIONED_TABLES.iter().map(|layout| [layout.table.tag()]);
         tags.filter(|tag| tag[..] > *from).min().map(|tag| Bytes::copy_from_slice(&tag))
     }
 
@@ -155,9 +162,12 @@ impl<E: Engine> PartitionedEngine<E> {
         if count == 0 || count as usize > records {
             return Ok(Vec::new());
         }
+
         let mut blocks = vec![Bytes::new(); count as usize];
-        for (at, stored) in self.engine.range(&id.key(0), Some(&id.key(count)), usize::MAX)? {
-            let number = at.last_chunk().map_or(count, |number| u32::from_be_bytes(*number));
+        for (block_key, stored) in
+            self.engine.range(&id.key(0), Some(&id.key(count)), usize::MAX)?
+        {
+            let number = block_key.last_chunk().map_or(count, |number| u32::from_be_bytes(*number));
             let block = blocks.get_mut(number as usize);
             *block.ok_or_else(|| id.damaged("a block has an invalid number"))? = stored;
         }
@@ -173,14 +183,16 @@ impl<E: Engine> PartitionedEngine<E> {
         entry: &Entry,
         blocks: &[Bytes],
     ) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        let (prefix, number) = (entry.prefix(), entry.number);
+        let prefix = entry.prefix();
+        let number = entry.number;
         let record = match blocks.get((number / id.block_records) as usize) {
             Some(block) => id.find(number, block)?,
             None => self.stored(id, number)?,
         };
         let record = record.filter(|(key, _)| key.starts_with(prefix));
+
         let is_listed = |partition: &Partition| {
-            partition.index.entries_from(prefix).take(2).any(|now| now.number == number)
+            partition.index.entries_from(prefix).take(2).any(|listed| listed.number == number)
         };
         if record.is_none() && is_listed(&self.partition(id)?.read()) {
             return Err(id.damaged("a record is missing"));
@@ -193,42 +205,47 @@ impl<E: Engine> PartitionedEngine<E> {
         let Some(number) = self.partition(id)?.read().index.candidate(key) else {
             return Ok(None);
         };
+
         let stored = self.stored(id, number)?;
         Ok(Some((number, stored.ok_or_else(|| id.damaged("a record is missing"))?.0)))
     }
 
-    /// Appends the pairs of one partition to `found`, starting at a key, until `found` has `limit`
+    /// Appends the pairs of one partition to `pairs`, starting at a key, until it has `limit`
     /// pairs.
     fn range_in_partition(
         &self,
-        (id, from): (PartitionId, &[u8]),
+        id: PartitionId,
+        from: &[u8],
         end: Option<&[u8]>,
         limit: usize,
-        found: &mut Vec<(Bytes, Bytes)>,
+        pairs: &mut Vec<(Bytes, Bytes)>,
     ) -> Result<(), EngineError> {
         let end = end.and_then(|end| end.strip_prefix(&[id.table.tag()]));
         let is_before_end = |key: &[u8]| end.is_none_or(|end| key < end);
         let mut from = from.to_vec();
-        while found.len() < limit {
+
+        while pairs.len() < limit {
             // Take one extra entry, because the first may sort before `from`.
-            let batch_size = (limit - found.len()).saturating_add(1);
+            let batch_size = (limit - pairs.len()).saturating_add(1);
             let entries: Vec<_> = {
                 let partition = self.partition(id)?.read();
                 let entries = partition.index.entries_from(&from).take(batch_size);
                 entries.take_while(|entry| is_before_end(entry.prefix())).collect()
             };
+
             let is_bulk = limit >= BULK_READ_PAIRS;
             let blocks = if is_bulk { self.all_blocks(id, entries.len())? } else { Vec::new() };
             for entry in &entries {
-                if found.len() < limit
+                if pairs.len() < limit
                     && let Some((key, value)) = self.record(id, entry, &blocks)?
                     && *key >= *from
                 {
                     key[..].clone_into(&mut from);
                     from.push(0);
-                    found.extend(is_before_end(&key).then(|| (engine_key(id.table, &key), value)));
+                    pairs.extend(is_before_end(&key).then(|| (engine_key(id.table, &key), value)));
                 }
             }
+
             if entries.len() < batch_size {
                 break;
             }
@@ -240,14 +257,19 @@ impl<E: Engine> PartitionedEngine<E> {
     /// only while its record is in the engine.
     fn write(&self, id: PartitionId, writes: &[EngineWrite]) -> Result<(), EngineError> {
         let partition = self.partition(id)?;
-        let (first_new, mut sum) = (partition.read().next, partition.read().sum);
-        let (mut next, mut new, mut segments) = (first_new, Vec::new(), BTreeSet::new());
+        let first_new = partition.read().next;
+        let mut sum = partition.read().sum;
+        let mut next = first_new;
+        let mut new = Vec::new();
+        let mut segments = BTreeSet::new();
         let mut blocks: BTreeMap<u32, Vec<(u32, Option<Bytes>)>> = BTreeMap::new();
         let unfit = || EngineError("a record does not fit its partition".to_owned());
+
         for (key, value) in writes {
             let key = key.slice(1..);
             let length = u8::try_from(key.len()).ok().filter(|_| key.len() <= id.max_key_bytes);
             let length = length.ok_or_else(unfit)?;
+
             let known = self.candidate(id, &key)?.filter(|(_, full_key)| *full_key == key);
             let number = known.as_ref().map_or(next, |(number, _)| *number);
             match (&known, value) {
@@ -264,29 +286,37 @@ impl<E: Engine> PartitionedEngine<E> {
                 }
                 (None, None) => continue,
             }
+
             let record = value.as_ref().map(|value| [&[length], &key[..], value].concat().into());
             blocks.entry(number / id.block_records).or_default().push((number, record));
         }
+
         for (block, changes) in blocks {
-            let at = Bytes::copy_from_slice(&id.key(block));
+            let block_key = Bytes::copy_from_slice(&id.key(block));
             let has_others = id.block_records > 1 && block * id.block_records < first_new;
-            let mut records = id.records(if has_others { self.engine.get(&at)? } else { None })?;
+            let mut records =
+                id.records(if has_others { self.engine.get(&block_key)? } else { None })?;
             for (number, record) in changes {
                 match record {
                     Some(record) => records.insert((number % id.block_records).into(), record),
                     None => records.remove(&(number % id.block_records).into()),
                 };
             }
+
             let stored = pack::encode(&records).map_err(|_| unfit())?;
-            self.engine.apply(&[(at, Some(stored).filter(|stored| !stored.is_empty()))])?;
+            self.engine.apply(&[(block_key, Some(stored).filter(|stored| !stored.is_empty()))])?;
         }
+
         segments.extend(partition.read().segments..next / KEYS_PER_SEGMENT);
         segments
             .range(..next / KEYS_PER_SEGMENT)
             .try_for_each(|segment| self.write_list_segment(id, *segment, &new))?;
         self.add_to_index(id, &new)?;
+
         let mut partition = partition.write();
-        (partition.next, partition.segments, partition.sum) = (next, next / KEYS_PER_SEGMENT, sum);
+        partition.next = next;
+        partition.segments = next / KEYS_PER_SEGMENT;
+        partition.sum = sum;
         Ok(())
     }
 
@@ -298,6 +328,7 @@ impl<E: Engine> PartitionedEngine<E> {
             partition.write().index = index.ok_or_else(|| id.damaged("a key occurs twice"))?;
             return Ok(());
         }
+
         for (key, number) in new {
             let colliding_key = self.candidate(id, key)?.map(|(_, full_key)| full_key);
             partition.write().index.insert(key, *number, colliding_key.as_deref());
@@ -315,12 +346,13 @@ impl<E: Engine> PartitionedEngine<E> {
     ) -> Result<(), EngineError> {
         let first = segment * KEYS_PER_SEGMENT;
         let mut keys = match new.binary_search_by_key(&first, |(_, number)| *number) {
-            Ok(at) => {
-                let own = new.iter().skip(at).take(KEYS_PER_SEGMENT as usize);
-                own.map(|(key, _)| Some(key.clone())).collect()
+            Ok(index) => {
+                let in_segment = new.iter().skip(index).take(KEYS_PER_SEGMENT as usize);
+                in_segment.map(|(key, _)| Some(key.clone())).collect()
             }
             Err(_) => self.keys_from(id, segment, first + KEYS_PER_SEGMENT)?,
         };
+
         keys.resize(KEYS_PER_SEGMENT as usize, None);
         self.engine.apply(&[id.segment_write(segment, &keys)])
     }
@@ -340,18 +372,19 @@ impl<E: Engine> Engine for PartitionedEngine<E> {
         end: Option<&[u8]>,
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
-        let (mut found, mut next) = (Vec::new(), Some(Bytes::copy_from_slice(from)));
+        let mut pairs = Vec::new();
+        let mut next = Some(Bytes::copy_from_slice(from));
         while let Some(from) = next.filter(|from| end.is_none_or(|end| **from < *end)) {
             next = Self::end_of_range(&from);
-            if let Some(partition) = PartitionId::of(&from) {
-                self.range_in_partition(partition, end, limit, &mut found)?;
+            if let Some((id, key)) = PartitionId::of(&from) {
+                self.range_in_partition(id, key, end, limit, &mut pairs)?;
             } else {
                 let upto = [end, next.as_deref()].into_iter().flatten().min();
-                found.extend(self.engine.range(&from, upto, limit - found.len())?);
+                pairs.extend(self.engine.range(&from, upto, limit - pairs.len())?);
             }
-            next = next.filter(|_| found.len() < limit);
+            next = next.filter(|_| pairs.len() < limit);
         }
-        Ok(found)
+        Ok(pairs)
     }
 
     /// Reads each partition in storage order.
@@ -384,9 +417,10 @@ impl<E: Engine> Engine for PartitionedEngine<E> {
     }
 
     fn apply(&self, writes: &[EngineWrite]) -> Result<(), EngineError> {
-        let together = |(one, _): &EngineWrite, (next, _): &EngineWrite| {
-            one.get(..2) == next.get(..2) && one < next && one.len() > 1
+        let together = |(key, _): &EngineWrite, (next, _): &EngineWrite| {
+            key.get(..2) == next.get(..2) && key < next && key.len() > 1
         };
+
         for writes in writes.chunk_by(together) {
             match writes.first().and_then(|(key, _)| PartitionId::of(key)) {
                 Some((id, _)) => self.write(id, writes)?,

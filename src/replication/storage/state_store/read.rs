@@ -28,6 +28,7 @@ impl Inner {
         if self.overlays.read().resident.0.len() == RESIDENT_TABLES.len() {
             return Ok(());
         }
+
         for table in RESIDENT_TABLES {
             let records = self.scan(table, &[], &[], usize::MAX)?.into_iter();
             self.overlays.write().resident.0.insert(table, records.collect());
@@ -42,6 +43,7 @@ impl Inner {
         if let Some(value) = self.overlays.read().get(table, key) {
             return Ok(value);
         }
+
         let slot = self.engine.read();
         let engine = Self::opened(slot.as_deref())?;
         if !table.is_sequential() {
@@ -49,6 +51,7 @@ impl Inner {
             let Some(stored) = engine.get(&key)? else { return Ok(None) };
             return verify_checksum(&key, &stored).map(Some);
         }
+
         match pack::sequence(key) {
             Some(number) => Ok(stored_block(engine, table, number)?.remove(&number)),
             None => Ok(None),
@@ -69,28 +72,32 @@ impl Inner {
         if limit == 0 || !start.starts_with(prefix) {
             return Ok(Vec::new());
         }
-        let mut changes = limit.saturating_add(64);
+
+        let mut max_changes = limit.saturating_add(64);
         loop {
             let ((captured, bound), epoch) = {
                 let overlays = self.overlays.read();
                 if let Some(records) = overlays.resident.scan(table, prefix, start, limit) {
                     return Ok(records);
                 }
-                (overlays.capture(table, prefix, start, changes), overlays.epoch)
+                (overlays.capture(table, prefix, start, max_changes), overlays.epoch)
             };
+
             let request = ScanRequest { table, prefix, start, limit };
             let (records, exhausted) = {
                 let slot = self.engine.read();
                 request.merge(Self::opened(slot.as_deref())?, captured, bound.as_ref())?
             };
+
             if self.overlays.read().epoch != epoch {
                 continue;
             }
             if !exhausted {
                 return Ok(records);
             }
+
             // Too many of the changes were deletions, so capture more changes.
-            changes = changes.saturating_mul(4);
+            max_changes = max_changes.saturating_mul(4);
         }
     }
 }
@@ -116,12 +123,14 @@ impl ScanRequest<'_> {
         let mut stored = Cursor::new(engine, self);
         let mut ahead = stored.next()?;
         let mut captured = captured.into_iter().peekable();
+
         while records.len() < self.limit {
             let change_first = match (captured.peek(), &ahead) {
                 (None, None) => return Ok((records, bound.is_some())),
                 (Some((changed, _)), Some((key, _))) => changed <= key,
                 (changed, _) => changed.is_some(),
             };
+
             let key = if change_first {
                 captured.peek().map(|(key, _)| key.clone())
             } else {
@@ -130,11 +139,13 @@ impl ScanRequest<'_> {
             if bound.zip(key.as_ref()).is_some_and(|(bound, key)| key > bound) {
                 return Ok((records, true));
             }
+
             if !change_first {
                 records.extend(ahead.take());
                 ahead = stored.next()?;
                 continue;
             }
+
             if let Some((key, value)) = captured.next() {
                 if ahead.as_ref().is_some_and(|(hidden, _)| *hidden == key) {
                     ahead = stored.next()?;
@@ -161,28 +172,32 @@ struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     fn new(engine: &'a dyn Engine, request: &'a ScanRequest<'a>) -> Self {
-        let (table, start) = (request.table, request.start);
+        let table = request.table;
+        let start = request.start;
         let next = if table.is_sequential() {
             pack::sequence_at_or_after(start).map(|number| pack::block_key(table, number))
         } else {
             Some(engine_key(table, start))
         };
-        let first = if table.is_sequential() {
+
+        let first_page = if table.is_sequential() {
             usize::try_from(request.limit as u64 / pack::BLOCK_RECORDS + 2)
                 .unwrap_or(MAX_PAGE_PAIRS)
         } else {
             request.limit.saturating_add(8)
         };
+
         // A block is keyed by its first record, which may sort before a prefix that later records
         // of the block match.
         let end = if table.is_sequential() { &[] } else { request.prefix };
         let end = successor(&engine_key(table, end));
+
         Self {
             engine,
             request,
             next,
             end,
-            page: first.clamp(1, MAX_PAGE_PAIRS),
+            page: first_page.clamp(1, MAX_PAGE_PAIRS),
             ready: VecDeque::new(),
         }
     }
@@ -195,6 +210,7 @@ impl<'a> Cursor<'a> {
                 self.next = pairs.last().map(|(key, _)| [key, &[0][..]].concat().into());
             }
             self.page = MAX_PAGE_PAIRS;
+
             for (key, stored) in pairs {
                 if key.first() != Some(&self.request.table.tag()) {
                     self.next = None;

@@ -71,6 +71,7 @@ mod tests {
         let key = engine_key(Table::Keys, b"some key");
         let stored = add_checksum(&key, b"some value");
         assert_eq!(verify_checksum(&key, &stored).unwrap(), "some value");
+
         for bit in 0..stored.len() * 8 {
             let mut flipped = stored.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);

@@ -27,11 +27,19 @@ const MAX_BATCH_BYTES: usize = 4 * BATCH_BYTES;
 
 /// A verified state that no reader sees yet. Dropping it deletes its files, and blocks.
 #[derive(Debug)]
-pub struct StagedState(Option<(Box<dyn Engine>, Option<StoreDir>)>);
+pub struct StagedState(Option<StagedEngine>);
+
+/// The engine that holds a staged state.
+#[derive(Debug)]
+struct StagedEngine {
+    engine: Box<dyn Engine>,
+    /// The location on disk, or `None` for an in-memory state store.
+    store_dir: Option<StoreDir>,
+}
 
 impl Drop for StagedState {
     fn drop(&mut self) {
-        if let Some((engine, store_dir)) = self.0.take() {
+        if let Some(StagedEngine { engine, store_dir }) = self.0.take() {
             discard(engine, store_dir.as_ref());
         }
     }
@@ -57,7 +65,10 @@ impl StateStore {
         &self,
         records: impl Iterator<Item = Result<TableRecord, E>>,
     ) -> Result<StagedState, E> {
-        let new_dir = self.inner.store_dir.as_ref().map(|dir| dir.lock().next()).transpose()?;
+        let new_dir = match &self.inner.store_dir {
+            Some(store_dir) => Some(store_dir.lock().next()?),
+            None => None,
+        };
         let engine: Box<dyn Engine> = match &new_dir {
             Some(store_dir) => Box::new(PartitionedEngine::new(
                 ValueLog::open(&store_dir.engine_dir(), self.inner.options.cache_bytes)
@@ -65,24 +76,28 @@ impl StateStore {
             )),
             None => Box::new(MemoryEngine::default()),
         };
+
         let loaded = load(engine.as_ref(), records);
-        let staged = StagedState(Some((engine, new_dir)));
+        let staged = StagedState(Some(StagedEngine { engine, store_dir: new_dir }));
         loaded.map(|()| staged)
     }
 
     /// Replaces all records with a state that this store has staged. Commits and flushes must not
     /// run concurrently. Reads may, and running exports end with an error.
     pub fn switch_to(&self, mut staged: StagedState) -> Result<(), StateStoreError> {
-        let (engine, new_dir) = staged.0.take().ok_or(StoreError::Closed)?;
+        let StagedEngine { engine, store_dir: new_dir } =
+            staged.0.take().ok_or(StoreError::Closed)?;
         let drain = self.inner.drain.lock();
         let old_dir = self.inner.store_dir.as_ref().map(|store_dir| store_dir.lock().clone());
         if let Some(store_dir) = &new_dir {
             store_dir.publish()?;
         }
+
         let old = {
             let mut overlays = self.inner.overlays.write();
             let epoch = overlays.epoch + 1;
             *overlays = Overlays { epoch, ..Overlays::default() };
+
             let mut control = self.inner.control.lock();
             control.bytes = 0;
             control.active_bytes = 0;
@@ -92,16 +107,19 @@ impl StateStore {
             self.inner.set_disk_full(&mut control, false);
             self.inner.progress.notify_all();
             drop(control);
+
             for export in self.inner.exports.lock().iter() {
                 export.abandon("the state store was replaced");
             }
             self.inner.feed.record_replacement();
+
             if let (Some(slot), Some(store_dir)) = (&self.inner.store_dir, &new_dir) {
                 *slot.lock() = store_dir.clone();
             }
             self.inner.engine.write().replace(engine)
         };
         drop(drain);
+
         if let Some(old) = old {
             discard(old, old_dir.as_ref());
         }
@@ -115,7 +133,11 @@ fn discard(engine: Box<dyn Engine>, store_dir: Option<&StoreDir>) {
     let closed = engine.close().map_err(StateStoreError::from);
     let removed = store_dir.map_or(Ok(()), StoreDir::remove_engine);
     if let Err(error) = closed.and(removed) {
-        tracing::warn!(%error, event = "state_store.cleanup_failed", "failed to remove an unused generation of the state store");
+        tracing::warn!(
+            %error,
+            event = "state_store.cleanup_failed",
+            "failed to remove an unused generation of the state store"
+        );
     }
 }
 
@@ -136,13 +158,23 @@ fn load<E: From<StateStoreError>>(
         }
         Ok(unfinished.take().map(Loader::finish).transpose()?)
     };
+
     let apply = |batch: Vec<EngineWrite>| engine.apply(&batch).map_err(StateStoreError::from);
     // A flush may include a part of the next batch. The engine is not in use before the last flush.
     let flush = |()| -> Result<(), StateStoreError> {
         Ok(engine.flush()?.then_some(()).ok_or(StoreError::LowDiskSpace)?)
     };
+
     let batches = std::iter::from_fn(|| next_batch().transpose());
     pipeline::feed(batches, |batches| pipeline::run(batches.map(apply), flush))
+}
+
+/// A block of a sequential table that is being filled.
+struct OpenBlock {
+    table: Table,
+    /// The first sequence number of the block.
+    start: u64,
+    records: pack::Block,
 }
 
 /// Encodes a snapshot's sorted records as batches of engine writes, and checks the records against
@@ -153,9 +185,7 @@ struct Loader {
     bytes: usize,
     /// The batch that precedes `writes`, until it is taken.
     complete: Option<Vec<EngineWrite>>,
-    /// The block of a sequential table that is being filled: its table, first sequence number and
-    /// records.
-    block: Option<(Table, u64, pack::Block)>,
+    block: Option<OpenBlock>,
     last: Option<(Table, Bytes)>,
     sum: Digest,
     records: u64,
@@ -165,13 +195,14 @@ struct Loader {
 
 impl Loader {
     fn take(&mut self, (table, (key, value)): TableRecord) -> Result<(), StateStoreError> {
-        let this = (table, key.clone());
-        if self.last.as_ref().is_some_and(|last| *last >= this) {
+        let current = (table, key.clone());
+        if self.last.as_ref().is_some_and(|last| *last >= current) {
             return Err(
                 StoreError::Corrupt { table, what: "records are out of order".to_owned() }.into()
             );
         }
-        self.last = Some(this);
+        self.last = Some(current);
+
         if table == Table::Meta {
             if key == STATE_META_KEY {
                 self.state_meta = decode_state_meta(&value)?;
@@ -180,17 +211,23 @@ impl Loader {
             self.sum.add(Digest::of_record(table, &key, &value));
             self.records += 1;
         }
+
         if !table.is_sequential() {
             self.write(record_write(table, &key, Some(&value)));
             return Ok(());
         }
+
         let number = sequence_number(table, &key)?;
         let start = pack::block_start(number);
-        if self.block.as_ref().is_some_and(|(of, at, _)| (*of, *at) != (table, start)) {
+        if self.block.as_ref().is_some_and(|block| block.table != table || block.start != start) {
             self.write_block()?;
         }
-        let (_, _, block) = self.block.get_or_insert_with(|| (table, start, pack::Block::new()));
-        block.insert(number, value);
+        let block = self.block.get_or_insert_with(|| OpenBlock {
+            table,
+            start,
+            records: pack::Block::new(),
+        });
+        block.records.insert(number, value);
         Ok(())
     }
 
@@ -199,16 +236,18 @@ impl Loader {
         if self.bytes >= MAX_BATCH_BYTES
             || (self.bytes >= BATCH_BYTES && self.writes.last().is_some_and(is_new_section))
         {
-            (self.complete, self.bytes) = (Some(std::mem::take(&mut self.writes)), 0);
+            self.complete = Some(std::mem::take(&mut self.writes));
+            self.bytes = 0;
         }
+
         self.bytes += key.len() + value.as_ref().map_or(0, Bytes::len) + size_of::<EngineWrite>();
         self.sums.change(&key, None, value.as_ref());
         self.writes.push((key, value));
     }
 
     fn write_block(&mut self) -> Result<(), StateStoreError> {
-        if let Some((table, start, block)) = self.block.take() {
-            self.write(block_write(table, start, &block)?);
+        if let Some(OpenBlock { table, start, records }) = self.block.take() {
+            self.write(block_write(table, start, &records)?);
         }
         Ok(())
     }
@@ -217,6 +256,7 @@ impl Loader {
     fn finish(mut self) -> Result<Vec<EngineWrite>, StateStoreError> {
         self.write_block()?;
         check_digest(self.state_meta.sum, self.state_meta.records, self.sum, self.records)?;
+
         let writes = self.complete.into_iter().flatten().chain(self.writes);
         Ok(writes.chain([self.sums.write()]).collect())
     }

@@ -3,7 +3,8 @@
 //! ```text
 //! state/CURRENT      format version and number of the active generation; replaced atomically
 //! state/gen-3/       engine files of generation 3: sled's files, and the value log in values/
-//! state/CLEAN        written by a clean shutdown: each engine file's checksum, and the state digest
+//! state/CLEAN        written by a clean shutdown: each engine file's checksum, and the state
+//!                    digest
 //! state/DOUBT        recovery attempts: one byte for each start that began to verify the state
 //!                   store and did not finish; many bytes if the state store is damaged
 //! ```
@@ -56,6 +57,7 @@ impl StoreDir {
     pub(super) fn open(dir: &Path) -> Result<Self, StateStoreError> {
         let dir = dir.to_owned();
         make_dir(&dir).map_err(StateStoreError::io("create the directory", &dir))?;
+
         let path = dir.join(CURRENT);
         let store_dir = match fs::read(&path) {
             Ok(bytes) => {
@@ -71,6 +73,7 @@ impl StoreDir {
             }
             Err(error) => return Err(StateStoreError::io("read", &path)(error)),
         };
+
         store_dir.remove_leftovers().map_err(StateStoreError::io("clean up", &store_dir.dir))?;
         Ok(store_dir)
     }
@@ -83,11 +86,12 @@ impl StoreDir {
         if dir.join(CLEAN).exists() || !dir.join(CURRENT).exists() {
             return true;
         }
-        let begun = fs::read(dir.join(ATTEMPTS_FILE)).map_or(0, |starts| starts.len());
-        if begun < max_attempts {
+
+        let attempts = fs::read(dir.join(ATTEMPTS_FILE)).map_or(0, |starts| starts.len());
+        if attempts < max_attempts {
             add_recovery_attempts(dir, 1);
         }
-        begun < max_attempts
+        attempts < max_attempts
     }
 
     /// Resets the count of recovery attempts after the state store has been read to its end,
@@ -103,7 +107,12 @@ impl StoreDir {
         let path = dir.join(ATTEMPTS_FILE);
         let one_less = |file: File| file.set_len(file.metadata()?.len().saturating_sub(1));
         if let Err(error) = File::options().write(true).open(&path).and_then(one_less) {
-            tracing::warn!(%error, path = %path.display(), event = "state_store.attempt_cancel_failed", "failed to update the state store's count of recovery attempts");
+            tracing::warn!(
+                %error,
+                path = %path.display(),
+                event = "state_store.attempt_cancel_failed",
+                "failed to update the state store's count of recovery attempts"
+            );
         }
     }
 
@@ -123,8 +132,14 @@ impl StoreDir {
         if !add_recovery_attempts(dir, starts)
             && let Err(error) = Self::discard(dir)
         {
-            return tracing::error!(%error, event = "state_store.remove_failed", "failed to remove the damaged state store");
+            tracing::error!(
+                %error,
+                event = "state_store.remove_failed",
+                "failed to remove the damaged state store"
+            );
+            return;
         }
+
         NEEDS_REBUILD.store(true, Ordering::Relaxed);
     }
 
@@ -180,14 +195,17 @@ impl StoreDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(StateStoreError::io("read", &path)(error)),
         };
+
         let Some((mark, files)) = parse_clean(&bytes) else {
             self.remove_clean()?;
             return Ok(None);
         };
+
         let error = StateStoreError::io("checksum the files of", &self.dir);
         if checksum_files(&self.engine_dir(), false).map_err(error)? != files {
             return Err(StateStoreError::Changed(self.dir.clone()));
         }
+
         self.remove_clean()?;
         Ok(Some(mark))
     }
@@ -220,7 +238,12 @@ fn add_recovery_attempts(dir: &Path, starts: usize) -> bool {
     let path = dir.join(ATTEMPTS_FILE);
     let file = File::options().create(true).append(true).open(&path);
     if let Err(error) = file.and_then(|mut file| file.write_all(&b"?".repeat(starts))) {
-        tracing::warn!(%error, path = %path.display(), event = "state_store.attempt_record_failed", "failed to record a recovery attempt for the state store");
+        tracing::warn!(
+            %error,
+            path = %path.display(),
+            event = "state_store.attempt_record_failed",
+            "failed to record a recovery attempt for the state store"
+        );
         return false;
     }
     true
@@ -238,12 +261,13 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 }
 
 fn remove_any(path: &Path) -> io::Result<()> {
-    let gone = match fs::symlink_metadata(path) {
+    let removed = match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),
         Err(error) => Err(error),
     };
-    gone.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    removed
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// Atomically and durably replaces a file with `body` followed by its checksum.
@@ -253,6 +277,7 @@ fn write_checksummed(dir: &Path, name: &str, body: &str) -> io::Result<()> {
     file.write_all(body.as_bytes())?;
     file.write_all(format!("crc32c {:08x}\n", crc32c::crc32c(body.as_bytes())).as_bytes())?;
     file.sync_all()?;
+
     fs::rename(&temporary, dir.join(name))?;
     sync_dir(dir)
 }
@@ -283,6 +308,7 @@ fn checksum_files(dir: &Path, sync: bool) -> io::Result<String> {
     let mut paths = Vec::new();
     list(dir, sync, &mut paths)?;
     paths.sort();
+
     let mut lines = String::new();
     let mut buffer = vec![0; 1 << 20];
     for path in paths {
@@ -290,13 +316,16 @@ fn checksum_files(dir: &Path, sync: bool) -> io::Result<String> {
         if sync {
             file.sync_all()?;
         }
-        let (mut sum, mut length) = (0, 0_u64);
+
+        let mut sum = 0;
+        let mut length = 0_u64;
         loop {
             let read = file.read(&mut buffer)?;
             let Some(bytes) = buffer.get(..read).filter(|bytes| !bytes.is_empty()) else { break };
             sum = crc32c::crc32c_append(sum, bytes);
             length += read as u64;
         }
+
         let name = path.strip_prefix(dir).unwrap_or(&path).display();
         lines.push_str(&format!("{sum:08x} {length} {name}\n"));
     }
@@ -312,5 +341,6 @@ fn list(dir: &Path, sync: bool, paths: &mut Vec<PathBuf>) -> io::Result<()> {
             paths.push(path);
         }
     }
+
     if sync { sync_dir(dir) } else { Ok(()) }
 }

@@ -29,9 +29,11 @@ fn small() -> StateStoreOptions {
 /// updated model.
 fn with_state_meta(model: &MemoryStore, changes: WriteSet, index: u64) -> WriteSet {
     model.commit(changes.clone()).unwrap();
+
     let (sum, records) = Digest::recount(model.records());
     let position = Some(Position { term: 1, index });
     let state_meta = StateMeta { position, sum, records, ..StateMeta::default() };
+
     let (table, key) = StateMeta::record_key();
     let mut changes = changes;
     changes.0.insert((table, key.into()), Some(state_meta.encode()));
@@ -66,6 +68,7 @@ fn step(index: u64) -> WriteSet {
 fn assert_matches_model(store: &StateStore, model: &MemoryStore) {
     let frozen: Vec<_> = store.freeze().unwrap().map(Result::unwrap).collect();
     assert_same_records(&frozen, &model.records());
+
     let parts = [
         (Table::Meta, Some(Table::Keys)),
         (Table::Audit, Some(Table::Audit)),
@@ -79,8 +82,10 @@ fn assert_matches_model(store: &StateStore, model: &MemoryStore) {
             &expected.collect::<Vec<_>>(),
         );
     }
+
     for table in Table::ALL {
-        let (prefix, from): (&[u8], &[u8]) = (b"", b"");
+        let prefix: &[u8] = b"";
+        let from: &[u8] = b"";
         let scanned = store.scan(table, prefix, from, 10_000).unwrap();
         assert_same_records(&scanned, &model.scan(table, prefix, from, 10_000).unwrap());
     }
@@ -88,12 +93,12 @@ fn assert_matches_model(store: &StateStore, model: &MemoryStore) {
 
 /// Asserts equality and reports only the first difference, because the full contents would fill the
 /// screen.
-fn assert_same_records<T: PartialEq + std::fmt::Debug>(found: &[T], expected: &[T]) {
-    let first = found.iter().zip(expected).position(|(found, expected)| found != expected);
+fn assert_same_records<T: PartialEq + std::fmt::Debug>(actual: &[T], expected: &[T]) {
+    let first = actual.iter().zip(expected).position(|(actual, expected)| actual != expected);
     if let Some(at) = first {
-        panic!("record {at} is {:?} and should be {:?}", found[at], expected[at]);
+        panic!("record {at} is {:?} and should be {:?}", actual[at], expected[at]);
     }
-    assert_eq!(found.len(), expected.len(), "records");
+    assert_eq!(actual.len(), expected.len(), "records");
 }
 
 fn files_under(dir: &Path) -> Vec<std::path::PathBuf> {
@@ -120,14 +125,16 @@ enum Operation {
 
 fn acts() -> impl Strategy<Value = Vec<Operation>> {
     let act = prop_oneof![
-        8 => (0..4_usize, 0..300_u16, any::<u8>()).prop_map(|(t, k, v)| Operation::Put(t, k, v)),
-        8 => (0..2_usize, 1..90_u8).prop_map(|(t, n)| Operation::Append(t, n)),
-        4 => (0..2_usize, 1..90_u8).prop_map(|(t, n)| Operation::Trim(t, n)),
-        3 => (0..4_usize, 0..300_u16).prop_map(|(t, k)| Operation::Remove(t, k)),
+                8 => (0..4_usize, 0..300_u16, any::<u8>())
+                    .prop_map(|(table, key, value)| Operation::Put(table, key, value)),
+                8 => (0..2_usize, 1..90_u8).prop_map(|(table, count)| Operation::Append(table, count)),
+                4 => (0..2_usize, 1..90_u8).prop_map(|(table, count)| Operation::Trim(table, count)),
+                3 => (0..4_usize, 0..300_u16).prop_map(|(table, key)| Operation::Remove(table, key)),
         2 => Just(Operation::Flush),
         1 => Just(Operation::Freeze),
         1 => any::<bool>().prop_map(Operation::Reopen),
-        6 => (0..6_usize, 0..300_u16, 1..100_usize).prop_map(|(t, k, l)| Operation::Scan(t, k, l)),
+                6 => (0..6_usize, 0..300_u16, 1..100_usize)
+                    .prop_map(|(table, key, limit)| Operation::Scan(table, key, limit)),
     ];
     proptest::collection::vec(act, 1..60)
 }
@@ -151,6 +158,7 @@ proptest! {
         let mut store = StateStore::open(&store_dir, small()).unwrap();
         let model = MemoryStore::default();
         let mut ranges = [(1_u64, 1_u64); 2];
+
         for (index, act) in acts.into_iter().enumerate() {
             let mut changes = WriteSet::default();
             match act {
@@ -191,12 +199,17 @@ proptest! {
                     let from = if table.is_sequential() { u64::from(key).to_be_bytes().to_vec() }
                         else { plain_key(table, key) };
                     for prefix in [&b""[..], &from[..1], &from[..from.len().min(16)]] {
-                        prop_assert_eq!(store.scan(table, prefix, &from, limit).unwrap(), model.scan(table, prefix, &from, limit).unwrap());
+                                                prop_assert_eq!(
+                                                    store.scan(table, prefix, &from, limit).unwrap(),
+                                                    model.scan(table, prefix, &from, limit).unwrap()
+                                                );
                     }
                 }
             }
+
             store.commit(with_state_meta(&model, changes, index as u64)).unwrap();
         }
+
         assert_matches_model(&store, &model);
     }
 }
@@ -209,35 +222,43 @@ fn i3_frozen_state_is_unaffected_by_later_writes() {
     for index in 0..60 {
         store.commit(with_state_meta(&model, step(index), index)).unwrap();
     }
+
     let expected = model.records();
     let mut frozen = store.freeze().unwrap();
     assert_eq!(frozen.state_meta().unwrap().position, Some(Position { term: 1, index: 59 }));
-    let mut seen = Vec::new();
+
+    let mut exported = Vec::new();
     for index in 60..90 {
         store.commit(with_state_meta(&model, step(index), index)).unwrap();
         store.flush().unwrap();
-        seen.extend(frozen.by_ref().take(20).map(Result::unwrap));
+        exported.extend(frozen.by_ref().take(20).map(Result::unwrap));
     }
-    seen.extend(frozen.map(Result::unwrap));
-    assert_eq!(seen, expected);
+    exported.extend(frozen.map(Result::unwrap));
+
+    assert_eq!(exported, expected);
     assert!(store.inner.exports.lock().is_empty(), "a finished export costs the writer nothing");
 }
 
 #[test]
 fn i3_keys_inserted_during_an_export_need_no_undo_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, model) = (StateStore::open(dir.path(), small()).unwrap(), MemoryStore::default());
+    let store = StateStore::open(dir.path(), small()).unwrap();
+    let model = MemoryStore::default();
     let write = |numbers: std::ops::Range<u16>, value: Option<&'static str>| {
         let change = |n| ((Table::Keys, plain_key(Table::Keys, n).into()), value.map(Bytes::from));
         store.commit(with_state_meta(&model, WriteSet(numbers.map(change).collect()), 1)).unwrap();
         store.flush().unwrap();
     };
+
     write(0..300, Some("old"));
-    let (expected, frozen) = (model.records(), store.freeze().unwrap());
+    let expected = model.records();
+    let frozen = store.freeze().unwrap();
+
     write(300..900, Some("new"));
     write(400..500, Some("changed"));
     write(450..550, None);
     assert_eq!(store.inner.exports.lock()[0].undo_bytes(), 0);
+
     write(200..350, None);
     write(250..320, Some("again"));
     assert_same_records(&frozen.map(Result::unwrap).collect::<Vec<_>>(), &expected);
@@ -247,9 +268,11 @@ fn i3_keys_inserted_during_an_export_need_no_undo_memory() {
 fn i3_commits_wait_at_the_memory_limit_and_resume_below_it() {
     let dir = tempfile::tempdir().unwrap();
     let store = Arc::new(StateStore::open(&dir.path().join("state"), small()).unwrap());
+
     store.inner.control.lock().held = true;
     store.commit(put(Table::Keys, "a", vec![0; 2 << 20])).unwrap();
     assert!(!store.has_capacity());
+
     let second = Arc::clone(&store);
     let (sender, done) = std::sync::mpsc::channel();
     let waiting = std::thread::spawn(move || {
@@ -258,6 +281,7 @@ fn i3_commits_wait_at_the_memory_limit_and_resume_below_it() {
     });
     assert!(done.recv_timeout(Duration::from_millis(100)).is_err(), "the commit did not wait");
     assert_eq!(store.get(Table::Keys, b"b").unwrap(), None);
+
     store.inner.control.lock().held = false;
     store.inner.wake.notify_all();
     done.recv_timeout(WAIT_TIMEOUT).unwrap();
@@ -276,6 +300,7 @@ fn i4_verification_detects_a_lost_or_extra_record() {
         }
         store.flush().unwrap();
         store.verify().unwrap();
+
         let key = if lose { 20_u64 } else { 1_000_000 }.to_be_bytes();
         let value = Bytes::from("v");
         let write = inner::record_write(Table::Keys, &key, (!lose).then_some(&value));
@@ -297,6 +322,7 @@ fn i8_a_flipped_bit_in_the_files_never_gives_a_wrong_value() {
     }
     store.close_clean().unwrap();
     drop(store);
+
     let files: Vec<_> =
         files_under(&store_dir).into_iter().filter(|path| !path.ends_with("CURRENT")).collect();
     let whole: Vec<_> = files.iter().map(|path| std::fs::read(path).unwrap()).collect();
@@ -306,6 +332,7 @@ fn i8_a_flipped_bit_in_the_files_never_gives_a_wrong_value() {
         if whole[at].is_empty() {
             continue;
         }
+
         // Omit the clean-shutdown marker in every other round, so that the records themselves are
         // verified.
         let copy = tempfile::tempdir().unwrap();
@@ -323,7 +350,9 @@ fn i8_a_flipped_bit_in_the_files_never_gives_a_wrong_value() {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::io::Write::write_all(&mut std::fs::File::create(path).unwrap(), &bytes).unwrap();
         }
+
         std::fs::copy(store_dir.join("CURRENT"), to.join("CURRENT")).unwrap();
+
         // The engine panics on some damage. Recovery treats a panic as a rejection, and so does
         // this test.
         let open = || {
@@ -338,12 +367,13 @@ fn i8_a_flipped_bit_in_the_files_never_gives_a_wrong_value() {
             // After an unclean shutdown the engine may return to an earlier state, provided that
             // the state is consistent: the log has the later entries.
             Ok(Ok(store)) => {
-                let found: Vec<_> = store.freeze().unwrap().map(Result::unwrap).collect();
-                assert!(states.contains(&found), "round {round}, {}", files[at].display());
+                let records: Vec<_> = store.freeze().unwrap().map(Result::unwrap).collect();
+                assert!(states.contains(&records), "round {round}, {}", files[at].display());
             }
             Ok(Err(_)) | Err(_) => refused += 1,
         }
     }
+
     assert!(refused > 0, "no flip was noticed");
 }
 
@@ -352,8 +382,9 @@ fn i8_a_flipped_bit_in_the_files_never_gives_a_wrong_value() {
 fn i8_key_is_found_however_it_entered_the_state_store() {
     let dir = tempfile::tempdir().unwrap();
     let store_dir = dir.path().join("state");
-    let found = |store: &StateStore, n: u16, how: &str| {
-        let (key, value) = (plain_key(Table::Keys, n), Bytes::from(format!("{n}")));
+    let assert_found = |store: &StateStore, n: u16, how: &str| {
+        let key = plain_key(Table::Keys, n);
+        let value = Bytes::from(format!("{n}"));
         assert_eq!(store.get(Table::Keys, &key).unwrap(), Some(value.clone()), "{n} {how}");
         let scanned = store.scan(Table::Keys, &key[..16], b"", 5).unwrap();
         assert_eq!(scanned, [(Bytes::from(key), value)], "{n} {how}");
@@ -365,45 +396,53 @@ fn i8_key_is_found_however_it_entered_the_state_store() {
         let changes = put(Table::Keys, plain_key(Table::Keys, n), format!("{n}"));
         store.commit(with_state_meta(model, changes, u64::from(n))).unwrap();
     };
+
     let model = MemoryStore::default();
     let store = StateStore::open(&store_dir, small()).unwrap();
     add(&store, &model, 1);
-    found(&store, 1, "committed");
+    assert_found(&store, 1, "committed");
+
     store.flush().unwrap();
-    found(&store, 1, "in the engine");
+    assert_found(&store, 1, "in the engine");
+
     store.close_clean().unwrap();
     let store = StateStore::open(&store_dir, small()).unwrap();
     assert!(store.opened_clean());
-    found(&store, 1, "after an orderly stop");
+    assert_found(&store, 1, "after an orderly stop");
+
     add(&store, &model, 2);
     store.flush().unwrap();
     drop(store);
     let store = StateStore::open(&store_dir, small()).unwrap();
     assert!(!store.opened_clean());
-    found(&store, 2, "after a crash");
+    assert_found(&store, 2, "after a crash");
     store.verify().unwrap();
-    (1..=2).for_each(|n| found(&store, n, "after the check"));
+    (1..=2).for_each(|n| assert_found(&store, n, "after the check"));
+
     let other = StateStore::open(&dir.path().join("other"), small()).unwrap();
     add(&other, &MemoryStore::default(), 5);
     other.reset_from(model.records().into_iter().map(Ok::<_, StateStoreError>)).unwrap();
-    (1..=2).for_each(|n| found(&other, n, "after a replacement"));
+    (1..=2).for_each(|n| assert_found(&other, n, "after a replacement"));
     add(&other, &model, 3);
-    (1..=3).for_each(|n| found(&other, n, "committed after a replacement"));
+    (1..=3).for_each(|n| assert_found(&other, n, "committed after a replacement"));
 }
 
 #[test]
 fn resident_tables_are_served_from_memory_and_stay_current() {
-    let (store, model) = (StateStore::in_memory(), MemoryStore::default());
+    let store = StateStore::in_memory();
+    let model = MemoryStore::default();
     let mut changes = put(Table::Grants, "a1", "1");
     changes.0.extend(["a2", "b1"].into_iter().flat_map(|key| put(Table::Grants, key, "1").0));
     with_state_meta(&model, changes, 0);
     store.commit(put(Table::Grants, "a0", "replaced")).unwrap();
     store.reset_from(model.records().into_iter().map(Ok::<_, StateStoreError>)).unwrap();
     assert_matches_model(&store, &model);
+
     let mut changes = put(Table::Grants, "a3", "2");
     changes.0.insert((Table::Grants, "a1".into()), None);
     store.commit(with_state_meta(&model, changes, 1)).unwrap();
     store.flush().unwrap();
+
     *store.inner.engine.write() = None;
     for (from, limit) in [(&b""[..], 9), (b"", 1), (b"a3", 9)] {
         let expected = model.scan(Table::Grants, b"a", from, limit).unwrap();
@@ -427,20 +466,24 @@ fn closed_state_store_rejects_all_operations() {
 #[test]
 fn partition_larger_than_a_batch_and_a_page_is_loaded_and_exported_during_writes() {
     let key = |n: usize| Bytes::from([&[u8::MAX; 56][..], &n.to_be_bytes()].concat());
-    let (model, count) = (MemoryStore::default(), partitions::BULK_READ_PAIRS + 500);
+    let model = MemoryStore::default();
+    let count = partitions::BULK_READ_PAIRS + 500;
     let claims = |numbers: &[usize], value: Option<Bytes>| {
         WriteSet(numbers.iter().map(|n| ((Table::Claims, key(*n)), value.clone())).collect())
     };
     with_state_meta(&model, claims(&Vec::from_iter(0..count), Some(vec![1; 390].into())), 0);
+
     let dir = tempfile::tempdir().unwrap();
     let store = StateStore::open(&dir.path().join("state"), small()).unwrap();
     let before = model.records();
     store.reset_from(before.iter().cloned().map(Ok::<_, StateStoreError>)).unwrap();
+
     let frozen = store.freeze().unwrap();
     let mut changes = claims(&[500, count - 1], None);
     changes.0.extend(claims(&[501, count], Some("new".into())).0);
     store.commit(with_state_meta(&model, changes, 1)).unwrap();
     store.flush().unwrap();
+
     assert_same_records(&frozen.map(Result::unwrap).collect::<Vec<_>>(), &before);
     store.verify().unwrap();
 }

@@ -16,12 +16,18 @@ use super::engine::{Engine, EngineError, EngineWrite, InsertionOrder, Visitor};
 use super::record::TABLES_END;
 use super::store_dir::StoreDir;
 
+/// The checksums that are compared to verify one section.
+#[derive(Debug)]
+struct SectionCheck {
+    expected: SectionChecksum,
+    /// Set once the section has been read.
+    computed: OnceLock<Result<SectionChecksum, EngineError>>,
+}
+
 #[derive(Debug)]
 pub(super) struct UnverifiedEngine {
     engine: Box<dyn Engine>,
-    /// For each section, the expected checksum, and the computed checksum once the section has been
-    /// read.
-    sections: BTreeMap<Section, (SectionChecksum, OnceLock<Result<SectionChecksum, EngineError>>)>,
+    sections: BTreeMap<Section, SectionCheck>,
     /// False once the whole engine has been verified.
     unverified: Arc<AtomicBool>,
     /// The state store's directory.
@@ -35,7 +41,9 @@ impl UnverifiedEngine {
         unverified: Arc<AtomicBool>,
         dir: PathBuf,
     ) -> Self {
-        let sections = sums.0.into_iter().map(|(section, sum)| (section, (sum, OnceLock::new())));
+        let sections = sums.0.into_iter().map(|(section, expected)| {
+            (section, SectionCheck { expected, computed: OnceLock::new() })
+        });
         Self { engine, sections: sections.collect(), unverified, dir }
     }
 
@@ -49,7 +57,9 @@ impl UnverifiedEngine {
         if !self.unverified.load(Ordering::Acquire) {
             return read();
         }
+
         let answer = read().and_then(|answer| confirm(&answer).map(|()| answer));
+
         // Verification may have finished in the meantime, and later writes may have made the
         // checksums stale.
         if !self.unverified.load(Ordering::Acquire) {
@@ -58,26 +68,31 @@ impl UnverifiedEngine {
         answer.inspect_err(|_| StoreDir::mark_corrupt(&self.dir))
     }
 
-    /// Verifies the keys of a section, and also its values if one of them was `found`.
-    fn confirm(&self, section: Section, found: bool) -> Result<(), EngineError> {
-        let intact = match self.sections.get(&section) {
-            None => !found,
-            Some((sum, read)) => match self.engine.key_checksum(&section.bounds().0)? {
-                Some(keys) if !found || keys != sum.keys => keys == sum.keys,
-                _ => read.get_or_init(|| self.compute_checksum(section)).clone()? == *sum,
+    /// Verifies the keys of a section, and also its values if a read has returned one of them.
+    fn confirm(&self, section: Section, has_value: bool) -> Result<(), EngineError> {
+        let is_intact = match self.sections.get(&section) {
+            None => !has_value,
+            Some(SectionCheck { expected, computed }) => match self
+                .engine
+                .key_checksum(&section.bounds().0)?
+            {
+                Some(keys) if !has_value || keys != expected.keys => keys == expected.keys,
+                _ => computed.get_or_init(|| self.compute_checksum(section)).clone()? == *expected,
             },
         };
-        let damaged = || {
-            format!(
-                "the state store is damaged: section {} does not match its checksum",
-                hex::encode(section.bounds().0)
-            )
-        };
-        intact.then_some(()).ok_or_else(|| EngineError(damaged()))
+        if is_intact {
+            return Ok(());
+        }
+
+        Err(EngineError(format!(
+            "the state store is damaged: section {} does not match its checksum",
+            hex::encode(section.bounds().0)
+        )))
     }
 
     fn compute_checksum(&self, section: Section) -> Result<SectionChecksum, EngineError> {
-        let (mut sum, (from, end)) = (SectionChecksum::default(), section.bounds());
+        let mut sum = SectionChecksum::default();
+        let (from, end) = section.bounds();
         let visited = self.engine.visit(&from, end.as_deref(), &mut |pairs| {
             pairs.iter().for_each(|(key, stored)| sum.change(key, None, Some(stored)));
             Ok(())
@@ -104,8 +119,10 @@ impl Engine for UnverifiedEngine {
         let confirm = |pairs: &Vec<(Bytes, Bytes)>| {
             let last = pairs.last().filter(|_| pairs.len() == limit).map(|(key, _)| &key[..]);
             let last = Section::of(last.or(end).unwrap_or(&TABLES_END));
-            let mut passed =
-                self.sections.range(Section::of(from)..).take_while(|(at, _)| **at <= last);
+            let mut passed = self
+                .sections
+                .range(Section::of(from)..)
+                .take_while(|(section, _)| **section <= last);
             passed.try_for_each(|(section, _)| self.confirm(*section, false))?;
             pairs.iter().try_for_each(|(key, _)| self.confirm(Section::of(key), true))
         };
@@ -146,7 +163,8 @@ mod tests {
 
     #[test]
     fn read_racing_the_first_write_after_verification_reports_no_damage() {
-        let (dir, unverified) = (tempfile::tempdir().unwrap(), Arc::new(AtomicBool::new(true)));
+        let dir = tempfile::tempdir().unwrap();
+        let unverified = Arc::new(AtomicBool::new(true));
         let engine = Box::<MemoryEngine>::default();
         let wrapper = UnverifiedEngine::new(
             engine,
@@ -154,10 +172,12 @@ mod tests {
             unverified.clone(),
             dir.path().into(),
         );
+
         let overtaken = || {
             unverified.store(false, Ordering::Release);
             Ok(7)
         };
+
         let answer = wrapper.checked(overtaken, |_| wrapper.confirm(Section::of(b"new"), true));
         assert_eq!(answer.unwrap(), 7);
         assert!(!dir.path().join("DOUBT").exists());

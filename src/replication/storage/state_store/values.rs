@@ -102,14 +102,16 @@ impl ValueLog {
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
         let index = SledIndex::open(dir, cache_bytes / 2)?;
         let files = Files::open(dir)?;
-        let known = match index.get(&END_KEY)? {
+
+        let indexed_end = match index.get(&END_KEY)? {
             Some(stored) => {
                 payload(&END_KEY, &stored).and_then(|end| ValueLogOffset::decode(&mut &*end))
             }
             None => Some(ValueLogOffset::default()),
         };
-        let known = known.ok_or_else(|| io::Error::other("its index is damaged"))?;
-        let (writes, end) = files.replay(known)?;
+        let indexed_end = indexed_end.ok_or_else(|| io::Error::other("its index is damaged"))?;
+        let (writes, end) = files.replay(indexed_end)?;
+
         let pending = Arc::new(writes.into_iter().collect());
         let recent = RwLock::new(Recent { pending, cache: Arc::default() });
         let cache_bytes = usize::try_from(cache_bytes / 2).unwrap_or(usize::MAX);
@@ -132,12 +134,13 @@ impl ValueLog {
             if let Some(value) = self.files.read(&[pointer])?.pop() {
                 return Ok(Some(value));
             }
+
             match self.index.get(key)? {
-                Some(now) if now == stored => {
+                Some(current) if current == stored => {
                     let missing = format!("file {} is missing", pointer.at.file);
                     return Err(io::Error::other(missing).into());
                 }
-                Some(now) => stored = now,
+                Some(current) => stored = current,
                 None => return Ok(None),
             }
         }
@@ -148,10 +151,13 @@ impl ValueLog {
         let pointers = stored.iter().map(|(_, pointer)| Pointer::decode(pointer));
         let pointers = pointers.collect::<io::Result<Vec<_>>>()?;
         let runs = || pointers.chunk_by(Pointer::is_followed_by);
+
         // Values of different flushes are far apart on disk. Without prefetching, each read would
         // wait for the disk in turn.
         runs().skip(1).try_for_each(|run| self.files.prefetch(run))?;
-        let (mut found, mut stored) = (Vec::with_capacity(stored.len()), stored.into_iter());
+
+        let mut pairs = Vec::with_capacity(stored.len());
+        let mut stored = stored.into_iter();
         for run in runs() {
             let mut values = self.files.read(run)?.into_iter();
             for (key, pointer) in stored.by_ref().take(run.len()) {
@@ -159,14 +165,15 @@ impl ValueLog {
                     None => self.read_pointer(&key, pointer)?,
                     value => value,
                 };
-                found.push((key, value));
+                pairs.push((key, value));
             }
         }
-        Ok(found)
+        Ok(pairs)
     }
 
     /// Writes a batch to the value log and to the index. Returns false, leaving both unchanged, if
-    /// the disk has too little space. With `purge`, the next batch begins a new generation of files.
+    /// the disk has too little space. With `purge`, the next batch begins a new generation of
+    /// files.
     fn commit(
         &self,
         writer: &mut Writer,
@@ -177,10 +184,12 @@ impl ValueLog {
         if !self.index.reserve_for(writes)? {
             return Ok(false);
         }
+
         let (mut pointers, end) = match self.files.append(writer.end, writes) {
             Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => return Ok(false),
             appended => appended?,
         };
+
         // The index names a new file before that file is created, so that an open needs to read
         // only that file.
         let is_full = end.offset >= writer.file_bytes;
@@ -192,6 +201,7 @@ impl ValueLog {
             end
         };
         pointers.push((END_KEY, Some(add_checksum(&END_KEY, &next.encode()))));
+
         let replaced = self.index.write(&pointers)?;
         // The former end of the log is among the replaced values, and is not a pointer.
         let replaced = replaced.iter().filter_map(|old| Pointer::decode(old).ok());
@@ -207,15 +217,19 @@ impl Engine for ValueLog {
         if let Some(value) = recent.pending.get(key) {
             return Ok(value.clone());
         }
+
         let cache = Arc::clone(&recent.cache);
         drop(recent);
         if let Some(value) = cache.get(key) {
             return Ok(Some(value));
         }
+
         let Some(pointer) = self.index.get(key)? else { return Ok(None) };
-        Ok(self
-            .read_pointer(key, pointer)?
-            .inspect(|value| cache.put(key, value, self.cache_bytes)))
+        let value = self.read_pointer(key, pointer)?;
+        if let Some(value) = &value {
+            cache.put(key, value, self.cache_bytes);
+        }
+        Ok(value)
     }
 
     fn range(
@@ -224,24 +238,29 @@ impl Engine for ValueLog {
         end: Option<&[u8]>,
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
-        let (mut pairs, mut from, highest) = (Vec::new(), from.to_vec(), END_KEY);
+        let mut pairs = Vec::new();
+        let mut from = from.to_vec();
+        let highest = END_KEY;
         let end = end.map_or(&highest[..], |end| end.min(&highest));
+
         while pairs.len() < limit && *from < *end {
             let remaining = limit - pairs.len();
+
             // Read the pending writes first: any that are flushed in the meantime are then found in
             // the index.
             let pending: Vec<_> = {
                 let pending = &self.recent.read().pending;
                 let within =
                     pending.range::<[u8], _>((Bound::Included(&*from), Bound::Excluded(end)));
-                within.take(remaining).map(|(key, it)| (key.clone(), it.clone())).collect()
+                within.take(remaining).map(|(key, value)| (key.clone(), value.clone())).collect()
             };
             let stored = self.read_pointers(self.index.range(&from, end, remaining)?)?;
-            let found: Changes = stored.into_iter().chain(pending).collect();
-            let last = found.keys().nth(remaining - 1);
+            let merged: Changes = stored.into_iter().chain(pending).collect();
+
+            let last = merged.keys().nth(remaining - 1);
             from = last.map_or_else(|| end.to_vec(), |key| [key, &[0][..]].concat());
-            let found = found.into_iter().take(remaining);
-            pairs.extend(found.filter_map(|(key, value)| Some((key, value?))));
+            let merged = merged.into_iter().take(remaining);
+            pairs.extend(merged.filter_map(|(key, value)| Some((key, value?))));
         }
         Ok(pairs)
     }
@@ -257,12 +276,15 @@ impl Engine for ValueLog {
         if pending.is_empty() {
             return Ok(true);
         }
+
         // Work on a copy, because this step has to be repeated if the disk is full.
         let mut gc = writer.gc.clone();
+
         // If the free space cannot be queried, the write itself will reveal the problem.
         let is_low_on_space =
             self.files.available_bytes().is_ok_and(|free| free < writer.spare_bytes);
-        match (std::mem::replace(&mut writer.is_low_on_space, is_low_on_space), is_low_on_space) {
+        let was_low_on_space = std::mem::replace(&mut writer.is_low_on_space, is_low_on_space);
+        match (was_low_on_space, is_low_on_space) {
             (false, true) => tracing::warn!(
                 needed_bytes = writer.spare_bytes,
                 event = "state_store.compaction_paused",
@@ -273,16 +295,20 @@ impl Engine for ValueLog {
             }
             _ => {}
         }
+
         let max_move_bytes = if is_low_on_space { 0 } else { writer.file_bytes / 4 };
         let written = pending.values().flatten().map(|value| value.len() as u64).sum();
         let mut writes =
             gc.step(self, writer.end.file, writer.garbage_bytes, written, max_move_bytes.into())?;
         writes.retain(|(key, _)| !pending.contains_key(key));
         writes.extend(pending.iter().map(|(key, value)| (key.clone(), value.clone())));
+
         let (table, marker) = Table::PURGE_MARKER;
-        if !self.commit(&mut writer, &writes, pending.contains_key(&engine_key(table, marker)))? {
+        let purge = pending.contains_key(&engine_key(table, marker));
+        if !self.commit(&mut writer, &writes, purge)? {
             return Ok(false);
         }
+
         let _freed_after_the_lock = self.recent.write().remove_flushed(&pending);
         writer.gc = gc;
         writer.gc.reap(&self.files)?;

@@ -75,6 +75,7 @@ impl SegmentHeader {
         for number in [self.number, self.salt] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
+
         let sum = crc32c::crc32c(&bytes);
         bytes.extend_from_slice(&sum.to_le_bytes());
         bytes.resize(SEGMENT_HEADER_BYTES, 0);
@@ -92,10 +93,12 @@ impl SegmentHeader {
         let number = fields.u64().ok_or(short)?;
         let salt = fields.u64().ok_or(short)?;
         let sum = fields.u32().ok_or(short)?;
+
         let covered = bytes.get(..32).ok_or(short)?;
         if magic != *SEGMENT_MAGIC || crc32c::crc32c(covered) != sum {
             return Err("the segment header is damaged");
         }
+
         Ok((Self { number, salt, length }, format))
     }
 }
@@ -151,17 +154,17 @@ impl BatchBuilder {
     pub(super) fn vote(&mut self, vote: &Vote) {
         // A vote without a candidate is stored with node 0, which is free because node ids start
         // at 1.
-        let at = Position { term: vote.term, index: vote.voted_for.unwrap_or(0) };
-        self.push(4, at, &[u8::from(vote.committed)]);
+        let position = Position { term: vote.term, index: vote.voted_for.unwrap_or(0) };
+        self.push(4, position, &[u8::from(vote.committed)]);
     }
 
-    pub(super) fn committed(&mut self, at: Position) {
-        self.push(5, at, &[]);
+    pub(super) fn committed(&mut self, position: Position) {
+        self.push(5, position, &[]);
     }
 
     pub(super) fn truncate_after(&mut self, last: Option<Position>) {
         match last {
-            Some(at) => self.push(6, at, &[]),
+            Some(position) => self.push(6, position, &[]),
             None => self.push(8, Position::default(), &[]),
         };
     }
@@ -180,7 +183,7 @@ impl BatchBuilder {
         self.push(10, Position::default(), &[]);
     }
 
-    fn push(&mut self, kind: u8, at: Position, data: &[u8]) -> usize {
+    fn push(&mut self, kind: u8, position: Position, data: &[u8]) -> usize {
         let start = self.bytes.len();
         let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
         let mut header = [0u8; RECORD_HEADER_BYTES];
@@ -193,13 +196,15 @@ impl BatchBuilder {
             };
             put(&[kind, 0, 0, 0]);
             put(&length.to_le_bytes());
-            put(&at.term.to_le_bytes());
-            put(&at.index.to_le_bytes());
+            put(&position.term.to_le_bytes());
+            put(&position.index.to_le_bytes());
         }
+
         let sum = record_checksum(&header, data);
         if let Some(field) = header.get_mut(24..28) {
             field.copy_from_slice(&sum.to_le_bytes());
         }
+
         self.bytes.extend_from_slice(&header);
         self.bytes.extend_from_slice(data);
         start
@@ -210,6 +215,7 @@ impl BatchBuilder {
     pub(super) fn finish(&mut self, number: u64, salt: u64) -> &[u8] {
         let payload = self.bytes.get(BATCH_HEADER_BYTES..).unwrap_or_default();
         let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
+
         let mut header = Vec::with_capacity(BATCH_HEADER_BYTES);
         header.extend_from_slice(BATCH_MAGIC);
         header.extend_from_slice(&length.to_le_bytes());
@@ -218,6 +224,7 @@ impl BatchBuilder {
         header.extend_from_slice(&crc32c::crc32c(payload).to_le_bytes());
         let sum = crc32c::crc32c(&header);
         header.extend_from_slice(&sum.to_le_bytes());
+
         if let Some(head) = self.bytes.get_mut(..BATCH_HEADER_BYTES) {
             head.copy_from_slice(&header);
         }
@@ -255,12 +262,14 @@ pub(super) fn batch_at(segment: &[u8], offset: usize, salt: u64) -> Option<Found
     let found_salt = fields.u64()?;
     let payload_sum = fields.u32()?;
     let header_sum = fields.u32()?;
+
     if magic != *BATCH_MAGIC
         || found_salt != salt
         || crc32c::crc32c(header.get(..28)?) != header_sum
     {
         return None;
     }
+
     let start = offset.checked_add(BATCH_HEADER_BYTES)?;
     let bytes = segment.get(start..start.checked_add(payload)?)?;
     let total = BATCH_HEADER_BYTES.checked_add(payload)?.next_multiple_of(ALIGN);
@@ -276,9 +285,11 @@ pub(super) fn find_later_batch(
 ) -> Option<(usize, FoundBatch)> {
     let from = from.next_multiple_of(ALIGN);
     (from..segment.len()).step_by(ALIGN).find_map(|offset| {
-        let magic = segment.get(offset..).is_some_and(|rest| rest.starts_with(BATCH_MAGIC));
-        let batch = magic.then(|| batch_at(segment, offset, salt)).flatten();
-        batch.map(|batch| (offset, batch))
+        let has_magic = segment.get(offset..).is_some_and(|rest| rest.starts_with(BATCH_MAGIC));
+        if !has_magic {
+            return None;
+        }
+        batch_at(segment, offset, salt).map(|batch| (offset, batch))
     })
 }
 
@@ -291,14 +302,14 @@ pub(super) struct LocatedRecord {
 /// Decodes all records in the payload of a WAL batch. Entries share the payload's buffer, so
 /// nothing is copied.
 pub(super) fn records(payload: &Bytes) -> Result<Vec<LocatedRecord>, &'static str> {
-    let mut found = Vec::new();
+    let mut records = Vec::new();
     let mut offset = 0usize;
     while offset < payload.len() {
         let (record, length) = record_at(&payload.slice(offset..))?;
-        found.push(LocatedRecord { offset, record });
+        records.push(LocatedRecord { offset, record });
         offset = offset.saturating_add(length);
     }
-    Ok(found)
+    Ok(records)
 }
 
 /// Decodes and verifies the WAL record at the start of `bytes`, and returns it with its length in
@@ -311,12 +322,14 @@ pub(super) fn record_at(bytes: &Bytes) -> Result<(Record, usize), &'static str> 
     let length = usize::try_from(fields.u32().ok_or(short)?).map_err(|_| short)?;
     let id = Position { term: fields.u64().ok_or(short)?, index: fields.u64().ok_or(short)? };
     let sum = fields.u32().ok_or(short)?;
+
     let end =
         RECORD_HEADER_BYTES.checked_add(length).filter(|end| *end <= bytes.len()).ok_or(short)?;
     let data = bytes.slice(RECORD_HEADER_BYTES..end);
     if record_checksum(header, &data) != sum {
         return Err("a record is damaged");
     }
+
     let record = match kind {
         1 => Record::Entry(LogEntry { id, payload: Payload::Blank }),
         2 => Record::Entry(LogEntry { id, payload: Payload::Command(data) }),

@@ -53,6 +53,7 @@ pub(crate) fn opens(bytes: &[u8]) -> bool {
     };
     let first = contents(&wal);
     assert!(first.is_ok(), "what was opened can't be read: {first:?}");
+
     let next = wal.last().map_or(0, |last| last.index.saturating_add(1));
     let term = wal.last().map_or(1, |last| last.term);
     let entry = LogEntry { id: Position { term, index: next }, payload: Payload::Blank };
@@ -60,16 +61,19 @@ pub(crate) fn opens(bytes: &[u8]) -> bool {
     let appended =
         wal.append(vec![entry.clone()], Box::new(|done| assert!(done.is_ok(), "{done:?}")));
     assert!(appended.is_ok() || next == u64::MAX, "{appended:?}");
+
     wal.close();
     drop(wal);
-    let again = open(&fs.restart()).and_then(|wal| contents(&wal));
-    assert!(again.is_ok(), "what was opened can't be opened again: {again:?}");
-    let (Ok(first), Ok(mut again)) = (first, again) else { return false };
+    let reopened = open(&fs.restart()).and_then(|wal| contents(&wal));
+    assert!(reopened.is_ok(), "what was opened can't be opened again: {reopened:?}");
+
+    let (Ok(first), Ok(mut reopened)) = (first, reopened) else { return false };
     if appended.is_ok() {
-        assert_eq!(again.entries.pop(), Some(entry), "what was acknowledged is gone");
-        again.last = first.last;
+        assert_eq!(reopened.entries.pop(), Some(entry), "what was acknowledged is gone");
+        reopened.last = first.last;
     }
-    assert_eq!(again, first);
+    assert_eq!(reopened, first);
+
     first.last.is_some() || first.vote.is_some()
 }
 
@@ -77,6 +81,7 @@ pub(crate) fn opens(bytes: &[u8]) -> bool {
 pub(crate) fn with_fixed_checksums(bytes: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     set_checksum(&mut bytes, 0, 32);
+
     let mut offset = SEGMENT_HEADER_BYTES;
     while let Some(length) = number(&bytes, offset.saturating_add(4)) {
         let start = offset.saturating_add(BATCH_HEADER_BYTES);
@@ -84,6 +89,7 @@ pub(crate) fn with_fixed_checksums(bytes: &[u8]) -> Vec<u8> {
         if end > bytes.len() {
             break;
         }
+
         fix_record_checksums(bytes.get_mut(start..end).unwrap_or_default());
         let sum = crc32c::crc32c(bytes.get(start..end).unwrap_or_default());
         put(&mut bytes, offset.saturating_add(24), sum);
@@ -113,13 +119,13 @@ fn set_checksum(bytes: &mut [u8], start: usize, length: usize) {
     put(bytes, end, sum);
 }
 
-fn number(bytes: &[u8], at: usize) -> Option<usize> {
-    let bytes = bytes.get(at..)?.first_chunk::<4>()?;
+fn number(bytes: &[u8], offset: usize) -> Option<usize> {
+    let bytes = bytes.get(offset..)?.first_chunk::<4>()?;
     usize::try_from(u32::from_le_bytes(*bytes)).ok()
 }
 
-fn put(bytes: &mut [u8], at: usize, number: u32) {
-    if let Some(field) = bytes.get_mut(at..).and_then(|rest| rest.first_chunk_mut::<4>()) {
+fn put(bytes: &mut [u8], offset: usize, number: u32) {
+    if let Some(field) = bytes.get_mut(offset..).and_then(|rest| rest.first_chunk_mut::<4>()) {
         *field = number.to_le_bytes();
     }
 }
@@ -134,6 +140,7 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     fn ignore() -> DurableCallback {
         Box::new(|done| done.unwrap())
     }
+
     let at = |index| Position { term: 1, index };
     let entry = move |index, payload| LogEntry { id: at(index), payload };
     let salted = |length, batches: &mut dyn FnMut(&mut Vec<u8>)| {
@@ -142,6 +149,7 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         bytes
     };
     let vote = Vote { term: 3, voted_for: Some(2), committed: true };
+
     // Every kind of record, in the order in which a WAL writes them.
     let mut builder = BatchBuilder::new();
     builder.last(Some(at(4)), 4);
@@ -151,11 +159,13 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     builder.entry(&entry(5, Payload::Blank));
     builder.entry(&entry(6, Payload::Command(Bytes::from_static(b"a command"))));
     let first = builder.finish(0, 7).to_vec();
+
     builder.clear();
     builder.truncate_after(Some(at(5)));
     builder.entry(&entry(6, Payload::Membership(Bytes::from_static(b"a membership"))));
     builder.closed();
     let second = builder.finish(1, 7).to_vec();
+
     let whole = salted(0, &mut |bytes| {
         bytes.extend_from_slice(&first);
         bytes.extend_from_slice(&second);
@@ -164,6 +174,7 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         bytes.extend_from_slice(&first);
         bytes.extend_from_slice(&second[..40]);
     });
+
     // One more seed is written by the WAL itself. The simulation makes its salt deterministic.
     let log = move || {
         holdfast_core::runtime::simulate(1);
@@ -177,11 +188,13 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         wal.close();
         holdfast_core::fs::Fs::from(fs).read_file(Path::new(FILE)).unwrap()
     };
-    let mut made = std::thread::spawn(log).join().unwrap();
-    made.truncate(1536);
-    put(&mut made, 12, 0);
-    let made = with_fixed_checksums(&made);
-    [("every-record", whole), ("torn", torn), ("made", made)]
+
+    let mut written = std::thread::spawn(log).join().unwrap();
+    written.truncate(1536);
+    put(&mut written, 12, 0);
+    let written = with_fixed_checksums(&written);
+
+    [("every-record", whole), ("torn", torn), ("made", written)]
         .into_iter()
         .map(|(name, bytes)| ("wal", name.to_owned(), bytes))
         .collect()

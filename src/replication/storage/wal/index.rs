@@ -17,6 +17,13 @@ struct Slot {
     stored: Option<EntryLocation>,
 }
 
+/// The vote, committed position and purged position with which a new segment starts.
+pub(super) struct Checkpoint {
+    pub(super) vote: Option<Vote>,
+    pub(super) committed: Option<Position>,
+    pub(super) purged: Option<Position>,
+}
+
 /// The in-memory state of the WAL: a slot for each entry, and the payloads of the newest entries.
 pub(super) struct WalIndex {
     pub(super) vote: Option<Vote>,
@@ -75,16 +82,16 @@ impl WalIndex {
 
     /// Returns true if the entry with this term and index is in the log, or if the index has been
     /// purged.
-    pub(super) fn contains(&self, at: Position) -> bool {
-        if self.purged.is_some_and(|purged| at.index <= purged.index) {
+    pub(super) fn contains(&self, position: Position) -> bool {
+        if self.purged.is_some_and(|purged| position.index <= purged.index) {
             return true;
         }
-        let slot = self.slot_of(at.index).and_then(|slot| self.slots.get(slot));
-        slot.is_some_and(|slot| slot.term == at.term)
+        let slot = self.slot_of(position.index).and_then(|slot| self.slots.get(slot));
+        slot.is_some_and(|slot| slot.term == position.term)
     }
 
     fn slot_of(&self, index: u64) -> Option<usize> {
-        usize::try_from(index.checked_sub(self.first)?).ok().filter(|at| *at < self.slots.len())
+        usize::try_from(index.checked_sub(self.first)?).ok().filter(|slot| *slot < self.slots.len())
     }
 
     /// Adds entries to the in-memory WAL index before they are written, and returns the serial
@@ -92,15 +99,16 @@ impl WalIndex {
     pub(super) fn append(&mut self, entries: &[LogEntry]) -> Result<u64, WalError> {
         // No real log reaches the maximum index, but a damaged log may claim to.
         let due = self.next()..u64::MAX;
-        let wrong = entries.iter().enumerate().find_map(|(at, entry)| {
-            let expected = due.start.saturating_add(at as u64);
+        let wrong = entries.iter().enumerate().find_map(|(offset, entry)| {
+            let expected = due.start.saturating_add(offset as u64);
             let fits = entry.id.index == expected && due.contains(&expected);
             (!fits).then_some((entry.id.index, expected))
         });
         if let Some((index, expected)) = wrong {
-            let what = format!("entry {index} is appended, but entry {expected} is expected");
-            return Err(WalError::Invalid { what });
+            let problem = format!("entry {index} is appended, but entry {expected} is expected");
+            return Err(WalError::Invalid { problem });
         }
+
         let serial = self.serial;
         for entry in entries {
             self.push(entry.clone(), None);
@@ -113,6 +121,7 @@ impl WalIndex {
         if entry.id.index != self.next() || entry.id.index == u64::MAX {
             return Err(format!("found entry {} instead of entry {}", entry.id.index, self.next()));
         }
+
         self.push(entry, Some(stored));
         self.durable_to = self.next();
         Ok(())
@@ -142,7 +151,7 @@ impl WalIndex {
 
     /// Records where an entry was written, unless it has been removed or replaced in the meantime.
     pub(super) fn mark_written(&mut self, index: u64, serial: u64, stored: EntryLocation) {
-        if let Some(slot) = self.slot_of(index).and_then(|at| self.slots.get_mut(at))
+        if let Some(slot) = self.slot_of(index).and_then(|slot| self.slots.get_mut(slot))
             && slot.serial == serial
         {
             slot.stored = Some(stored);
@@ -155,14 +164,16 @@ impl WalIndex {
     pub(super) fn truncate_after(&mut self, last: Option<Position>) -> Result<(), WalError> {
         let keep_next = last.map_or(0, |last| last.index.saturating_add(1));
         if self.purged.is_some_and(|purged| keep_next <= purged.index) {
-            let what = "entries that were purged can't be truncated".to_owned();
-            return Err(WalError::Invalid { what });
+            let problem = "entries that were purged can't be truncated".to_owned();
+            return Err(WalError::Invalid { problem });
         }
+
         while self.next() > keep_next && self.slots.pop_back().is_some() {
             if let Some(entry) = self.cache.pop_back() {
                 self.cache_bytes -= entry.payload.bytes().len();
             }
         }
+
         if self.slots.is_empty() {
             // An empty index starts after the truncation point only during recovery: see
             // `begin_after`.
@@ -176,6 +187,7 @@ impl WalIndex {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return;
         }
+
         self.purged = Some(upto);
         while self.first <= upto.index && self.slots.pop_front().is_some() {
             self.first += 1;
@@ -185,6 +197,7 @@ impl WalIndex {
                 self.cache_bytes -= entry.payload.bytes().len();
             }
         }
+
         self.first = self.first.max(upto.index.saturating_add(1));
         // Purged entries are in a snapshot, which is durable without the log.
         self.durable_to = self.durable_to.max(upto.index.saturating_add(1));
@@ -199,28 +212,30 @@ impl WalIndex {
     /// Returns the entries in `from..to`, each either from the cache or as a location on disk, up
     /// to `max_bytes` of payload but at least one.
     pub(super) fn find(&self, from: u64, to: u64, max_bytes: usize) -> Vec<EntrySource> {
-        let mut found = Vec::new();
+        let mut sources = Vec::new();
         let mut bytes = 0usize;
         let from = from.max(self.first);
         let cached_from = self.slots.len() - self.cache.len();
+
         for index in from..to.min(self.next()) {
-            let Some(at) = self.slot_of(index) else { break };
-            let source = match at.checked_sub(cached_from).and_then(|at| self.cache.get(at)) {
+            let Some(slot) = self.slot_of(index) else { break };
+            let source = match slot.checked_sub(cached_from).and_then(|slot| self.cache.get(slot)) {
                 Some(entry) => EntrySource::Memory(entry.clone()),
-                None => match self.slots.get(at) {
+                None => match self.slots.get(slot) {
                     Some(Slot { term, stored: Some(stored), .. }) => {
                         EntrySource::Disk(stored.clone(), Position { term: *term, index })
                     }
                     _ => break,
                 },
             };
+
             bytes = bytes.saturating_add(source.bytes());
-            if !found.is_empty() && bytes > max_bytes {
+            if !sources.is_empty() && bytes > max_bytes {
                 break;
             }
-            found.push(source);
+            sources.push(source);
         }
-        found
+        sources
     }
 
     /// Returns the size in bytes of the payloads on disk from index `from` on.
@@ -230,9 +245,9 @@ impl WalIndex {
         stored.map(|stored| u64::from(stored.length)).sum()
     }
 
-    /// Returns the vote, committed position and purged position with which a new segment starts.
-    pub(super) fn checkpoint(&self) -> (Option<Vote>, Option<Position>, Option<Position>) {
-        (self.vote, self.committed, self.purged)
+    /// Returns the checkpoint for a segment that starts now.
+    pub(super) fn checkpoint(&self) -> Checkpoint {
+        Checkpoint { vote: self.vote, committed: self.committed, purged: self.purged }
     }
 }
 

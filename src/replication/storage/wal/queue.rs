@@ -21,6 +21,7 @@ use super::writer::{DISK_SPACE_POLL_INTERVAL, Writer};
 /// Size in bytes at which a group commit takes no further request, so that one slow write delays
 /// few requests.
 const MAX_GROUP_BYTES: usize = 1024 * 1024;
+
 /// A write request that is queued for the WAL's writer.
 pub(super) enum Job {
     Append { entries: Vec<LogEntry>, serial: u64, done: DurableCallback },
@@ -80,12 +81,13 @@ impl Shared {
         fs: Fs,
         dir: &Path,
         options: WalOptions,
-        found: Recovered,
+        recovered: Recovered,
     ) -> Result<Arc<Self>, WalError> {
         let inline = options.inline;
         let counters = Arc::new(Counters::default());
-        let durable = found.index.durable();
-        let (writer, index) = Writer::new(fs, dir, options, found, counters.clone())?;
+        let durable = recovered.index.durable();
+        let (writer, index) = Writer::new(fs, dir, options, recovered, counters.clone())?;
+
         Ok(Arc::new(Self {
             index,
             durable: watch::Sender::new(durable),
@@ -125,11 +127,12 @@ impl Shared {
             drop(queue);
             self.publish_durable(&index);
         }
+
         match holdfast_core::runtime::simulated_write_delay().filter(|_| self.inline) {
-            Some(late) => {
+            Some(delay) => {
                 let shared = Arc::clone(self);
                 tokio::spawn(async move {
-                    tokio::time::sleep(late).await;
+                    tokio::time::sleep(delay).await;
                     shared.run_pending();
                 });
             }
@@ -145,8 +148,8 @@ impl Shared {
     /// overwrites a newer one. The value decreases on truncation, because replacement entries do
     /// not inherit the durability of the entries that they replace (I2).
     fn publish_durable(&self, index: &WalIndex) {
-        let now = index.durable();
-        self.durable.send_if_modified(|known| std::mem::replace(known, now) != now);
+        let durable = index.durable();
+        self.durable.send_if_modified(|known| std::mem::replace(known, durable) != durable);
     }
 
     /// Runs the queued jobs on the caller's thread.
@@ -172,6 +175,7 @@ impl Shared {
                 }
                 std::mem::take(&mut queue.jobs)
             };
+
             if !jobs.is_empty() {
                 self.run(&mut writer, jobs);
             } else if self.failure.get().is_none()
@@ -180,6 +184,7 @@ impl Shared {
                 self.poison(error);
             }
         }
+
         self.finish(&mut writer);
     }
 
@@ -209,6 +214,7 @@ impl Shared {
         if result.is_ok() {
             self.publish_durable(&self.index.lock());
         }
+
         for job in group {
             let (Job::Append { done, .. }
             | Job::Vote { done, .. }
@@ -216,6 +222,7 @@ impl Shared {
             | Job::Purge { done, .. }) = job;
             done(result.clone());
         }
+
         if result.is_ok()
             && let Err(error) = writer.maintain()
         {
@@ -242,15 +249,17 @@ impl Shared {
     }
 
     pub(super) fn close(&self) {
-        let first = !std::mem::replace(&mut self.queue.lock().closed, true);
+        let was_open = !std::mem::replace(&mut self.queue.lock().closed, true);
         self.wake.notify_all();
+
         let thread = self.thread.lock().take();
         if let Some(thread) = thread
             && thread.join().is_err()
         {
             tracing::error!(event = "wal.writer_panicked", "the log's writer panicked");
         }
-        if self.inline && first {
+
+        if self.inline && was_open {
             self.run_pending();
             let mut writer = self.writer.lock().take();
             if let Some(writer) = writer.as_mut() {

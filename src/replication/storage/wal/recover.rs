@@ -38,6 +38,20 @@ impl UsedSegment {
     }
 }
 
+/// The last batch of the log, as read from its segment.
+pub(super) struct LastBatch {
+    /// The byte offset in the segment file at which the batch starts.
+    pub(super) offset: u64,
+    pub(super) bytes: Bytes,
+}
+
+/// The location of invalid bytes after the last batch, which are dropped.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct TornTail {
+    pub(super) file: PathBuf,
+    pub(super) offset: u64,
+}
+
 /// The result of reading the WAL at startup: the rebuilt index, the segments in use, and where
 /// writing resumes.
 pub(super) struct Recovered {
@@ -51,10 +65,9 @@ pub(super) struct Recovered {
     pub(super) next_segment: u64,
     /// Files without data: a reserve, or a segment whose creation was interrupted.
     pub(super) unused: Vec<PathBuf>,
-    /// The offset of the last batch in the last segment, and its bytes.
-    pub(super) last_batch: Option<(u64, Bytes)>,
-    /// The file and offset of a torn tail: invalid bytes after the last batch, which are dropped.
-    pub(super) torn: Option<(PathBuf, u64)>,
+    /// The last batch in the last segment.
+    pub(super) last_batch: Option<LastBatch>,
+    pub(super) torn: Option<TornTail>,
 }
 
 /// The contents of one segment file during recovery.
@@ -68,42 +81,50 @@ pub(super) fn recover(fs: &Fs, dir: &Path, options: &WalOptions) -> Result<Recov
     let mut numbers: Vec<u64> =
         fs.read_dir(dir).map_err(io)?.iter().filter_map(|name| number_of(name)).collect();
     numbers.sort_unstable();
+
     for pair in numbers.windows(2) {
         if let [before, after] = pair
             && before + 1 != *after
         {
-            let what = format!("segment {:016x} is missing", before + 1);
-            return Err(WalError::Damaged { file: path_of(dir, before + 1), offset: 0, what });
+            let problem = format!("segment {:016x} is missing", before + 1);
+            return Err(WalError::Damaged { file: path_of(dir, before + 1), offset: 0, problem });
         }
     }
+
     let stop_at_damage = options.cut_at_damage || bug_injection::is(InjectedBug::CorruptionCutOff);
     let mut replay = Replay::new(options.cache_bytes, stop_at_damage);
+
     let next_segment = match numbers.last() {
         None => 0,
         Some(last) => next_number(*last).ok_or_else(|| WalError::Damaged {
             file: path_of(dir, *last),
             offset: 0,
-            what: "no segment can have this number".to_owned(),
+            problem: "no segment can have this number".to_owned(),
         })?,
     };
-    let (mut unused, mut buffer) = (Vec::new(), BytesMut::new());
+
+    let mut unused = Vec::new();
+    let mut buffer = BytesMut::new();
     for number in numbers {
         if replay.stopped {
             unused.push(path_of(dir, number));
             continue;
         }
+
         match load(fs, dir, number, &mut buffer)? {
             Some(loaded) => replay.segment(loaded)?,
             None => unused.push(path_of(dir, number)),
         }
+
         if !unused.is_empty()
             && replay.segments.last().is_some_and(|used| used.segment.header.number == number)
         {
-            let what = "its header is damaged, and later segments are in use";
+            let problem = "its header is damaged, and later segments are in use";
             let file = unused.first().cloned().unwrap_or_default();
-            return Err(WalError::Damaged { file, offset: 0, what: what.to_owned() });
+            return Err(WalError::Damaged { file, offset: 0, problem: problem.to_owned() });
         }
     }
+
     unused.append(&mut replay.empty);
     replay.finish(dir, next_segment, unused)
 }
@@ -123,18 +144,24 @@ fn load(
     let io = |source| WalError::Io { source };
     let path = path_of(dir, number);
     let file = fs.open(&path, OpenMode::ReadWrite).map_err(io)?;
-    let damaged =
-        |what: &str| WalError::Damaged { file: path.clone(), offset: 0, what: what.to_owned() };
+    let damaged = |problem: &str| WalError::Damaged {
+        file: path.clone(),
+        offset: 0,
+        problem: problem.to_owned(),
+    };
+
     let length = u32::try_from(file.len().map_err(io)?)
         .ok()
         .and_then(|length| usize::try_from(length).ok())
         .ok_or_else(|| damaged("it is longer than any segment"))?;
+
     buffer.resize(length, 0);
     file.read_at(buffer, 0).map_err(io)?;
     let bytes = buffer.split().freeze();
+
     match read_header(&bytes) {
         Ok((_, format)) if format > FORMAT => {
-            Err(WalError::NewerFormat { file: path, found: format, known: FORMAT })
+            Err(WalError::NewerFormat { file: path, version: format, known: FORMAT })
         }
         Ok((header, _)) if header.number == number => {
             let segment = Arc::new(Segment { header, file, path });
@@ -143,10 +170,10 @@ fn load(
         Ok(_) => Err(damaged("its header is another segment's")),
         // The header is durable before the first batch is written. So a file without a valid header
         // was either never used or, if it contains data, has a damaged header.
-        Err(what) => {
-            let used =
+        Err(problem) => {
+            let has_data =
                 bytes.get(SEGMENT_HEADER_BYTES..).unwrap_or_default().iter().any(|byte| *byte != 0);
-            if used { Err(damaged(what)) } else { Ok(None) }
+            if has_data { Err(damaged(problem)) } else { Ok(None) }
         }
     }
 }
@@ -186,13 +213,13 @@ struct Replay {
     /// The highest entry index written before the oldest segment, if that segment starts in the
     /// middle of the log.
     removed_highest: Option<u64>,
-    last_batch: Option<(u64, Bytes)>,
+    last_batch: Option<LastBatch>,
     /// True if damage ends the log instead of causing an error: when salvaging a copy of a data
     /// directory, and with [`InjectedBug::CorruptionCutOff`].
     stop_at_damage: bool,
     /// True once damage has ended the log. Everything after it is discarded.
     stopped: bool,
-    torn: Option<(PathBuf, u64)>,
+    torn: Option<TornTail>,
 }
 
 impl Replay {
@@ -217,12 +244,14 @@ impl Replay {
         let mut used = UsedSegment::empty(segment.clone());
         let mut offset = SEGMENT_HEADER_BYTES;
         let mut last = None;
+
         while let Some(batch) = batch_at(&bytes, offset, salt) {
             let expected = *self.next_batch.get_or_insert(batch.number);
             if batch.number != expected {
-                let what = format!("found batch {} instead of batch {expected}", batch.number);
-                return Err(self.damaged_before(&segment, offset, &what));
+                let problem = format!("found batch {} instead of batch {expected}", batch.number);
+                return Err(self.damaged_before(&segment, offset, &problem));
             }
+
             self.batch(&mut used, &bytes, offset, batch)?;
             let Some(next) = next_number(expected) else {
                 return Err(segment.damaged(offset as u64, "no batch can have this number"));
@@ -232,53 +261,61 @@ impl Replay {
             offset = offset.saturating_add(batch.total);
             used.end = offset as u64;
         }
+
         if let Some((start, length)) = last {
             let end = start.saturating_add(length).min(bytes.len());
-            self.last_batch = Some((
-                start as u64,
-                Bytes::copy_from_slice(bytes.get(start..end).unwrap_or_default()),
-            ));
+            let bytes = Bytes::copy_from_slice(bytes.get(start..end).unwrap_or_default());
+            self.last_batch = Some(LastBatch { offset: start as u64, bytes });
         }
-        if let Some((at, behind)) = find_later_batch(&bytes, offset, salt) {
+
+        if let Some((later_offset, later)) = find_later_batch(&bytes, offset, salt) {
             if self.stop_at_damage {
                 self.segments.push(used);
                 self.stopped = true;
                 return Ok(());
             }
-            let what = describe_misplaced_batch(self.next_batch.unwrap_or(0), behind.number, at);
-            return Err(segment.damaged(offset as u64, what));
+
+            let problem =
+                describe_misplaced_batch(self.next_batch.unwrap_or(0), later.number, later_offset);
+            return Err(segment.damaged(offset as u64, problem));
         }
+
         if offset > SEGMENT_HEADER_BYTES && (bytes.len() as u64) < segment.header.length {
-            let (is, was) = (bytes.len(), segment.header.length);
-            return Err(
-                segment.damaged(is as u64, format!("it was truncated: {is} of {was} bytes"))
-            );
+            let actual = bytes.len();
+            let expected = segment.header.length;
+            return Err(segment.damaged(
+                actual as u64,
+                format!("it was truncated: {actual} of {expected} bytes"),
+            ));
         }
+
         used.torn_bytes = len_without_trailing_zeros(bytes.get(offset..).unwrap_or_default());
-        let more = used.torn_bytes > 0;
+        let is_torn = used.torn_bytes > 0;
         // A torn tail in a segment that has a successor was already reported when it occurred.
-        if more || offset > SEGMENT_HEADER_BYTES {
-            self.torn = more.then(|| (segment.path.clone(), offset as u64));
+        if is_torn || offset > SEGMENT_HEADER_BYTES {
+            self.torn =
+                is_torn.then(|| TornTail { file: segment.path.clone(), offset: offset as u64 });
         }
+
         if offset == SEGMENT_HEADER_BYTES {
             self.empty.push(segment.path.clone());
         } else if self.empty.is_empty() {
             self.segments.push(used);
         } else {
-            let what = "the segment before it holds nothing".to_owned();
-            return Err(segment.damaged(offset as u64, what));
+            let problem = "the segment before it holds nothing".to_owned();
+            return Err(segment.damaged(offset as u64, problem));
         }
         Ok(())
     }
 
     /// Builds the error for a gap in the batch numbers. The gap is detected at the later batch, but
     /// the damage is where the earlier batch ended.
-    fn damaged_before(&self, segment: &Segment, offset: usize, what: &str) -> WalError {
+    fn damaged_before(&self, segment: &Segment, offset: usize, problem: &str) -> WalError {
         match self.segments.last().filter(|_| offset == SEGMENT_HEADER_BYTES) {
             Some(before) => {
-                before.segment.damaged(before.end, format!("{what} in the next segment"))
+                before.segment.damaged(before.end, format!("{problem} in the next segment"))
             }
-            None => segment.damaged(offset as u64, what),
+            None => segment.damaged(offset as u64, problem),
         }
     }
 
@@ -291,21 +328,28 @@ impl Replay {
     ) -> Result<(), WalError> {
         let start = offset.saturating_add(BATCH_HEADER_BYTES);
         let payload = bytes.slice(start..start.saturating_add(batch.payload));
-        let located =
-            records(&payload).map_err(|what| used.segment.damaged(offset as u64, what))?;
-        for found in located {
-            let at = start.saturating_add(found.offset);
-            self.record(used, at, found.record)
-                .map_err(|what| used.segment.damaged(at as u64, what))?;
+        let located_records =
+            records(&payload).map_err(|problem| used.segment.damaged(offset as u64, problem))?;
+
+        for located in located_records {
+            let record_offset = start.saturating_add(located.offset);
+            self.record(used, record_offset, located.record)
+                .map_err(|problem| used.segment.damaged(record_offset as u64, problem))?;
         }
         Ok(())
     }
 
-    fn record(&mut self, used: &mut UsedSegment, at: usize, record: Record) -> Result<(), String> {
+    fn record(
+        &mut self,
+        used: &mut UsedSegment,
+        record_offset: usize,
+        record: Record,
+    ) -> Result<(), String> {
         match record {
             Record::Entry(mut entry) => {
                 used.highest = used.highest.max(Some(entry.id.index));
-                let offset = u32::try_from(at).map_err(|_| "the segment is too long".to_owned())?;
+                let offset = u32::try_from(record_offset)
+                    .map_err(|_| "the segment is too long".to_owned())?;
                 let length = u32::try_from(entry.payload.bytes().len())
                     .map_err(|_| "the entry is too long".to_owned())?;
                 let stored = EntryLocation { segment: used.segment.clone(), offset, length };
@@ -318,8 +362,8 @@ impl Replay {
                 self.index.vote = Some(vote);
                 Ok(())
             }
-            Record::Committed(at) => {
-                self.index.committed = Some(at);
+            Record::Committed(position) => {
+                self.index.committed = Some(position);
                 Ok(())
             }
             Record::TruncateAfter(last) => self.truncate(Some(last)),
@@ -360,17 +404,20 @@ impl Replay {
             self.removed_highest.filter(|highest| purged.is_none_or(|purged| purged < *highest))
         {
             let first = self.segments.first().map_or(0, |used| used.segment.header.number);
-            let what =
+            let problem =
                 format!("older segments are missing: entries up to {missing} are not purged");
             return Err(WalError::Damaged {
                 file: path_of(dir, first.saturating_sub(1)),
                 offset: 0,
-                what,
+                problem,
             });
         }
+
         // A committed position that was saved while its entry was about to be replaced would make
         // the old entry appear committed.
-        self.index.committed = self.index.committed.filter(|at| self.index.contains(*at));
+        self.index.committed =
+            self.index.committed.filter(|position| self.index.contains(*position));
+
         Ok(Recovered {
             index: self.index,
             last_batch: self.last_batch,

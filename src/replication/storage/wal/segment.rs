@@ -43,23 +43,24 @@ impl Segment {
             // The file is left over from a failed attempt and was never used.
             fs.remove_file(&path).map_err(io)?;
         }
+
         let file = fs.open(&path, OpenMode::CreateNew).map_err(io)?;
-        let made = file
+        let prepared = file
             .allocate(bytes)
             .and_then(|()| file.write_at(&header.encode(), 0))
             .and_then(|()| file.sync_all())
             .and_then(|()| fs.sync_dir(dir));
-        match made {
+        match prepared {
             Ok(()) => Ok(Self { header, file, path }),
             Err(source) => {
                 // On a full disk the space has to be released. The first error is the one to
                 // report.
                 drop(fs.remove_file(&path));
-                let full = matches!(
+                let is_full = matches!(
                     source.kind(),
                     std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded
                 );
-                Err(if full {
+                Err(if is_full {
                     WalError::Full { dir: dir.to_owned() }
                 } else {
                     WalError::Io { source }
@@ -68,8 +69,8 @@ impl Segment {
         }
     }
 
-    pub(super) fn damaged(&self, offset: u64, what: impl Into<String>) -> WalError {
-        WalError::Damaged { file: self.path.clone(), offset, what: what.into() }
+    pub(super) fn damaged(&self, offset: u64, problem: impl Into<String>) -> WalError {
+        WalError::Damaged { file: self.path.clone(), offset, problem: problem.into() }
     }
 }
 
@@ -109,17 +110,19 @@ pub(super) fn load(source: EntrySource) -> Result<LogEntry, WalError> {
         EntrySource::Memory(entry) => return Ok(entry),
         EntrySource::Disk(stored, id) => (stored, id),
     };
+
     let length =
         RECORD_HEADER_BYTES.saturating_add(usize::try_from(stored.length).unwrap_or(usize::MAX));
     let mut bytes = vec![0; length];
     let offset = u64::from(stored.offset);
     stored.segment.file.read_at(&mut bytes, offset).map_err(|source| WalError::Io { source })?;
+
     match record_at(&Bytes::from(bytes)) {
         Ok((Record::Entry(entry), _)) if entry.id == id => Ok(entry),
         Ok(_) => Err(stored
             .segment
             .damaged(offset, "found another record instead of the expected entry")),
-        Err(what) => Err(stored.segment.damaged(offset, what)),
+        Err(problem) => Err(stored.segment.damaged(offset, problem)),
     }
 }
 

@@ -110,8 +110,9 @@ pub enum WalError {
     /// An I/O error on the WAL's files. After a failed write or sync the log is poisoned, and
     /// unacknowledged writes may or may not be on disk.
     #[error(
-        "the log's disk failed: {source}. After a failed write or fsync the contents of the disk are unknown, so nothing is \
-         retried. Check the disk before this server is started again (see \"Find out why a server stopped\" in the manual)"
+        "the log's disk failed: {source}. After a failed write or fsync the contents of the disk \
+         are unknown, so nothing is retried. Check the disk before this server is started again \
+         (see \"Find out why a server stopped\" in the manual)"
     )]
     Io {
         /// The cause, which includes the file name.
@@ -119,7 +120,10 @@ pub enum WalError {
         source: std::io::Error,
     },
     /// No disk space is left for the WAL, not even in its reserve segment.
-    #[error("the disk is full: free some space on the file system of {}, then start the node again", dir.display())]
+    #[error(
+        "the disk is full: free some space on the file system of {}, then start the node again",
+        dir.display()
+    )]
     Full {
         /// The WAL directory.
         dir: PathBuf,
@@ -127,16 +131,17 @@ pub enum WalError {
     /// Data that the WAL had acknowledged as durable is damaged or missing. Nothing was changed on
     /// disk.
     #[error(
-        "the log is damaged: {what} (file {}, offset {offset}). Entries that this node acknowledged may be lost, so it \
-         must not come back under its node id. Keep the directory for analysis, remove the node from the cluster, and \
-         add it again with an empty data directory and a fresh node id",
+        "the log is damaged: {problem} (file {}, offset {offset}). Entries that this node \
+         acknowledged may be lost, so it must not come back under its node id. Keep the directory \
+         for analysis, remove the node from the cluster, and add it again with an empty data \
+         directory and a fresh node id",
         file.display()
     )]
     Damaged {
         file: PathBuf,
         /// Byte offset of the damage in the file.
         offset: u64,
-        what: String,
+        problem: String,
     },
     /// The WAL is empty or absent, although it is required to have contents. Nothing was changed on
     /// disk.
@@ -146,17 +151,20 @@ pub enum WalError {
         dir: PathBuf,
     },
     /// The log was written by a newer version of this program.
-    #[error("{} has log format {found}; this version reads up to {known}: start the newer version", file.display())]
+    #[error(
+        "{} has log format {version}; this version reads up to {known}: start the newer version",
+        file.display()
+    )]
     NewerFormat {
         file: PathBuf,
         /// The format version found in the segment file.
-        found: u32,
+        version: u32,
         /// The newest WAL format version that this program supports.
         known: u32,
     },
     /// An invalid request, such as a gap in the log or an oversized entry. Nothing was changed.
-    #[error("bad use of the log: {what}")]
-    Invalid { what: String },
+    #[error("bad use of the log: {problem}")]
+    Invalid { problem: String },
     /// The request was rejected because the WAL has been closed.
     #[error("the log is closed")]
     Closed,

@@ -14,9 +14,9 @@ use holdfast_state::Position;
 use parking_lot::Mutex;
 
 use super::format::{BatchBuilder, SEGMENT_HEADER_BYTES, SegmentHeader};
-use super::index::SharedIndex;
+use super::index::{Checkpoint, SharedIndex};
 use super::queue::{Counters, Job};
-use super::recover::{Recovered, UsedSegment};
+use super::recover::{LastBatch, Recovered, UsedSegment};
 use super::segment::{EntryLocation, Segment};
 use super::types::{Space, Vote, WalError, WalOptions};
 
@@ -43,6 +43,7 @@ fn zero_ahead(file: &File, batch: Range<u64>, step: u64) -> std::io::Result<()> 
     if batch.start / step == batch.end / step || batch.end - batch.start > step {
         return Ok(());
     }
+
     let end = (batch.end / step + 1).saturating_mul(step).min(file.len()?);
     let zeros = usize::try_from(end.saturating_sub(batch.end)).unwrap_or_default();
     file.write_at(&vec![0; zeros], batch.end)
@@ -89,38 +90,44 @@ impl Writer {
         fs: Fs,
         dir: &Path,
         options: WalOptions,
-        found: Recovered,
+        recovered: Recovered,
         counters: Arc<Counters>,
     ) -> Result<(Self, SharedIndex), WalError> {
         let io = |source| WalError::Io { source };
+
         // Delete from the last file downwards and sync after each, because a power cut must not
         // leave a gap in the numbers.
-        for path in found.unused.iter().rev() {
+        for path in recovered.unused.iter().rev() {
             fs.remove_file(path).map_err(io)?;
             fs.sync_dir(dir).map_err(io)?;
         }
+
         // If the process died but the machine did not, the last batch may exist only in the page
         // cache. After a failed fsync the kernel considers such bytes written, so only rewriting
         // them makes them durable.
-        if let Some(used) = found.segments.last() {
-            if let Some((start, batch)) = &found.last_batch {
-                used.segment.file.write_at(batch, *start).map_err(io)?;
+        if let Some(used) = recovered.segments.last() {
+            if let Some(LastBatch { offset, bytes }) = &recovered.last_batch {
+                used.segment.file.write_at(bytes, *offset).map_err(io)?;
             }
+
             // The remains of a torn tail would be reported at every start until they are
             // overwritten. The next torn tail is also easier to recognise among zeros.
             if used.torn_bytes > 0 {
                 used.segment.file.write_at(&vec![0; used.torn_bytes], used.end).map_err(io)?;
             }
+
             used.segment.file.sync_all().map_err(io)?;
             fs.sync_dir(dir).map_err(io)?;
         }
-        let (vote, committed, purged) = found.index.checkpoint();
-        let last = found.index.last();
-        let removed = found.unused.len() as u64;
+
+        let Checkpoint { vote, committed, purged } = recovered.index.checkpoint();
+        let last = recovered.index.last();
+        let removed = recovered.unused.len() as u64;
         let disk: u64 =
-            found.segments.iter().map(|used| used.end - SEGMENT_HEADER_BYTES as u64).sum();
+            recovered.segments.iter().map(|used| used.end - SEGMENT_HEADER_BYTES as u64).sum();
         counters.disk.store(disk, Ordering::Relaxed);
-        let index = Arc::new(Mutex::new(found.index));
+
+        let index = Arc::new(Mutex::new(recovered.index));
         let mut writer = Self {
             fs,
             dir: dir.to_owned(),
@@ -129,14 +136,15 @@ impl Writer {
                 .clamp(WalOptions::MIN_SEGMENT_BYTES, u64::from(u32::MAX)),
             index: index.clone(),
             counters,
-            segments: found.segments.into(),
+            segments: recovered.segments.into(),
             reserve: None,
-            next_segment: found.next_segment - removed,
-            next_batch: found.next_batch,
+            next_segment: recovered.next_segment - removed,
+            next_batch: recovered.next_batch,
             space_checked_at: Instant::now(),
             builder: BatchBuilder::new(),
             state: WrittenState { vote, committed, purged, last },
         };
+
         if writer.segments.is_empty() {
             let segment = writer.create()?;
             writer.segments.push_back(UsedSegment::empty(Arc::new(segment)));
@@ -152,6 +160,7 @@ impl Writer {
             salt: holdfast_core::runtime::random_u64(),
             length,
         };
+
         let segment = Segment::create(&self.fs, &self.dir, header, self.segment_bytes)?;
         self.next_segment += 1;
         Ok(segment)
@@ -164,20 +173,26 @@ impl Writer {
     fn check_disk_space(&mut self) -> Result<(), WalError> {
         self.space_checked_at = Instant::now();
         let mut free = self.fs.available_bytes(&self.dir).unwrap_or(0);
+
         // Do not keep retrying on a full disk: each attempt would create and delete a segment.
         if self.reserve.is_none() && free >= self.segment_bytes {
             match self.create() {
                 Ok(segment) => self.reserve = Some(segment),
                 Err(error @ WalError::Full { .. }) => {
-                    tracing::warn!(%error, event = "wal.reserve_failed", "the log's reserve of disk space can't be allocated");
+                    tracing::warn!(
+                        %error,
+                        event = "wal.reserve_failed",
+                        "the log's reserve of disk space can't be allocated"
+                    );
                 }
                 Err(error) => return Err(error),
             }
             free = self.fs.available_bytes(&self.dir).unwrap_or(0);
         }
-        let low = self.reserve.is_none() || free < self.segment_bytes;
-        if self.counters.low.swap(low, Ordering::Relaxed) != low {
-            if low {
+
+        let is_low = self.reserve.is_none() || free < self.segment_bytes;
+        if self.counters.low.swap(is_low, Ordering::Relaxed) != is_low {
+            if is_low {
                 tracing::warn!(
                     free_bytes = free,
                     event = "wal.disk_low",
@@ -199,9 +214,11 @@ impl Writer {
     ) -> Result<(), WalError> {
         let mut builder = std::mem::replace(&mut self.builder, BatchBuilder::new());
         builder.clear();
+
         let before = self.state;
         let placed = self.fill(&mut builder, group, committed);
         let result = self.write_batch(&mut builder, &placed, before);
+
         self.builder = builder;
         result
     }
@@ -242,13 +259,14 @@ impl Writer {
                 }
             }
         }
+
         // Never record a committed position beyond the written entries: without its entry it would
         // be useless.
-        let covered =
-            committed.filter(|at| self.state.last.is_some_and(|last| at.index <= last.index));
-        if let Some(at) = covered.filter(|at| Some(*at) != self.state.committed) {
-            builder.committed(at);
-            self.state.committed = Some(at);
+        let covered = committed
+            .filter(|position| self.state.last.is_some_and(|last| position.index <= last.index));
+        if let Some(position) = covered.filter(|position| Some(*position) != self.state.committed) {
+            builder.committed(position);
+            self.state.committed = Some(position);
         }
         placed
     }
@@ -265,27 +283,32 @@ impl Writer {
         if !self.fits(needed) {
             self.roll(needed, before)?;
         }
+
         let Some(used) = self.segments.back_mut() else { return Err(WalError::Closed) };
         let start = used.end;
         let batch = builder.finish(self.next_batch, used.segment.header.salt);
         let io = |source| WalError::Io { source };
         used.segment.file.write_at(batch, start).map_err(io)?;
+
         // A copy-on-write file system gains nothing from the zeros, and they would use up the
         // reserve there (I9).
         if self.counters.space() == Space::Plenty {
             let step = MAX_ZERO_AHEAD_BYTES.min(self.segment_bytes / 4);
             zero_ahead(&used.segment.file, start..start + batch.len() as u64, step).map_err(io)?;
         }
+
         let unsynced = bug_injection::is(InjectedBug::LogUnsynced) && !placed.is_empty()
             || bug_injection::is(InjectedBug::VoteUnsynced) && self.state.vote != before.vote;
         if !unsynced {
             sync(&used.segment.file).map_err(io)?;
         }
+
         used.end += batch.len() as u64;
         self.next_batch += 1;
         self.counters.fsyncs.fetch_add(1, Ordering::Relaxed);
         self.counters.written.fetch_add(batch.len() as u64, Ordering::Relaxed);
         self.counters.disk.fetch_add(batch.len() as u64, Ordering::Relaxed);
+
         let mut index = self.index.lock();
         for entry in placed {
             used.highest = used.highest.max(Some(entry.index));
@@ -316,24 +339,28 @@ impl Writer {
             None => self.create()?,
         };
         let io = |source| WalError::Io { source };
+
         let mut checkpoint = BatchBuilder::new();
         before.vote.iter().for_each(|vote| checkpoint.vote(vote));
-        before.committed.iter().for_each(|at| checkpoint.committed(*at));
-        before.purged.iter().for_each(|at| checkpoint.purge(*at));
+        before.committed.iter().for_each(|position| checkpoint.committed(*position));
+        before.purged.iter().for_each(|position| checkpoint.purge(*position));
         let highest = self.segments.iter().filter_map(|used| used.highest).max();
         if let Some(highest) = highest {
             checkpoint.last(before.last, highest);
         }
+
         let required_bytes =
             (SEGMENT_HEADER_BYTES as u64).saturating_add(checkpoint.bytes()).saturating_add(needed);
         if required_bytes > u64::from(u32::MAX) {
-            let what = format!("a batch of {needed} bytes fits into no segment");
-            return Err(WalError::Invalid { what });
+            let problem = format!("a batch of {needed} bytes fits into no segment");
+            return Err(WalError::Invalid { problem });
         }
+
         if required_bytes > segment.file.len().map_err(io)? {
             segment.file.allocate(required_bytes).map_err(io)?;
             segment.file.sync_all().map_err(io)?;
         }
+
         self.segments.push_back(UsedSegment::empty(Arc::new(segment)));
         if !checkpoint.is_empty() {
             self.write_batch(&mut checkpoint, &[], before)?;
@@ -348,6 +375,7 @@ impl Writer {
         if self.reserve.is_none() || self.space_checked_at.elapsed() >= DISK_SPACE_POLL_INTERVAL {
             self.check_disk_space()?;
         }
+
         let Some(purged) = self.state.purged else { return Ok(()) };
         let io = |source| WalError::Io { source };
         if self.segments.len() > 1
@@ -359,6 +387,7 @@ impl Writer {
             let disk = self.counters.disk.load(Ordering::Relaxed);
             self.counters.disk.store(disk.saturating_sub(bytes), Ordering::Relaxed);
             self.segments.pop_front();
+
             // Sync after each deletion, because a power cut must not leave a gap in the numbers.
             self.fs.sync_dir(&self.dir).map_err(io)?;
         }
@@ -390,11 +419,14 @@ mod tests {
             (100..199, 0..0),
             (10..120, 0..0),
         ] {
-            let (fs, path) = (SimFs::new(), Path::new("/segment"));
+            let fs = SimFs::new();
+            let path = Path::new("/segment");
             let file = fs.open(path, OpenMode::CreateNew).unwrap();
             file.write_at(&[1; 250], 0).unwrap();
+
             zero_ahead(&file, batch.clone(), 100).unwrap();
-            let expected: Vec<_> = (0..250).map(|at| u8::from(!zeros.contains(&at))).collect();
+            let expected: Vec<_> =
+                (0..250).map(|offset| u8::from(!zeros.contains(&offset))).collect();
             assert_eq!(fs.read_file(path).unwrap(), expected, "{batch:?}");
         }
     }

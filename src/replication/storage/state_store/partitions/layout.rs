@@ -18,17 +18,25 @@ use crate::storage::state_store::key_index::MAX_KEY_BYTES;
 use crate::storage::state_store::pack::{self, Block};
 use crate::storage::state_store::record::{TABLES_END, add_checksum, payload};
 
-/// The partitioned tables, each with its maximum key length (excluding the tag) and its number of
-/// records per block. A change rewrites a whole block, so blocks are small for devices, which
-/// change constantly, and for key packages, which are large. No block may have more than
-/// [`pack::BLOCK_RECORDS`] records.
-pub(super) const PARTITIONED_TABLES: [(Table, usize, u32); 6] = [
-    (Table::Devices, 16, 4),
-    (Table::Keys, 20, 8),
-    (Table::Packages, 20, 1),
-    (Table::Imports, 32, 16),
-    (Table::Claims, MAX_KEY_BYTES, 16),
-    (Table::VolumeHolders, 32, 16),
+/// The parameters of a partitioned table.
+#[derive(Clone, Copy)]
+pub(super) struct TableLayout {
+    pub(super) table: Table,
+    /// Maximum length of a key, excluding the tag.
+    max_key_bytes: usize,
+    /// Number of records in a full block, at most [`pack::BLOCK_RECORDS`].
+    block_records: u32,
+}
+
+/// The partitioned tables. A change rewrites a whole block, so blocks are small for devices, which
+/// change constantly, and for key packages, which are large.
+pub(super) const PARTITIONED_TABLES: [TableLayout; 6] = [
+    TableLayout { table: Table::Devices, max_key_bytes: 16, block_records: 4 },
+    TableLayout { table: Table::Keys, max_key_bytes: 20, block_records: 8 },
+    TableLayout { table: Table::Packages, max_key_bytes: 20, block_records: 1 },
+    TableLayout { table: Table::Imports, max_key_bytes: 32, block_records: 16 },
+    TableLayout { table: Table::Claims, max_key_bytes: MAX_KEY_BYTES, block_records: 16 },
+    TableLayout { table: Table::VolumeHolders, max_key_bytes: 32, block_records: 16 },
 ];
 /// Number of partitions per table.
 const PARTITIONS_PER_TABLE: usize = 256;
@@ -44,12 +52,14 @@ pub(super) type KeyListSegment = Vec<Option<Bytes>>;
 pub(in crate::storage::state_store) fn decode_segment(mut bytes: Bytes) -> Option<KeyListSegment> {
     let mut keys = Vec::with_capacity(KEYS_PER_SEGMENT as usize);
     while let Ok(length) = bytes::Buf::try_get_u8(&mut bytes) {
-        let fits = usize::from(length) <= bytes.len().min(MAX_KEY_BYTES);
-        keys.push(if length == REMOVED {
+        let key = if length == REMOVED {
             None
+        } else if usize::from(length) <= bytes.len().min(MAX_KEY_BYTES) {
+            Some(bytes.split_to(length.into()))
         } else {
-            Some(fits.then(|| bytes.split_to(length.into()))?)
-        });
+            return None;
+        };
+        keys.push(key);
     }
     Some(keys)
 }
@@ -72,26 +82,25 @@ impl PartitionId {
     pub(super) fn of(key: &[u8]) -> Option<(Self, &[u8])> {
         let (tag, rest) = key.split_first()?;
         let mut tables = (0..).zip(PARTITIONED_TABLES);
-        let (number, (table, max_key_bytes, block)) =
-            tables.find(|(_, (table, ..))| table.tag() == *tag)?;
+        let (number, TableLayout { table, max_key_bytes, block_records }) =
+            tables.find(|(_, layout)| layout.table.tag() == *tag)?;
+
         let first = rest.first().copied().unwrap_or_default();
         let slot = number * PARTITIONS_PER_TABLE + usize::from(first);
-        Some((
-            Self { prefix: [*tag, first], slot, table, max_key_bytes, block_records: block },
-            rest,
-        ))
+        Some((Self { prefix: [*tag, first], slot, table, max_key_bytes, block_records }, rest))
     }
 
     pub(super) fn all() -> impl Iterator<Item = Self> {
         let prefixes = PARTITIONED_TABLES
             .into_iter()
-            .flat_map(|(table, ..)| (0..=u8::MAX).map(move |first| [table.tag(), first]));
+            .flat_map(|layout| (0..=u8::MAX).map(move |first| [layout.table.tag(), first]));
         prefixes.filter_map(|prefix| Self::of(&prefix).map(|(id, _)| id))
     }
 
     /// Returns the engine key of the partition's block with this number.
     pub(super) fn key(self, block: u32) -> [u8; 6] {
-        let ([tag, first], [a, b, c, d]) = (self.prefix, block.to_be_bytes());
+        let [tag, first] = self.prefix;
+        let [a, b, c, d] = block.to_be_bytes();
         [tag, first, a, b, c, d]
     }
 
@@ -123,13 +132,14 @@ impl PartitionId {
             bytes.push(key.as_ref().and_then(|key| key.len().try_into().ok()).unwrap_or(REMOVED));
             bytes.extend_from_slice(key.as_deref().unwrap_or_default());
         }
-        let at = self.list_key(segment);
-        (Bytes::copy_from_slice(&at), Some(add_checksum(&at, &bytes)))
+
+        let list_key = self.list_key(segment);
+        (Bytes::copy_from_slice(&list_key), Some(add_checksum(&list_key, &bytes)))
     }
 
-    pub(super) fn damaged(self, what: &str) -> EngineError {
+    pub(super) fn damaged(self, problem: &str) -> EngineError {
         EngineError(format!(
-            "partition {} of the state store is damaged: {what}",
+            "partition {} of the state store is damaged: {problem}",
             hex::encode(self.prefix)
         ))
     }

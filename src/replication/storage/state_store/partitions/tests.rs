@@ -13,8 +13,8 @@ fn put(table: Table, key: &[u8], value: &'static str) -> EngineWrite {
 
 #[test]
 fn new_records_are_appended_and_read_in_the_order_of_their_keys() {
-    let (partitioned, plain) =
-        (PartitionedEngine::new(MemoryEngine::default()), MemoryEngine::default());
+    let partitioned = PartitionedEngine::new(MemoryEngine::default());
+    let plain = MemoryEngine::default();
     // The last two keys initially collide in the key index.
     let keys: [&[u8]; 8] = [&[7, 9], &[7, 1], &[255, 3], &[], &[7], &[0, 0], &[9; 12], &[9; 11]];
     for table in [Table::Meta, Table::Keys, Table::Audit, Table::Imports] {
@@ -23,13 +23,15 @@ fn new_records_are_appended_and_read_in_the_order_of_their_keys() {
         partitioned.apply(&writes).unwrap();
         plain.apply(&writes).unwrap();
     }
+
     let partition = partitioned.engine.range(&[2, 7], Some(&[2, 8]), 9).unwrap();
     let [(_, block)] = &partition[..] else { panic!("{partition:?}") };
     let records = pack::decode(Table::Keys, 0, block).unwrap();
     assert!(records.values().eq([&b"\x02\x07\x09old"[..], b"\x02\x07\x01new"]));
-    let same = |partitioned: &PartitionedEngine<MemoryEngine>| {
-        let all = plain.range(&[], None, 99).unwrap();
-        let bounds = all.iter().map(|(key, _)| &key[..]).chain([
+
+    let assert_same = |partitioned: &PartitionedEngine<MemoryEngine>| {
+        let pairs = plain.range(&[], None, 99).unwrap();
+        let bounds = pairs.iter().map(|(key, _)| &key[..]).chain([
             &[][..],
             &[2, 7, 5],
             &[2, 9, 9, 9, 9, 9, 9],
@@ -49,21 +51,24 @@ fn new_records_are_appended_and_read_in_the_order_of_their_keys() {
             assert_eq!(partitioned.get(from).unwrap(), plain.get(from).unwrap());
         }
     };
-    same(&partitioned);
+
+    assert_same(&partitioned);
     let after_a_crash = PartitionedEngine::new(partitioned.engine);
-    same(&after_a_crash);
-    let (checked, mut shown) = (PartitionedEngine::new(after_a_crash.engine), Vec::new());
+    assert_same(&after_a_crash);
+
+    let checked = PartitionedEngine::new(after_a_crash.engine);
+    let mut visited = Vec::new();
     for (from, end) in
         [(&[][..], Some(&[2, 7][..])), (&[2, 7], Some(&[3])), (&[3], Some(&TABLES_END))]
     {
         let mut keep = |pairs: &[(Bytes, Bytes)]| {
-            shown.extend_from_slice(pairs);
+            visited.extend_from_slice(pairs);
             Ok(())
         };
         checked.visit(from, end, &mut keep).unwrap();
     }
-    shown.sort();
-    assert_eq!(shown, plain.range(&[], None, 99).unwrap());
+    visited.sort();
+    assert_eq!(visited, plain.range(&[], None, 99).unwrap());
 }
 
 #[test]
@@ -73,14 +78,19 @@ fn i8_lost_record_or_key_list_segment_is_an_error() {
         record.to_string(),
         "partition 0207 of the state store is damaged: a record is missing"
     );
+
     let bulk = reopened_without([2, 7, 0, 0, 0, 0]).range(&[2], Some(&[3]), BULK_READ_PAIRS);
     assert_eq!(bulk.unwrap_err().to_string(), record.to_string());
+
     let swapped = reopened_without([2, 7, 0, 0, 0, 0]);
     let another = swapped.engine.get(&[2, 7, 0, 0, 0, 1]).unwrap();
     swapped.engine.apply(&[(Bytes::from_static(&[2, 7, 0, 0, 0, 0]), another)]).unwrap();
     assert!(swapped.get(&numbered(1).0).is_err(), "another record is stored at its key");
-    let seen = reopened_without([2, 7, 0, 0, 0, 0]).visit(&[2, 7], Some(&[2, 8]), &mut |_| Ok(()));
-    assert!(seen.unwrap_err().to_string().contains("key list does not match its records"));
+
+    let visited =
+        reopened_without([2, 7, 0, 0, 0, 0]).visit(&[2, 7], Some(&[2, 8]), &mut |_| Ok(()));
+    assert!(visited.unwrap_err().to_string().contains("key list does not match its records"));
+
     let piece = reopened_without([0x82, 7, 0, 0, 0, 0]).get(&numbered(1).0).unwrap_err();
     assert!(piece.to_string().contains("a segment of its key list is missing"), "{piece}");
 }
@@ -103,9 +113,10 @@ fn i3_key_list_tracks_deletions_and_restores_a_lost_last_segment() {
         |numbers: std::ops::Range<u16>| Vec::from_iter(numbers.map(|n| (numbered(n).0, None)));
     let partitioned = reopened_without([0x82, 7, 0, 0, 0, 1]);
     partitioned.apply(&[removals(0..8), removals(250..300), vec![numbered(300)]].concat()).unwrap();
+
     let partitioned = PartitionedEngine::new(partitioned.engine);
-    let all = partitioned.range(&[], Some(&TABLES_END), 999).unwrap();
-    assert!(all.into_iter().map(|(key, _)| key).eq((8..250).chain([300]).map(|n| numbered(n).0)));
+    let pairs = partitioned.range(&[], Some(&TABLES_END), 999).unwrap();
+    assert!(pairs.into_iter().map(|(key, _)| key).eq((8..250).chain([300]).map(|n| numbered(n).0)));
     assert_eq!(partitioned.engine.range(&TABLES_END, None, 9).unwrap().len(), 2);
 }
 

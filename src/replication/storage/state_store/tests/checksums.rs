@@ -7,7 +7,9 @@ use crate::storage::state_store::engine::EngineWrite;
 /// Returns a state store that was not closed cleanly and whose engine was corrupted by the write
 /// `corruption`, together with a model of its correct contents.
 fn crashed(store_dir: &Path, corruption: Option<EngineWrite>) -> (StateStore, MemoryStore) {
-    let (store, model) = (StateStore::open(store_dir, small()).unwrap(), MemoryStore::default());
+    let store = StateStore::open(store_dir, small()).unwrap();
+    let model = MemoryStore::default();
+
     let mut changes = step(0);
     for table in [Table::Devices, Table::Tokens] {
         for key in ["a1", "a2", "b1"] {
@@ -17,9 +19,11 @@ fn crashed(store_dir: &Path, corruption: Option<EngineWrite>) -> (StateStore, Me
     changes.0.extend(put(Table::Audit, LATE.to_vec(), "late").0);
     store.commit(with_state_meta(&model, changes, 0)).unwrap();
     store.flush().unwrap();
+
     store.inner.engine.read().as_deref().unwrap().apply(corruption.as_slice()).unwrap();
     assert!(store.inner.engine.read().as_deref().unwrap().flush().unwrap());
     drop(store);
+
     (StateStore::open(store_dir, small()).unwrap(), model)
 }
 
@@ -47,12 +51,15 @@ fn i4_unverified_state_store_reads_only_from_intact_sections() {
             ));
         }
     }
+
     for (n, (table, key, corruption, elsewhere)) in corruptions.into_iter().enumerate() {
         let store_dir = dir.path().join(n.to_string());
         let (store, model) = crashed(&store_dir, Some(corruption));
         store.mark_unverified(&store_dir).unwrap();
+
         assert_eq!(store.get(table, elsewhere).unwrap(), model.get(table, elsewhere).unwrap());
         assert!(StateStore::begin_recovery_attempt(&store_dir, || false), "{n}");
+
         assert!(store.get(table, &key).is_err(), "{n}");
         assert!(store.scan(table, &key, b"", 9).is_err(), "{n}");
         assert!(store.scan(table, b"", b"", 99).is_err(), "{n}");
@@ -69,6 +76,7 @@ fn i4_absent_key_is_detected_without_reading_its_partition() {
     let corruption = inner::record_write(Table::Devices, b"a1", Some(&"other".into()));
     let (store, _) = crashed(dir.path(), Some(corruption));
     store.mark_unverified(dir.path()).unwrap();
+
     assert_eq!(store.get(Table::Devices, b"a7").unwrap(), None);
     assert_eq!(store.scan(Table::Devices, b"a7", b"", 1).unwrap(), []);
     assert!(store.get(Table::Devices, b"a2").is_err());
@@ -77,12 +85,15 @@ fn i4_absent_key_is_detected_without_reading_its_partition() {
 #[test]
 fn i4_commits_during_verification_reach_the_engine_only_if_intact() {
     for corruption in [None, Some(inner::record_write(Table::Tokens, b"b1", None))] {
-        let (dir, is_intact) = (tempfile::tempdir().unwrap(), corruption.is_none());
+        let dir = tempfile::tempdir().unwrap();
+        let is_intact = corruption.is_none();
         let (store, model) = crashed(dir.path(), corruption);
+
         store.inner.control.lock().held = true;
         store.commit(with_state_meta(&model, step(1), 1)).unwrap();
         store.verify_in_background(dir.path()).unwrap();
         store.inner.control.lock().held = false;
+
         assert_eq!(store.flush().is_ok(), is_intact);
         assert_eq!(store.is_unverified(), !is_intact);
         assert_eq!(StateStore::begin_recovery_attempt(dir.path(), || false), is_intact);
@@ -100,6 +111,7 @@ fn i4_shutdown_during_verification_does_not_mark_damage_as_clean() {
     store.verify_in_background(dir.path()).unwrap();
     assert!(store.close_clean().is_err());
     drop(store);
+
     // Whether or not the first verification reached the damage, the next one does, and a shutdown
     // after that reports it.
     let store = StateStore::open(dir.path(), small()).unwrap();
@@ -117,16 +129,19 @@ fn i4_shutdown_aborts_verification_without_counting_an_attempt() {
     let (mut store, model) = crashed(dir.path(), None);
     for stop in 0..=MAX_RECOVERY_ATTEMPTS {
         assert!(StateStore::begin_recovery_attempt(dir.path(), || true), "{stop}");
+
         // Verification waits for this lock at its first page.
         let mut control = store.inner.control.lock();
         store.verify_in_background(dir.path()).unwrap();
         control.closed = true;
         drop(control);
+
         assert!(matches!(store.close_clean(), Err(StateStoreError::Unchecked)), "{stop}");
         drop(store);
         store = StateStore::open(dir.path(), small()).unwrap();
         assert!(!store.opened_clean());
     }
+
     assert_matches_model(&store, &model);
     store.mark_unverified(dir.path()).unwrap();
     assert!(store.close_clean().is_err());
@@ -136,16 +151,19 @@ fn i4_shutdown_aborts_verification_without_counting_an_attempt() {
 #[test]
 fn i9_write_blocked_by_a_full_disk_stays_readable_and_is_retried() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, model) = (StateStore::open(dir.path(), small()).unwrap(), MemoryStore::default());
+    let store = StateStore::open(dir.path(), small()).unwrap();
+    let model = MemoryStore::default();
     store.inner.control.lock().held = true;
     // The failed write deletes this symlink.
     std::os::unix::fs::symlink("/dev/full", dir.path().join("gen-1/values/00000000")).unwrap();
+
     for (index, is_disk_full) in [(0, true), (1, false)] {
         store.commit(with_state_meta(&model, step(index), index)).unwrap();
         store.inner.write_out().unwrap();
         assert_eq!((store.is_disk_full(), store.flush().is_err()), (is_disk_full, is_disk_full));
         assert_matches_model(&store, &model);
     }
+
     drop(store);
     let store = StateStore::open(dir.path(), small()).unwrap();
     store.verify().unwrap();

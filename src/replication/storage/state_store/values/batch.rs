@@ -16,33 +16,35 @@ pub(super) const CHANGE_HEADER_BYTES: u64 = 9;
 
 /// A writer that counts and checksums the bytes passing through it.
 struct ChecksumWriter<W> {
-    to: W,
+    inner: W,
     length: u64,
     sum: u32,
 }
 
 impl<W: Write> Write for ChecksumWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.to.write_all(bytes)?;
+        self.inner.write_all(bytes)?;
         self.sum = crc32c::crc32c_append(self.sum, bytes);
         self.length += bytes.len() as u64;
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.to.flush()
+        self.inner.flush()
     }
 }
 
 /// Writes a batch in the value log's format. Returns the offset of each value within the batch, and
 /// the length of the batch.
 pub(in crate::storage::state_store) fn write(
-    to: impl Write,
+    output: impl Write,
     writes: &[EngineWrite],
 ) -> io::Result<(Vec<u64>, u64)> {
-    let mut out = BufWriter::with_capacity(1 << 18, ChecksumWriter { to, length: 0, sum: 0 });
+    let checksummed = ChecksumWriter { inner: output, length: 0, sum: 0 };
+    let mut out = BufWriter::with_capacity(1 << 18, checksummed);
     out.write_all(MAGIC)?;
     out.write_all(&(writes.len() as u64).to_le_bytes())?;
+
     let mut offsets = Vec::with_capacity(writes.len());
     for (key, value) in writes {
         out.write_all(&[u8::from(value.is_some())])?;
@@ -52,6 +54,7 @@ pub(in crate::storage::state_store) fn write(
         offsets.push(out.get_ref().length + out.buffer().len() as u64);
         out.write_all(value.as_deref().unwrap_or_default())?;
     }
+
     let mut out = out.into_inner()?;
     out.write_all(&out.sum.to_le_bytes())?;
     Ok((offsets, out.length))
@@ -64,20 +67,24 @@ pub(in crate::storage::state_store) fn take(bytes: &mut Bytes) -> Option<Vec<Eng
     let mut writes = Vec::new();
     for _ in 0..rest.try_get_u64_le().ok()? {
         let put = rest.try_get_u8().ok()?;
-        let key = rest.try_get_u32_le().ok()? as usize;
-        let value = rest.try_get_u32_le().ok()? as usize;
-        if rest.len() < key.checked_add(value)? {
+        let key_length = rest.try_get_u32_le().ok()? as usize;
+        let value_length = rest.try_get_u32_le().ok()? as usize;
+        if rest.len() < key_length.checked_add(value_length)? {
             return None;
         }
-        let key = rest.split_to(key);
-        let value = rest.split_to(value);
+
+        let key = rest.split_to(key_length);
+        let value = rest.split_to(value_length);
         writes.push((key, (put == 1).then_some(value)));
     }
+
     let sum = crc32c::crc32c(bytes.get(..bytes.len() - rest.len())?);
-    (rest.try_get_u32_le().ok()? == sum).then(|| {
-        *bytes = rest;
-        writes
-    })
+    if rest.try_get_u32_le().ok()? != sum {
+        return None;
+    }
+
+    *bytes = rest;
+    Some(writes)
 }
 
 /// Converts a key or value length to the `u32` that the value log stores. Fails if it does not fit.
@@ -95,11 +102,14 @@ mod tests {
             vec![("a".into(), Some("1".into())), ("b".into(), None), ("c".into(), Some("".into()))];
         let mut whole = Vec::new();
         assert_eq!(write(&mut whole, &writes).unwrap(), (vec![26, 37, 47], 51));
+
         let mut and_more = Bytes::from([&whole[..], b"more"].concat());
         assert_eq!((take(&mut and_more), &and_more[..]), (Some(writes), &b"more"[..]));
+
         for length in 0..whole.len() {
             assert_eq!(take(&mut whole[..length].to_vec().into()), None, "cut at {length}");
         }
+
         for byte in 0..whole.len() {
             let mut flipped = whole.clone();
             flipped[byte] ^= 0x10;

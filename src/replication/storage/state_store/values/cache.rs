@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn cache_is_cleared_when_it_exceeds_its_limit() {
-        let (cache, value) = (Cache::default(), Bytes::from("value"));
+        let cache = Cache::default();
+        let value = Bytes::from("value");
         let kept = [b"a", b"b", b"c"].map(|key| {
             cache.put(key, &value, 2 * (OVERHEAD + 6));
             cache.get(b"a").is_some()

@@ -104,6 +104,7 @@ impl Files {
                 .iter()
                 .try_for_each(|dir| File::open(dir)?.sync_all())?;
         }
+
         for entry in fs::read_dir(&files.dir)? {
             if let Some(number) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) {
                 files.add(number)?;
@@ -142,7 +143,8 @@ impl Files {
         StdFs.available_bytes(&self.dir)
     }
 
-    /// Starts reading [adjacent](Pointer::is_followed_by) values from disk without waiting for them.
+    /// Starts reading [adjacent](Pointer::is_followed_by) values from disk without waiting for
+    /// them.
     pub(super) fn prefetch(&self, adjacent: &[Pointer]) -> io::Result<()> {
         let (at, length) = extent(adjacent);
         // A length of zero would mean the rest of the file.
@@ -158,13 +160,16 @@ impl Files {
     pub(super) fn read(&self, adjacent: &[Pointer]) -> io::Result<Vec<Bytes>> {
         let (start, length) = extent(adjacent);
         let Some(file) = self.file(start.file) else { return Ok(Vec::new()) };
-        let fault = |what: &str, at: ValueLogOffset| {
-            io::Error::other(format!("{} {what} at {}", self.path(at.file).display(), at.offset))
+
+        let fault = |problem: &str, at: ValueLogOffset| {
+            io::Error::other(format!("{} {problem} at {}", self.path(at.file).display(), at.offset))
         };
+
         let mut bytes = vec![0; length];
         file.read_exact_at(&mut bytes, start.offset.into())
             .map_err(|error| fault(&format!("can't be read ({error})"), start))?;
         let bytes = Bytes::from(bytes);
+
         let value = |pointer: &Pointer| {
             let offset = (pointer.at.offset - start.offset) as usize;
             let value = bytes.slice(offset..offset + pointer.length as usize);
@@ -189,13 +194,16 @@ impl Files {
                 self.path(from.file).display()
             )));
         }
+
         let Some(file) = self.file(from.file) else { return Ok((Vec::new(), from)) };
         let mut bytes = Vec::new();
         (&*file).seek(SeekFrom::Start(from.offset.into()))?;
         let length = (&*file).read_to_end(&mut bytes)?;
+
         let mut rest = Bytes::from(bytes);
         let writes = std::iter::from_fn(|| batch::take(&mut rest)).flatten().collect();
         let end = from.after((length - rest.len()) as u64)?;
+
         if !rest.is_empty() {
             file.set_len(end.offset.into())?;
         }
@@ -211,7 +219,11 @@ impl Files {
         end: ValueLogOffset,
         writes: &[EngineWrite],
     ) -> io::Result<(Vec<EngineWrite>, ValueLogOffset)> {
-        let file = self.file(end.file).map_or_else(|| self.add(end.file), Ok)?;
+        let file = match self.file(end.file) {
+            Some(file) => file,
+            None => self.add(end.file)?,
+        };
+
         let written = batch::write(&*file, writes)
             .and_then(|written| self.sync(&file, end).map(|()| written));
         let (offsets, length) = written.or_else(|error| {
@@ -225,9 +237,11 @@ impl Files {
             undone.map_err(io::Error::other)?;
             Err(error)
         })?;
+
         let point = |((key, value), offset): (&EngineWrite, u64)| {
             let Some(value) = value else { return Ok((key.clone(), None)) };
-            let (length, sum) = (batch::length(value.len())?, crc32c::crc32c(value));
+            let length = batch::length(value.len())?;
+            let sum = crc32c::crc32c(value);
             Ok((key.clone(), Some(Pointer { at: end.after(offset)?, length, sum }.encode())))
         };
         let pointers = writes.iter().zip(offsets).map(point).collect::<io::Result<_>>()?;

@@ -69,14 +69,21 @@ impl GcPass {
             self.victims.extend(older);
             self.next = (!self.used.is_empty()).then(Bytes::new);
         }
+
         let is_purge_due =
             self.used.keys().next().is_some_and(|file| next_generation(*file) <= last);
         let due_bytes = if is_purge_due { garbage_bytes.max(written_bytes) } else { garbage_bytes };
-        let (mut moved, mut moved_bytes, mut seen) = (Vec::new(), 0, 0);
-        while let Some(from) = self.next.clone().filter(|_| seen <= due_bytes * SCAN_FACTOR) {
+
+        let mut moved = Vec::new();
+        let mut moved_bytes = 0;
+        let mut scanned_bytes = 0;
+        while let Some(from) =
+            self.next.clone().filter(|_| scanned_bytes <= due_bytes * SCAN_FACTOR)
+        {
             let page = log.index.range(&from, &END_KEY, PAGE_POINTERS)?;
             let last = page.last().filter(|_| page.len() == PAGE_POINTERS);
             self.next = last.map(|(key, _)| [key, &[0][..]].concat().into());
+
             for (key, stored) in page {
                 let pointer = Pointer::decode(&stored)?;
                 let moves = self.victims.contains(&pointer.at.file);
@@ -84,9 +91,10 @@ impl GcPass {
                     self.next = Some(key);
                     return Ok(moved);
                 }
+
                 let bytes =
                     batch::CHANGE_HEADER_BYTES + key.len() as u64 + u64::from(pointer.length);
-                seen += bytes;
+                scanned_bytes += bytes;
                 self.used.entry(pointer.at.file).and_modify(|used| *used += bytes);
                 if moves {
                     let value = log.read_pointer(&key, stored)?;
@@ -104,6 +112,7 @@ impl GcPass {
         if self.next.is_some() {
             return Ok(());
         }
+
         let Self { used, victims, is_purging, .. } = std::mem::take(self);
         for (file, used) in used {
             if victims.contains(&file) || used == 0 {
@@ -112,6 +121,7 @@ impl GcPass {
                 self.victims.insert(file);
             }
         }
+
         if is_purging {
             tracing::info!(
                 "the value log was rewritten: its files from before an erasure are gone"

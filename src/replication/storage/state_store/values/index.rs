@@ -57,6 +57,7 @@ impl SledIndex {
                 .print_profile_on_drop(false)
                 .open()
         };
+
         let mut tries = 0;
         let db = loop {
             match guarded("open", open) {
@@ -69,9 +70,10 @@ impl SledIndex {
                         .and_then(|file| file.lock())
                         .map_err(|error| EngineError(format!("sled open failed: {error}")))?;
                 }
-                done => break done?,
+                opened => break opened?,
             }
         };
+
         let data = File::options().write(true).open(dir.join(DATA_FILE));
         let data = data.map_err(|error| EngineError(format!("sled open failed: {error}")))?;
         Ok(Self { db, data })
@@ -150,11 +152,13 @@ impl SledIndex {
     /// Flushes and closes the sled database. No file is written after this returns.
     pub(super) fn close(self) -> Result<(), EngineError> {
         self.flush()?;
+
         let Self { db, data } = self;
         guarded("close", || {
             drop(db);
             Ok(())
         })?;
+
         // sled's own threads may outlive the handle for a moment, and hold the lock until they are
         // done writing.
         data.lock().map_err(|error| EngineError(format!("sled close failed: {error}")))
@@ -162,11 +166,13 @@ impl SledIndex {
 }
 
 /// Runs a call into sled, converting an error or a panic into an [`EngineError`].
-fn guarded<T>(what: &str, call: impl FnOnce() -> sled::Result<T>) -> Result<T, EngineError> {
+fn guarded<T>(operation: &str, call: impl FnOnce() -> sled::Result<T>) -> Result<T, EngineError> {
     match catch_engine_panic(call) {
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(error)) => Err(EngineError(format!("sled {what} failed: {error}"))),
-        Err(panic) => Err(EngineError(format!("sled {what} panicked: {}", panic_text(&*panic)))),
+        Ok(Err(error)) => Err(EngineError(format!("sled {operation} failed: {error}"))),
+        Err(panic) => {
+            Err(EngineError(format!("sled {operation} panicked: {}", panic_text(&*panic))))
+        }
     }
 }
 
@@ -189,9 +195,11 @@ mod tests {
         engine.flush().unwrap();
         let file = || std::fs::metadata(dir.path().join(DATA_FILE)).unwrap();
         let length = file().len();
+
         assert!(engine.reserve(8 << 20).unwrap());
         assert_eq!(file().len(), length);
         assert!(file().blocks() * 512 >= 8 << 20, "{} blocks", file().blocks());
+
         engine.write(&[(Bytes::from_static(b"key"), Some(Bytes::from_static(b"value")))]).unwrap();
         engine.close().unwrap();
         let engine = SledIndex::open(dir.path(), 1 << 20).unwrap();

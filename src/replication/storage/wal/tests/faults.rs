@@ -25,19 +25,20 @@ fn vote_into_the_next_segment(fs: &SimFs, wal: &Wal) {
 /// Opens a WAL whose writer never runs, so that all requests stay queued.
 fn stalled(fs: &SimFs) -> Wal {
     let dir = Path::new(DIR);
-    let found = recover::recover(&fs.clone().into(), dir, &options()).unwrap();
+    let recovered = recover::recover(&fs.clone().into(), dir, &options()).unwrap();
     let options = WalOptions { inline: false, ..options() };
-    Wal(Shared::start(fs.clone().into(), dir, options, found).unwrap())
+    Wal(Shared::start(fs.clone().into(), dir, options, recovered).unwrap())
 }
 
 #[test]
 fn i1_any_failed_sync_stops_the_log_and_loses_nothing_acknowledged() {
-    let mut hit = 0;
+    let mut failed_syncs = 0;
     for n in 1..90 {
         let fs = SimFs::new();
         let wal = open(&fs).unwrap();
         let before = fs.syncs();
         fs.fail_sync(n);
+
         let mut model = Vec::new();
         for index in 0..60 {
             let (done_ack, done) = ack();
@@ -48,12 +49,14 @@ fn i1_any_failed_sync_stops_the_log_and_loses_nothing_acknowledged() {
                 model.push(entry(1, index, 500));
             }
         }
+
         if fs.syncs() - before < n {
             continue;
         }
-        hit += 1;
+        failed_syncs += 1;
         assert!(wal.failure().is_some(), "sync {n} failed and the log went on");
         drop(wal);
+
         // Only the process restarts. The kernel still returns the bytes whose fsync failed, and
         // considers them written.
         let fs = fs.restart();
@@ -62,11 +65,13 @@ fn i1_any_failed_sync_stops_the_log_and_loses_nothing_acknowledged() {
         wal.append(vec![entry(2, next, 30)], ignore()).unwrap();
         let shown = all_entries(&wal);
         assert!(shown.starts_with(&model), "sync {n}: lost before the power cut");
+
         let after = open(&fs.crash(Survivors::None))
             .unwrap_or_else(|error| panic!("sync {n}: refused after the power cut: {error}"));
         assert_eq!(all_entries(&after), shown, "sync {n}: lost by the power cut");
     }
-    assert!(hit > 50, "only {hit} syncs failed");
+
+    assert!(failed_syncs > 50, "only {failed_syncs} syncs failed");
 }
 
 #[test]
@@ -75,6 +80,7 @@ fn i2_replacement_entries_are_not_durable_before_they_are_written() {
     filled(&fs).close();
     let wal = stalled(&fs.restart());
     assert_eq!(wal.durable_index(), Some(59));
+
     wal.truncate_after(Some(at(1, 50)), ignore()).unwrap();
     wal.append((51..56).map(|index| entry(2, index, 10)).collect(), ignore()).unwrap();
     assert_eq!(wal.durable_index(), Some(50), "the old entries' durability was taken for theirs");
@@ -85,10 +91,12 @@ fn i2_committed_position_that_mismatches_its_entry_is_dropped() {
     let fs = SimFs::new();
     let wal = open(&fs).unwrap();
     wal.append((0..6).map(|index| entry(1, index, 10)).collect(), ignore()).unwrap();
+
     // Simulate the term 2 entry still being queued behind the truncation that precedes it.
     wal.save_committed(Some(at(2, 5))).unwrap();
     wal.append(vec![entry(1, 6, 10)], ignore()).unwrap();
     assert_eq!(open(&fs.crash(Survivors::None)).unwrap().committed(), None);
+
     wal.save_committed(Some(at(1, 5))).unwrap();
     wal.append(vec![entry(1, 7, 10)], ignore()).unwrap();
     assert_eq!(open(&fs.crash(Survivors::None)).unwrap().committed(), Some(at(1, 5)));
@@ -103,6 +111,7 @@ fn i6_log_truncated_to_its_purge_bound_opens_without_old_segments() {
             wal.purge(upto, ignore()).unwrap();
         }
         vote_into_the_next_segment(&fs, &wal);
+
         wal.truncate_after(bound, ignore()).unwrap();
         let first = bound.map_or(0, |bound| bound.index + 1);
         for index in first..90 {
@@ -110,6 +119,7 @@ fn i6_log_truncated_to_its_purge_bound_opens_without_old_segments() {
         }
         wal.purge(at(2, 60), ignore()).unwrap();
         let before = all_entries(&wal);
+
         let after = open(&fs.crash(Survivors::None))
             .unwrap_or_else(|error| panic!("cut back to {bound:?}: {error}"));
         assert_eq!(all_entries(&after), before);
@@ -129,16 +139,19 @@ fn purge_and_keep_writing(wal: &Wal) {
 fn i6_a_power_cut_while_segments_are_removed_leaves_a_log_that_opens() {
     let whole = SimFs::new();
     let wal = filled(&whole);
-    let (before, files) = (whole.operations(), segments(&whole).len());
+    let before = whole.operations();
+    let files = segments(&whole).len();
     purge_and_keep_writing(&wal);
     let points = whole.operations() - before;
     assert!(segments(&whole).len() + 3 < files, "too few segments were removed");
+
     for point in 0..points {
         for seed in 0..16 {
             let fs = SimFs::new();
             let wal = filled(&fs);
             fs.power_cut_at(fs.operations() + point);
             purge_and_keep_writing(&wal);
+
             let wal = open(&fs.crash(seed))
                 .unwrap_or_else(|error| panic!("point {point}, seed {seed}: {error}"));
             assert_eq!(wal.last(), Some(at(1, 59)));
@@ -151,13 +164,17 @@ fn i6_an_entry_that_reads_back_as_another_one_is_refused() {
     let fs = SimFs::new();
     let wal = filled(&fs);
     let file = fs.open(&segments(&fs)[0], OpenMode::ReadWrite).unwrap();
+
     // The disk returns another entry's sectors, which are intact but not the requested ones.
     let mut bytes = vec![0; 8192];
     file.read_at(&mut bytes, 0).unwrap();
     let batches: Vec<usize> =
         (512..8192).step_by(8).filter(|at| bytes[*at..].starts_with(b"HFB1")).collect();
-    let (second, third, fourth) = (batches[1], batches[2], batches[3]);
+    let second = batches[1];
+    let third = batches[2];
+    let fourth = batches[3];
     file.write_at(&bytes[third..fourth], second as u64).unwrap();
+
     let error = wal.read(0, 1, usize::MAX).unwrap_err();
     assert!(matches!(error, WalError::Damaged { .. }), "{error}");
 }
@@ -168,6 +185,7 @@ fn request_racing_with_close_is_rejected() {
     open(&fs).unwrap().close();
     let wal = stalled(&fs);
     wal.0.close();
+
     // Simulate a request that passed its check just before the log was closed.
     let vote = Vote { term: 1, voted_for: None, committed: false };
     let late = wal.0.submit(|_| Ok(queue::Job::Vote { vote, done: ignore() }));
@@ -186,6 +204,7 @@ fn arbitrary_file_contents_never_panic_on_open() {
         let file = fs.open(&path, OpenMode::CreateNew).unwrap();
         file.allocate(4096).unwrap();
         file.write_at(&SegmentHeader { number, salt: 7, length: 0 }.encode(), 0).unwrap();
+
         let mut end = 512;
         let mut batch_number = [0, 3, u64::MAX][rng.random_range(0..3)];
         for _ in 0..rng.random_range(1..6) {
@@ -198,10 +217,12 @@ fn arbitrary_file_contents_never_panic_on_open() {
             end += bytes.len() as u64;
             batch_number = batch_number.wrapping_add(1);
         }
+
         if rng.random() {
             let offset = rng.random_range(0..end);
             fs.flip_bit(&path, offset, rng.random_range(0..8)).unwrap();
         }
+
         if let Ok(wal) = open(&fs) {
             opened += 1;
             assert!(wal.read(0, u64::MAX, usize::MAX).is_ok());
@@ -211,6 +232,7 @@ fn arbitrary_file_contents_never_panic_on_open() {
             }
         }
     }
+
     assert!(opened > 20, "only {opened} of the files were taken");
 }
 
@@ -220,6 +242,7 @@ fn any_record(builder: &mut BatchBuilder, rng: &mut StdRng) {
     let mut number = || numbers[rng.random_range(0..numbers.len())];
     let position = at(number(), number());
     let highest = number();
+
     match rng.random_range(0..9) {
         0..=2 => {
             builder.entry(&entry(position.term % 1000, position.index % 1_000_000, 3));
