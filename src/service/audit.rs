@@ -100,6 +100,7 @@ fn searchable_text(record: &AuditRecord) -> String {
         Some(record.ticket.to_string()),
         Some(record.outcome.as_str().to_owned()),
     ];
+
     let details = record.details.pairs().into_iter().map(|(_, value)| value.to_owned());
     fields.into_iter().flatten().chain(details).collect::<Vec<_>>().join("\n").to_lowercase()
 }
@@ -145,16 +146,19 @@ impl SignedCheckpoint {
         let Some(position) = meta.position.filter(|_| meta.audit.sequence > 0) else {
             return Ok(None);
         };
+
         let time = signing_time(meta, now);
         let facts =
             CheckpointFields { head: meta.audit, term: position.term, index: position.index, time };
-        let signature = signer.sign_checkpoint(&facts);
+        let signature = signer
+            .sign_checkpoint(&facts)
+            .map_err(|_| ServiceError::Unexpected("a checkpoint can't be signed"))?;
+
         Ok(Some(Self {
             cluster: signer.cluster(),
             facts,
             node: signer.node(),
-            signature: signature
-                .map_err(|_| ServiceError::Unexpected("a checkpoint can't be signed"))?,
+            signature,
             signer_chain: signer.chain().to_vec(),
         }))
     }
@@ -235,6 +239,7 @@ impl AuditService {
     ) -> Result<Listing, ServiceError> {
         let read = self.context.read_permitted(permit, stale).await?;
         let head = Head::new(&self.context.state_meta()?, read);
+
         if !stale {
             let body = CommandBody::AuditRead { details: filter.details() };
             let answer = self.context.propose(permit, new_request_id(), body).await?;
@@ -244,11 +249,14 @@ impl AuditService {
                 ));
             };
         }
+
         let newest = head.audit.sequence;
         let last = if filter.last == 0 { newest } else { filter.last.min(newest) };
+
         // Convert the time bounds to sequence numbers, so that listing the last hour of a long log
         // does not read it from the start.
-        let (since, until) = (filter.since, filter.until);
+        let since = filter.since;
+        let until = filter.until;
         let period = since.unwrap_or_default()..until.unwrap_or(Timestamp::from_millis(u64::MAX));
         let span = match since.or(until) {
             Some(_) => {
@@ -256,9 +264,12 @@ impl AuditService {
             }
             None => 0..0,
         };
-        let (since, until) = (since.map(|_| span.start), until.map(|_| span.end));
+
+        let since = since.map(|_| span.start);
+        let until = until.map(|_| span.end);
         let next = filter.first.max(1).max(since.unwrap_or_default());
         let last = until.map_or(last, |end| last.min(end.saturating_sub(1)));
+
         let page_size = filter.limit.unwrap_or(usize::MAX).clamp(1, limits::MAX_PAGE_ITEMS);
         Ok(Listing { context: Arc::clone(&self.context), filter, next, last, page_size, head })
     }
@@ -271,16 +282,15 @@ impl Context {
         if !matches!(actor, Actor::Oidc(_)) {
             return Ok(String::new());
         }
-        let (view, newest) = (self.consensus().state_store(), self.state_meta()?.audit.sequence);
-        let first = query::audit_span(
-            view,
-            at..Timestamp::from_millis(at.as_millis().saturating_add(1)),
-            newest,
-        )?
-        .start;
+
+        let view = self.consensus().state_store();
+        let newest = self.state_meta()?.audit.sequence;
+        let period = at..Timestamp::from_millis(at.as_millis().saturating_add(1));
+        let first = query::audit_span(view, period, newest)?.start;
+
         let records = query::audit_records(view, first, newest, MAX_SIMULTANEOUS_RECORDS)?;
-        let own = records.into_iter().find(|record| record.actor.as_ref() == Some(actor));
-        Ok(own.map(|record| record.actor_name.to_string()).unwrap_or_default())
+        let by_actor = records.into_iter().find(|record| record.actor.as_ref() == Some(actor));
+        Ok(by_actor.map(|record| record.actor_name.to_string()).unwrap_or_default())
     }
 }
 
@@ -291,14 +301,16 @@ impl Listing {
         if self.next > self.last || self.filter.limit == Some(0) {
             return Ok(None);
         }
-        let (to, size) =
-            (self.last, std::mem::replace(&mut self.page_size, limits::MAX_PAGE_ITEMS));
+
+        let to = self.last;
+        let size = std::mem::replace(&mut self.page_size, limits::MAX_PAGE_ITEMS);
         let from = match self.filter.newest_first {
             true => self.next.max(to.saturating_sub(size as u64 - 1)),
             false => self.next,
         };
         let mut page =
             self.context.scan(move |view| query::audit_records(view, from, to, size)).await?;
+
         // Records may be archived while the listing runs.
         if page.first().is_none_or(|first| first.sequence > from) {
             let archived = self.context.state_meta()?.audit_start();
@@ -310,23 +322,27 @@ impl Listing {
                 None => None,
             };
         }
+
         let Some(newest) = page.last() else {
             if self.head.archived.is_some() {
                 return Ok(None);
             }
             return Err(ServiceError::Integrity(format!("audit record {from} is missing")));
         };
+
         if self.filter.newest_first {
             self.last = from.saturating_sub(1);
             page.reverse();
         } else {
             self.next = newest.sequence.saturating_add(1);
         }
+
         page.retain(|record| self.filter.matches(record));
         if let Some(limit) = &mut self.filter.limit {
             page.truncate(*limit);
             *limit = limit.saturating_sub(page.len());
         }
+
         Ok(Some(page))
     }
 }

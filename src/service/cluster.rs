@@ -131,18 +131,23 @@ impl ClusterService {
         if self.context.state_meta()?.cluster.is_some() {
             return self.repeated_init(init.split.as_ref());
         }
+
         if init.split.is_some() && self.sealing.unseals_automatically() {
-            let what = "this server reads another root key from a file or a command: take auto_unseal_key_file \
-                        and auto_unseal_command out of the configuration of all servers, and restart them";
-            return Err(FieldError::new("root_key", what).into());
+            let problem = "this server reads another root key from a file or a command: take \
+                auto_unseal_key_file and auto_unseal_command out of the configuration of all \
+                servers, and restart them";
+            return Err(FieldError::new("root_key", problem).into());
         }
+
         self.check_nodes(&init.nodes)?;
         let kept_root = match &init.split {
             Some(split) => Some(Arc::clone(&split.root)),
             None => self.sealing.initial_root_key().await?,
         };
+
         // Validate everything before the first irreversible step.
         let (epoch, bootstrap) = self.bootstrap(cluster, &init, kept_root.clone()).await?;
+
         let version = self.form_cluster(init.nodes).await?;
         let body = CommandBody::Bootstrap(Bootstrap { version, ..bootstrap });
         match self.propose_bootstrap(permit, request_id, body).await {
@@ -154,6 +159,7 @@ impl ClusterService {
             }
             proposed => proposed?,
         }
+
         if let Some(root) = kept_root {
             self.install_root_key(root).map_err(ServiceError::after_commit)?;
         }
@@ -167,10 +173,13 @@ impl ClusterService {
     fn install_root_key(&self, root: Arc<RootKey>) -> Result<(), ServiceError> {
         let view = self.context.consensus().state_store();
         let keyring = query::keyring(view)?.ok_or(ServiceError::NotInitialised)?;
-        let (cluster, parts) = (self.context.cluster(), keyring_parts(&keyring));
+
+        let cluster = self.context.cluster();
+        let parts = keyring_parts(&keyring);
         let unlocked = UnlockedKeyring::unlock(&root, cluster, &parts, &mut system_rng());
         let unlocked = unlocked
             .map_err(|error| ServiceError::Integrity(format!("the new keyring: {error}")))?;
+
         let seals = self.context.state_meta()?.seals;
         self.sealing.install(unlocked, parts, Some(root), seals);
         Ok(())
@@ -183,18 +192,20 @@ impl ClusterService {
         let (Some(split), Some(keyring)) = (split, keyring) else {
             return Err(ServiceError::AlreadyInitialised);
         };
-        let own = split.root.check(self.context.cluster(), &keyring.root_check).is_ok();
+
+        let is_same_root = split.root.check(self.context.cluster(), &keyring.root_check).is_ok();
         match keyring.epochs.first() {
             // This does not unseal the node: unsealing requires key shares and is audited.
-            Some(first) if own && keyring.shares == Some(split.set) => Ok(first.epoch),
+            Some(first) if is_same_root && keyring.shares == Some(split.set) => Ok(first.epoch),
             Some(_) | None => Err(ServiceError::AlreadyInitialised),
         }
     }
 
     fn check_nodes(&self, nodes: &[NodeSpec]) -> Result<(), ServiceError> {
-        let fault = |what: &'static str| Err(FieldError::new("nodes", what).into());
+        let fault = |problem: &'static str| Err(FieldError::new("nodes", problem).into());
         let ids: BTreeSet<_> = nodes.iter().map(|node| node.id).collect();
         let addresses: BTreeSet<_> = nodes.iter().map(|node| &node.peer_address).collect();
+
         if ids.len() != nodes.len() || addresses.len() != nodes.len() {
             return fault("a node or an address is listed twice");
         }
@@ -214,6 +225,7 @@ impl ClusterService {
             Some(root) => root,
             None => self.sealing.root_key().await?,
         };
+
         let now = self.context.now();
         let created = KeyringParts::create(
             &root,
@@ -224,9 +236,11 @@ impl ClusterService {
             &mut system_rng(),
         );
         let parts = created.map_err(|error| signer_error(&error))?;
+
         let Some(first) = parts.epochs.into_iter().next() else {
             return Err(ServiceError::Unexpected("a new keyring has no epoch"));
         };
+
         let epoch = first.epoch;
         let bootstrap = Bootstrap {
             cluster,
@@ -257,6 +271,7 @@ impl ClusterService {
             consensus.initialize(members).await?;
             versions
         };
+
         Ok(versions.into_iter().min().unwrap_or(StateVersion::OLDEST))
     }
 
@@ -268,37 +283,42 @@ impl ClusterService {
         node: NodeSpec,
         known: &[Member],
     ) -> Result<(Member, StateVersion), ServiceError> {
-        let fault = |why: String| ServiceError::Member { node: node.id, why };
+        let fault = |reason: String| ServiceError::Member { node: node.id, why: reason };
         self.context.consensus().resolve(node.id, &node.peer_address).await.map_err(fault)?;
+
         let hello = self.context.consensus().hello(node.id, &node.peer_address);
         let hello = tokio::time::timeout(self.context.deadlines().read, hello).await;
         let hello = match hello {
             Ok(Ok(hello)) => hello,
-            Ok(Err(RaftError::Membership(why))) => return Err(fault(why)),
+            Ok(Err(RaftError::Membership(reason))) => return Err(fault(reason)),
             Ok(Err(other)) => return Err(fault(other.to_string())),
             Err(_) => return Err(fault(format!("{} does not answer", node.peer_address))),
         };
+
         if hello.id != node.id {
-            let what = format!("node {} answers at {}", hello.id, node.peer_address);
-            return Err(fault(what));
+            let reason = format!("node {} answers at {}", hello.id, node.peer_address);
+            return Err(fault(reason));
         }
+
         let member = Member {
             id: node.id,
             peer_address: node.peer_address,
             client_address: node.client_address,
             incarnation: hello.incarnation,
         };
+
         // Addresses are not compared: they may have changed, because each member announces its own.
         let joined =
             |known: &Member| known.id == member.id && known.incarnation == member.incarnation;
         if hello.last_log.is_some() && !known.iter().any(joined) {
-            let mut why =
+            let mut reason =
                 "has been in a cluster before; start it with an empty data_dir".to_owned();
             if known.is_empty() {
-                why.push_str(", or, if an init there did not finish, repeat it at that node");
+                reason.push_str(", or, if an init there did not finish, repeat it at that node");
             }
-            return Err(fault(why));
+            return Err(fault(reason));
         }
+
         Ok((member, hello.supported_version))
     }
 
@@ -312,9 +332,11 @@ impl ClusterService {
         let deadline = Instant::now() + FIRST_ELECTION_TIMEOUT;
         let mut outcome_unknown = false;
         loop {
-            let tried = self.context.propose(permit, request_id, body.clone()).await;
-            outcome_unknown |= matches!(tried, Err(ServiceError::Raft(RaftError::OutcomeUnknown)));
-            match tried {
+            let proposed = self.context.propose(permit, request_id, body.clone()).await;
+            outcome_unknown |=
+                matches!(proposed, Err(ServiceError::Raft(RaftError::OutcomeUnknown)));
+
+            match proposed {
                 Err(ServiceError::Raft(
                     RaftError::NoLeader | RaftError::OutcomeUnknown | RaftError::NotInitialised,
                 )) if Instant::now() < deadline => {
@@ -347,20 +369,25 @@ impl ClusterService {
     pub async fn status(&self, _: &Permit, all: bool) -> Result<Status, ServiceError> {
         let consensus = self.context.consensus();
         let view = if all { consensus.check_cluster().await } else { consensus.local_view() };
-        if let (None, Some(why)) = (view.leader, &view.rejection_reason) {
-            return Err(ServiceError::ShutOut(why.clone()));
+        if let (None, Some(reason)) = (view.leader, &view.rejection_reason) {
+            return Err(ServiceError::ShutOut(reason.clone()));
         }
+
         let meta = self.context.state_meta()?;
         let now = self.context.cluster_time();
         let lifted = Some(meta.mass_recovery_until).filter(|until| now < *until);
-        let (cluster, node) = (meta.cluster, self.context.node());
+        let cluster = meta.cluster;
+        let node = self.context.node();
         let restored = meta.restored;
+
         let store = self.context.consensus().state_store();
         let syncs = holdfast_state::query::syncs(store)?;
         let keyring = holdfast_state::query::keyring(store)?;
+
         let is_member = view.members.iter().any(|status| status.member.id == node);
         let joining = (!is_member).then(|| self.context.consensus().report());
         let unused_node = meta.free_node_id();
+
         Ok(Status {
             cluster,
             node,
@@ -390,14 +417,17 @@ impl ClusterService {
         // After a lost response, a follower may not know yet that the node has joined. It would
         // refuse the retry, because the node is no longer empty.
         self.context.read(false).await?;
+
         // The leader checks this again. Checking here rejects the request before anything is
         // audited.
         if self.context.state_meta()?.removed.contains(&node.id) {
             return Err(RaftError::RemovedId(node.id).into());
         }
+
         let view = self.context.consensus().statuses(false).await;
         let known: Vec<_> = view.members.into_iter().map(|status| status.member).collect();
         let (member, _) = self.probe_node(node, &known).await?;
+
         let details = change_details(AuditCode::AddLearner, Some(member.id))
             .with(Detail::Host, &member.peer_address)
             .with(Detail::Incarnation, member.incarnation);
@@ -438,15 +468,20 @@ impl ClusterService {
         if node != self.context.node() && consensus.report().unsealed {
             return Ok(());
         }
+
         let members = consensus.statuses(true).await.members;
-        let unsealed = members.iter().filter(|it| it.report.as_ref().is_ok_and(|it| it.unsealed));
+        let unsealed = members
+            .iter()
+            .filter(|status| status.report.as_ref().is_ok_and(|report| report.unsealed));
         if members.len() > 1 && unsealed.map(|status| status.member.id).eq([node]) {
             return Err(RaftError::Membership(format!(
-                "node {node} is the only server that is known to be unsealed: unseal another one first (see `holdfast root-key status`), or stop \
-                 or deny node {node} if it must leave at once"
+                "node {node} is the only server that is known to be unsealed: unseal another one \
+                 first (see `holdfast root-key status`), or stop or deny node {node} if it must \
+                 leave at once"
             ))
             .into());
         }
+
         Ok(())
     }
 
@@ -475,6 +510,7 @@ impl ClusterService {
         self.context.read_permitted(permit, false).await?;
         let view = self.context.consensus().statuses(true).await;
         let to = supported_versions(&view).fold(view.state_version, Ord::max);
+
         let raised = self.context.change(permit, request_id, CommandBody::RaiseVersion(to)).await;
         let done = raised.map_err(|error| match error {
             ServiceError::Raft(RaftError::Refused(Refusal::OldMember(node))) => {
@@ -482,6 +518,7 @@ impl ClusterService {
             }
             _ => error,
         })?;
+
         self.context.wait_applied(done.position).await?;
         Ok((done.changed, to))
     }
@@ -530,9 +567,10 @@ fn upgrade_blocker(view: &ClusterView, node: NodeId, to: StateVersion) -> Option
              program or repair its network, and remove it only if it is lost"
         ),
     };
+
     let host = host_of(&status.member.client_address);
-    let why = format!("the upgrade cannot be finished, because {host} {cause}");
-    Some(ServiceError::Member { node, why })
+    let reason = format!("the upgrade cannot be finished, because {host} {cause}");
+    Some(ServiceError::Member { node, why: reason })
 }
 
 fn signer_error(error: &CryptoError) -> ServiceError {

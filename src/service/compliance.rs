@@ -28,7 +28,8 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct ReportResponse {
     /// Volumes whose newest key was disclosed and has to be rotated.
     pub rotation_due: Vec<VolumeId>,
-    /// The due rotations that may wait for the user's new passphrase, each with the end of the wait.
+    /// The due rotations that may wait for the user's new passphrase, each with the end of the
+    /// wait.
     pub deferred: Vec<(VolumeId, Timestamp)>,
     /// The newest key of each of the device's volumes, or `None` if no key was escrowed.
     pub newest: Vec<(VolumeId, Option<KeyRef>)>,
@@ -88,6 +89,7 @@ impl Context {
         limit: usize,
     ) -> Result<Vec<VisiblePolicy>, ServiceError> {
         self.read_permitted(permit, false).await?;
+
         let scope = self.scope(permit)?;
         let filtered = scope.is_limited();
         let visible = move |policy: PolicyVersion| {
@@ -99,6 +101,7 @@ impl Context {
             let PolicyVersion { version, set_by, set_at, .. } = policy;
             Ok(VisiblePolicy { version, text, filtered, set_by, set_at })
         };
+
         self.scan(move |view| {
             query::compliance_policies(view, before, limit)?.into_iter().map(visible).collect()
         })
@@ -115,9 +118,10 @@ impl Context {
     ) -> Result<ReportResponse, ServiceError> {
         let device = report.device;
         let may_encrypt = report.volumes.iter().any(may_start_encryption);
+
         let body = CommandBody::ReportCompliance(report);
         let answer = self.propose(permit, request_id, body).await?;
-        self.report_response(permit, device, may_encrypt, (answer.accepted, answer.position)).await
+        self.report_response(permit, device, may_encrypt, answer.accepted, answer.position).await
     }
 
     /// Builds the response to a stored report or check-in from the state machine's result and the
@@ -127,7 +131,8 @@ impl Context {
         permit: &Permit,
         device: DeviceId,
         may_encrypt: bool,
-        (accepted, position): (Accepted, Position),
+        accepted: Accepted,
+        position: Position,
     ) -> Result<ReportResponse, ServiceError> {
         let Accepted::Reported {
             rotation_due,
@@ -141,6 +146,7 @@ impl Context {
         else {
             return Err(ServiceError::Unexpected("wrong result type for a compliance report"));
         };
+
         // An encryption cannot be called back, so the policy and the exemptions must not be stale
         // before one. Neither can a rotation, so the same applies to its deferral.
         if may_encrypt || !rotation_due.is_empty() {
@@ -148,27 +154,42 @@ impl Context {
         }
         let is_applied =
             self.consensus().wait_applied(position.index, VERDICT_TIMEOUT).await.is_ok();
-        let moves = query::needs_ca_migration(
+
+        let needs_ca_migration = query::needs_ca_migration(
             self.consensus().state_store(),
             permit.caller().certificate(),
         )?;
         let exemptions = query::device_exemptions(self.consensus().state_store(), device)?;
         let now = self.cluster_time();
+
         // A stale policy is corrected by the next report.
         let view = self.consensus().state_store();
-        let ((_, policy), groups) =
-            (query::compliance_policy(view)?, query::groups_of(view, device)?);
-        let (rules, record) = (policy.for_groups(&groups).rules, query::device(view, device)?);
+        let (_, policy) = query::compliance_policy(view)?;
+        let groups = query::groups_of(view, device)?;
+        let rules = policy.for_groups(&groups).rules;
+        let record = query::device(view, device)?;
         let first_seen = record.as_ref().map_or(now, |record| record.first_seen);
-        let judge = |record| query::verdict(view, &record, (&policy, &groups), now);
+
         let lines = rules.entries().into_iter().map(|(key, value)| format!("{key} = {value}\n"));
+
         // An agent must not remove a binding that it cannot replace, such as one that an
         // unconfirmed restore lacks.
         let is_sealed = self.consensus().current_meta().sealed;
-        let orders = || query::unlock_orders(view, device, permit.caller().certificate());
+        let network_unlock = if is_applied && !is_sealed {
+            Some(query::unlock_orders(view, device, permit.caller().certificate())?)
+        } else {
+            None
+        };
+        let verdict = match record {
+            Some(record) if is_applied => {
+                Some(query::verdict(view, &record, (&policy, &groups), now)?)
+            }
+            _ => None,
+        };
+
         Ok(ReportResponse {
-            network_unlock: (is_applied && !is_sealed).then(orders).transpose()?,
-            verdict: record.filter(|_| is_applied).map(judge).transpose()?,
+            network_unlock,
+            verdict,
             grace_remaining_ms: rules.grace_remaining_ms(first_seen, now),
             device_exempt: exemptions.of(&ExemptionSubject::Device, now) != Exemption::None,
             exempt_volumes: exemptions.volumes(now),
@@ -179,7 +200,7 @@ impl Context {
             in_use,
             replaceable,
             tpm_orders,
-            renew: moves,
+            renew: needs_ca_migration,
             policy: lines.collect(),
             position,
             digest,
@@ -196,11 +217,14 @@ impl Context {
         if due.is_empty() {
             return Ok(Vec::new());
         }
+
         let view = self.consensus().state_store();
         let rules = query::device_rules(view, device)?;
-        let volumes = query::device(view, device)?.map(|it| it.volumes).unwrap_or_default();
+        let volumes = query::device(view, device)?.map(|record| record.volumes).unwrap_or_default();
+
         let volumes = volumes.iter().filter(|volume| due.contains(&volume.id));
-        let deferred = volumes.filter_map(|it| Some((it.id, it.rotation_deferred_until(&rules)?)));
+        let deferred =
+            volumes.filter_map(|volume| Some((volume.id, volume.rotation_deferred_until(&rules)?)));
         Ok(deferred.filter(|(_, until)| *until > now).collect())
     }
 }

@@ -44,8 +44,13 @@ pub struct Deadlines {
 
 impl Default for Deadlines {
     fn default() -> Self {
-        let five = Duration::from_secs(5);
-        Self { propose: five, read: five, apply: five, membership: Duration::from_secs(30) }
+        let timeout = Duration::from_secs(5);
+        Self {
+            propose: timeout,
+            read: timeout,
+            apply: timeout,
+            membership: Duration::from_secs(30),
+        }
     }
 }
 
@@ -196,15 +201,18 @@ impl Context {
         {
             return Err(ServiceError::NotInitialised);
         }
+
         // The deny-list is checked first: a known denial applies however stale the local state is.
         self.refuse_denied(caller, operation.name())?;
         if !stale {
             self.check_fresh()?;
         }
+
         let roles = self.roles(caller)?;
         if !roles.is_empty() {
             self.operator_certificates.observe(caller, Usage::Any);
         }
+
         let permit = match authorize(caller, (operation, device), &roles) {
             Ok(permit) => permit,
             Err(denied) => {
@@ -222,6 +230,7 @@ impl Context {
                 return Err(denied.into());
             }
         };
+
         if let (Some(device), Actor::Operator(_) | Actor::Oidc(_) | Actor::Service(_)) =
             (device, caller.actor())
         {
@@ -266,10 +275,12 @@ impl Context {
     /// `stale` is set.
     pub(super) async fn read(&self, stale: bool) -> Result<ReadPoint, ServiceError> {
         if stale {
-            let (lag, fresh) = (self.consensus.apply_lag(), self.consensus.freshness());
+            let lag = self.consensus.apply_lag();
+            let fresh = self.consensus.freshness();
             let age = fresh.age.saturating_add(lag);
             return Ok(ReadPoint { applied_index: fresh.applied_index, age });
         }
+
         let barrier = self.consensus.read_barrier();
         let applied_index = tokio::time::timeout(self.deadlines.read, barrier)
             .await
@@ -333,12 +344,13 @@ impl Context {
         if matches!(error, StoreError::Abandoned(_)) {
             return;
         }
+
         self.fault.send_if_modified(|fault| {
-            let first = fault.is_none();
-            if first {
+            let is_first = fault.is_none();
+            if is_first {
                 *fault = Some(error.to_string());
             }
-            first
+            is_first
         });
     }
 
@@ -346,8 +358,8 @@ impl Context {
     pub async fn wait_for_fault(&self) -> String {
         let mut fault = self.fault.subscribe();
         loop {
-            if let Some(what) = fault.borrow_and_update().clone() {
-                return what;
+            if let Some(message) = fault.borrow_and_update().clone() {
+                return message;
             }
             if fault.changed().await.is_err() {
                 // Unreachable: the sender lives as long as this context.

@@ -49,13 +49,15 @@ impl Context {
         request_id: RequestId,
         decide: DecideApproval,
     ) -> Result<(Option<Timestamp>, Position), ServiceError> {
-        let (id, approve) = (decide.approval, decide.approve);
+        let id = decide.approval;
+        let approve = decide.approve;
         let body = CommandBody::DecideApproval(decide);
         let done = self.change(permit, request_id, body).await?;
         self.wait_applied(done.position).await?;
+
         // By the time of a late retry, the approval may have expired and been removed.
-        let found = query::approval(self.consensus().state_store(), id)?;
-        let until = found.filter(|_| approve).map(|approval| approval.expires_at);
+        let stored = query::approval(self.consensus().state_store(), id)?;
+        let until = stored.filter(|_| approve).map(|approval| approval.expires_at);
         Ok((until, done.position))
     }
 
@@ -78,6 +80,7 @@ impl Context {
         permit: &Permit,
     ) -> Result<DisclosureStatus, ServiceError> {
         self.read_permitted(permit, false).await?;
+
         let view = self.consensus().state_store();
         let record = query::disclosure_policy(view)?.ok_or(ServiceError::NotInitialised)?;
         Ok(DisclosureStatus {
@@ -89,8 +92,8 @@ impl Context {
         })
     }
 
-    /// Proposes to apply or discard the pending changes that are due, if there are any and this node
-    /// is the leader.
+    /// Proposes to apply or discard the pending changes that are due, if there are any and this
+    /// node is the leader.
     ///
     /// # Errors
     /// The caller should retry after a failure.
@@ -98,7 +101,9 @@ impl Context {
         if !self.consensus().is_leader() {
             return Ok(());
         }
-        let (store, meta) = (self.consensus().state_store(), self.consensus().current_meta());
+
+        let store = self.consensus().state_store();
+        let meta = self.consensus().current_meta();
         let pending = query::pending_changes(store, 0, limits::MAX_PENDING_CHANGES)?;
         if pending.iter().any(|change| change.is_due(&meta)) {
             self.propose_as(self.node_proposer(), new_request_id(), CommandBody::ApplyDueChanges)
@@ -117,27 +122,32 @@ fn approvals_in_scope(
     scope: &DeviceScope,
 ) -> Result<Vec<ListedApproval>, StoreError> {
     let max_scanned = usize::try_from(limits::MAX_APPROVALS).unwrap_or(usize::MAX);
-    let mut found = Vec::new();
+    let mut listed = Vec::new();
     for approval in query::approvals(view, after, max_scanned)? {
-        let mut is_listed = found.len() < limit;
-        for at in approval.keys() {
-            is_listed = is_listed && query::covers_key(view, scope, at)?;
+        let mut is_listed = listed.len() < limit;
+        for key_ref in approval.keys() {
+            is_listed = is_listed && query::covers_key(view, scope, key_ref)?;
         }
         if !is_listed {
             continue;
         }
+
         let mut summaries = Vec::new();
-        for at in approval.keys() {
-            summaries
-                .extend(query::key(view, at.protector, at.version)?.map(|key| (at, key.summary)));
+        for key_ref in approval.keys() {
+            if let Some(key) = query::key(view, key_ref.protector, key_ref.version)? {
+                summaries.push((key_ref, key.summary));
+            }
         }
+
         let host_name = summaries.first().map(|(_, key)| key.host_name.clone()).unwrap_or_default();
         summaries.sort_by_key(|(_, key)| key.boot_order);
         let named = summaries
             .into_iter()
             .map(|(key, summary)| NamedKey { key, mount_point: summary.mount_point });
+
         let lost = query::lost_mark(view, approval.keys())?;
-        found.push(ListedApproval { approval, lost, host_name, keys: named.collect() });
+        listed.push(ListedApproval { approval, lost, host_name, keys: named.collect() });
     }
-    Ok(found)
+
+    Ok(listed)
 }

@@ -47,8 +47,8 @@ impl Counters {
 
     /// Counts a disclosure that the state machine rejected because of a quota or for lack of a
     /// usable approval. Other rejections are not counted.
-    pub(super) fn disclosure_refused(&self, why: &Rejection) {
-        match why {
+    pub(super) fn disclosure_refused(&self, rejection: &Rejection) {
+        match rejection {
             Rejection::QuotaExceeded { .. } => self.over_quota.fetch_add(1, Ordering::Relaxed),
             Rejection::ApprovalRequired
             | Rejection::ApprovalUnusable(_)
@@ -88,6 +88,7 @@ impl Counters {
     pub(super) fn self_tested(&self, test: &SelfTest) {
         self.self_tested.fetch_add(test.tested, Ordering::Relaxed);
         self.self_test_failed.store(!test.passed(), Ordering::Relaxed);
+
         let invalid = test.failed.len().saturating_sub(test.damaged.len());
         self.invalid_keys.store(u64::try_from(invalid).unwrap_or(u64::MAX), Ordering::Relaxed);
         let replaced = u64::try_from(test.replaced_failed.len()).unwrap_or(u64::MAX);

@@ -32,7 +32,8 @@ impl KnownDevice {
     fn evaluate(
         view: &StateStore,
         policy: &CompliancePolicy,
-        (device, groups): (Device, BTreeSet<GroupName>),
+        device: Device,
+        groups: BTreeSet<GroupName>,
         now: Timestamp,
     ) -> Result<Self, StoreError> {
         let judged = query::verdict(view, &device, (policy, &groups), now)?;
@@ -90,15 +91,16 @@ impl Context {
     ) -> Result<(KnownDevice, ReadPoint), ServiceError> {
         let read = self.read_permitted(permit, stale).await?;
         self.check_scope(permit, device)?;
+
         let view = self.consensus().state_store();
         let groups = query::groups_of(view, device)?;
         let device = query::device(view, device)?.ok_or(ServiceError::NoSuchDevice)?;
         let (_, policy) = query::compliance_policy(view)?;
-        Ok((KnownDevice::evaluate(view, &policy, (device, groups), self.cluster_time())?, read))
+        Ok((KnownDevice::evaluate(view, &policy, device, groups, self.cluster_time())?, read))
     }
 
-    /// Returns the state of network unlock for a device that [`Self::device`] has returned. A source
-    /// address is part of an audit record, so it needs the same permission as the evidence.
+    /// Returns the state of network unlock for a device that [`Self::device`] has returned. A
+    /// source address is part of an audit record, so it needs the same permission as the evidence.
     pub async fn unlock_overview(
         &self,
         permit: &Permit,
@@ -107,9 +109,10 @@ impl Context {
         let right = if device.lost.is_some() { Right::ReadEvidence } else { Right::ReadAudit };
         let roles = self.roles(permit.caller())?;
         let shows_addresses = right.roles().iter().any(|role| roles.contains(role));
+
         let meta = self.consensus().current_meta();
-        let found = self.scan(move |view| query::unlock_overview(view, &meta, &device)).await?;
-        Ok(found.map(|overview| VisibleUnlock { overview, shows_addresses }))
+        let overview = self.scan(move |view| query::unlock_overview(view, &meta, &device)).await?;
+        Ok(overview.map(|overview| VisibleUnlock { overview, shows_addresses }))
     }
 
     /// Returns the device in the caller's scope that a name selects, if any, and the records that
@@ -121,16 +124,19 @@ impl Context {
         purpose: NamePurpose,
     ) -> Result<(Option<DeviceId>, Vec<KnownDevice>), ServiceError> {
         self.read_permitted(permit, false).await?;
-        let (scope, now) = (self.scope(permit)?, self.cluster_time());
+
+        let scope = self.scope(permit)?;
+        let now = self.cluster_time();
         self.scan(move |view| {
-            let found = query::resolve_device(view, &name, purpose, &scope)?;
+            let resolved = query::resolve_device(view, &name, purpose, &scope)?;
             let (_, policy) = query::compliance_policy(view)?;
+
             let mut matches = Vec::new();
-            for device in found.matches.into_iter().take(limits::MAX_REPLY_DEVICES) {
+            for device in resolved.matches.into_iter().take(limits::MAX_REPLY_DEVICES) {
                 let groups = query::groups_of(view, device.id)?;
-                matches.push(KnownDevice::evaluate(view, &policy, (device, groups), now)?);
+                matches.push(KnownDevice::evaluate(view, &policy, device, groups, now)?);
             }
-            Ok((found.selected, matches))
+            Ok((resolved.selected, matches))
         })
         .await
     }
@@ -150,23 +156,28 @@ impl Context {
     ) -> Result<DevicePage, ServiceError> {
         let read = self.read_permitted(permit, stale).await?;
         let scope = self.scope(permit)?;
-        let all = group.is_none() && search.is_none() && state.is_none() && !scope.is_limited();
+        let is_unfiltered =
+            group.is_none() && search.is_none() && state.is_none() && !scope.is_limited();
         self.check_group_filter(permit, group.as_ref())?;
+
         let matches_groups = move |groups: &BTreeSet<GroupName>| match &group {
             Some(group) => groups.contains(group),
             None => scope.covers(groups),
         };
         let now = self.cluster_time();
-        let found = self.scan(move |view| {
-            let max_scanned = if all { limit } else { MAX_SCANNED_DEVICES.max(limit) };
+        let scanned = self.scan(move |view| {
+            let max_scanned = if is_unfiltered { limit } else { MAX_SCANNED_DEVICES.max(limit) };
             let wanted = (search.as_ref(), state);
-            let (found, last_scanned) =
+            let (devices, last_scanned) =
                 query::devices_in(view, after, (limit, max_scanned), wanted, matches_groups)?;
+
             let (_, policy) = query::compliance_policy(view)?;
-            let judge = |found| KnownDevice::evaluate(view, &policy, found, now);
-            Ok((found.into_iter().map(judge).collect::<Result<_, _>>()?, last_scanned))
+            let judge =
+                |(device, groups)| KnownDevice::evaluate(view, &policy, device, groups, now);
+            Ok((devices.into_iter().map(judge).collect::<Result<_, _>>()?, last_scanned))
         });
-        let (devices, last_scanned) = found.await?;
+
+        let (devices, last_scanned) = scanned.await?;
         Ok(DevicePage { devices, last_scanned, read })
     }
 }

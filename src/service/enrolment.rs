@@ -84,7 +84,8 @@ impl EnrolmentService {
             Ok((_, false)) => self.context.counters().enrolled(),
             Err(ServiceError::Rejected(rejection)) => {
                 self.context.counters().enrolment_refused();
-                let (reason, token) = (rejection.reason(), token.id());
+                let reason = rejection.reason();
+                let token = token.id();
                 tracing::info!(%token, reason, "refused an enrolment");
             }
             Err(ServiceError::Csr(error)) => {
@@ -93,6 +94,7 @@ impl EnrolmentService {
             }
             Ok((_, true)) | Err(_) => {}
         }
+
         enrolled.map(|(issued, _)| issued)
     }
 
@@ -107,15 +109,19 @@ impl EnrolmentService {
         if !self.context.consensus().initialized() {
             return Err(ServiceError::NotInitialised);
         }
+
         // A caller without a known token is stopped here, before any of its input is parsed, signed
         // or written to the Raft log.
         let known = self.find_token(token, address).await?;
+
         // The device has no name yet, so its request may not ask for one.
         let public_key = read_csr(csr, "")?;
         let device = DeviceId::assigned(known.id, &public_key);
         let certificate = self.sign(device, public_key).await?;
+
         let refusal = self.predict_rejection(&known, device, &certificate)?;
-        let claim = self.reserve_record(known.id, (device, address), refusal)?;
+        let claim = self.reserve_record(known.id, device, address, refusal)?;
+
         let body = CommandBody::Enrol(Enrol {
             token: token.id(),
             token_digest: token.digest(),
@@ -126,6 +132,7 @@ impl EnrolmentService {
         let enrolled = self
             .commit_certificate(self.context.node_proposer_for(address), request_id, body)
             .await;
+
         let is_bounded = match &enrolled {
             // A new enrolment is already bounded by the number of devices that the token admits.
             Ok((_, repeated)) => !repeated,
@@ -159,13 +166,15 @@ impl EnrolmentService {
     fn reserve_record(
         &self,
         token: TokenId,
-        (device, address): (DeviceId, Option<IpAddr>),
+        device: DeviceId,
+        address: Option<IpAddr>,
         refusal: Option<Rejection>,
     ) -> Result<Reservation<'_>, ServiceError> {
         let source = match refusal {
             Some(_) => RateLimitKey::Token(token),
             None => RateLimitKey::Device(device),
         };
+
         self.context.record_limiter.reserve(source).map_err(|wait| {
             let reason = refusal.as_ref().map_or(TOO_MANY_RECORDS, Rejection::reason);
             self.context.count_unauthenticated(address, ENROL_OPERATION, reason);
@@ -187,11 +196,13 @@ impl EnrolmentService {
             return Err(ServiceError::Unexpected("the permit does not belong to a device"));
         };
         let caller = permit.caller();
+
         // A report's response may have told the device to renew before this node applied the
         // entry that caused it.
         self.context.read(false).await?;
         self.refuse_shared(device)?;
         self.refuse_early(caller)?;
+
         let certificate = self.sign_renewal(device, csr).await.inspect_err(|error| {
             if let ServiceError::Csr(error) = error {
                 self.context.counters().enrolment_refused();
@@ -202,6 +213,7 @@ impl EnrolmentService {
                 );
             }
         })?;
+
         let body = CommandBody::Renew(Renew {
             device,
             certificate,
@@ -210,6 +222,7 @@ impl EnrolmentService {
             expired: false,
         });
         let renewed = self.commit_certificate(permit.into(), request_id, body).await;
+
         match &renewed {
             Ok(_) => self.context.counters().renewed(),
             Err(ServiceError::Rejected(_)) => self.context.counters().enrolment_refused(),
@@ -255,6 +268,7 @@ impl EnrolmentService {
         if let Some(known) = self.find_token_locally(token)? {
             return Ok(known);
         }
+
         self.context.read(false).await?;
         self.find_token_locally(token)?.ok_or_else(|| {
             self.context.count_unauthenticated(
@@ -287,11 +301,13 @@ impl EnrolmentService {
     ) -> Result<DeviceCertificate, ServiceError> {
         let newest = query::agent_cas(self.context.consensus().state_store())?.pop();
         let newest = newest.ok_or(ServiceError::NoAgentCa)?;
+
         let mut decryptor = self.sealing.decryptor()?;
         if agent_ca_number(decryptor.as_ref())? != Some(newest.number) {
             refresh_sealing(&self.context, &self.sealing).await?;
             decryptor = self.sealing.decryptor()?;
         }
+
         let signed = sign_with_agent_ca(
             decryptor.as_ref(),
             newest.number,
@@ -322,11 +338,13 @@ impl EnrolmentService {
             return Err(ServiceError::Unexpected("wrong result type for an enrolment command"));
         };
         let Enrolled { certificate, not_after, agent_ca, repeated } = enrolled;
+
         let cas = query::agent_cas(self.context.consensus().state_store())?;
         let ca = cas.into_iter().find(|ca| ca.number == agent_ca);
         // A repeated response may refer to a CA that this node has not applied yet. The client then
         // retries.
         let ca = ca.ok_or(RaftError::OutcomeUnknown)?;
+
         let chain = [certificate, ca.certificate];
         Ok((IssuedCertificate { chain, not_after, position: answer.position }, repeated))
     }
@@ -340,15 +358,18 @@ impl EnrolmentService {
     ) -> Result<(AgentCaView, Position), ServiceError> {
         self.context.read_permitted(permit, false).await?;
         self.context.refuse_sealed()?;
+
         let root = self.sealing.root_key().await?;
         let keyring = query::keyring(self.context.consensus().state_store())?;
         let keyring = keyring.ok_or(ServiceError::NotInitialised)?;
+
         // The CA must also be valid if a clock that is ahead is corrected.
         let now = self.context.now().min(self.context.consensus().current_meta().accepted_time());
         let cluster = self.context.cluster();
         // No node could unwrap a key that was wrapped with the wrong root key.
         root.check(cluster, &keyring.root_check)
             .map_err(|error| ServiceError::Sealed(error.to_string()))?;
+
         let created = AgentCaParts::create(&root, cluster, number, now, &mut system_rng())
             .map_err(|_| ServiceError::Unexpected("failed to generate an agent CA"))?;
         let ca = AgentCa {
@@ -356,6 +377,7 @@ impl EnrolmentService {
             certificate: created.certificate,
             private_key: Wrapped(created.private_key),
         };
+
         let root_check = keyring.root_check;
         let body = CommandBody::CreateAgentCa(NewAgentCa { ca, root_check });
         let answer = self.context.propose(permit, request_id, body).await?;
@@ -364,6 +386,7 @@ impl EnrolmentService {
                 "wrong result type for the creation of an agent CA",
             ));
         };
+
         self.context.wait_applied(answer.position).await?;
         refresh_sealing(&self.context, &self.sealing).await?;
         let cas = self.known_agent_cas()?;
@@ -394,6 +417,7 @@ impl EnrolmentService {
         let body = CommandBody::IssueToken(issue);
         let done = self.context.change(permit, request_id, body).await?;
         self.context.wait_applied(done.position).await?;
+
         let token = query::token(self.context.consensus().state_store(), id)?;
         let token = token.ok_or(ServiceError::Unexpected("the new token is not there"))?;
         Ok(IssuedToken { expires_at: token.expires_at, position: done.position })
@@ -418,6 +442,7 @@ fn sign_with_agent_ca(
     let ca =
         decryptor.agent_ca().map_err(agent_ca_integrity_error)?.filter(|ca| ca.number() == number);
     let not_here = || ServiceError::Sealed(format!("agent CA {number} is not unlocked here"));
+
     let signed = ca.ok_or_else(not_here)?.sign(device, public_key, now, &mut system_rng());
     signed.map_err(|error| match error {
         CryptoError::AgentCaExpired(_) => ServiceError::AgentCaExpired,

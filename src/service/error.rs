@@ -47,7 +47,8 @@ pub enum ServiceError {
     /// The device or enrolment token has exceeded its rate limit for records, or the device its
     /// limit for reports or work.
     #[error(
-        "the limit of records, reports or work for one device or user is reached (limits.records_per_device); retry in {} s",
+        "the limit of records, reports or work for one device or user is reached \
+         (limits.records_per_device); retry in {} s",
         wait.as_secs().saturating_add(1)
     )]
     TooManyRecords {
@@ -83,12 +84,14 @@ pub enum ServiceError {
     Csr(#[from] CsrError),
     /// The agent CA has not been created yet.
     #[error(
-        "the cluster has no agent CA yet: an administrator creates it with holdfast cert agent-ca create"
+        "the cluster has no agent CA yet: an administrator creates it with holdfast cert agent-ca \
+         create"
     )]
     NoAgentCa,
     /// The agent CA has expired and can no longer sign.
     #[error(
-        "the cluster's agent CA has expired: an administrator creates the next one with holdfast cert agent-ca create --replace"
+        "the cluster's agent CA has expired: an administrator creates the next one with holdfast \
+         cert agent-ca create --replace"
     )]
     AgentCaExpired,
     #[error("the cluster is not initialised")]
@@ -99,7 +102,9 @@ pub enum ServiceError {
     NoSuchDevice,
     /// A group was not deleted, because something names it.
     #[error(
-        "the group is in use: first remove it from its devices, grants, the policy, dual control, self_service.without and network_unlock.groups, revoke its tokens, and cancel the changes that name it"
+        "the group is in use: first remove it from its devices, grants, the policy, dual control, \
+         self_service.without and network_unlock.groups, revoke its tokens, and cancel the \
+         changes that name it"
     )]
     GroupInUse,
     /// A node named in a cluster initialisation or membership request is unreachable or cannot
@@ -147,7 +152,8 @@ impl From<StoreError> for ServiceError {
 }
 
 fn pending_message(held: &Held) -> String {
-    let (id, at) = (held.id, utc(held.effective_at));
+    let id = held.id;
+    let at = utc(held.effective_at);
     let message = match held.needs_approval {
         true => format!(
             "NOT APPLIED YET: this needs two administrators, so it is pending as change {id}. It \
@@ -160,6 +166,7 @@ fn pending_message(held: &Held) -> String {
              {id}`"
         ),
     };
+
     held.replaced
         .iter()
         .fold(message, |text, old| format!("{text}. It replaces pending change {old}"))

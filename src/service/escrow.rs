@@ -68,9 +68,11 @@ impl EscrowService {
     pub fn escrow_key(&self, _: &Permit) -> Result<SignedEscrowKey, ServiceError> {
         let keyring = query::keyring(self.context.consensus().state_store())?;
         let keyring = keyring.ok_or(ServiceError::NotInitialised)?;
+
         let opened = self.sealing.newest_unlocked_epoch();
-        let good = |epoch: &&EpochRecord| opened.is_none_or(|opened| epoch.epoch <= opened);
-        let epoch = keyring.epochs.iter().rfind(good).ok_or(ServiceError::NotInitialised)?;
+        let is_usable = |epoch: &&EpochRecord| opened.is_none_or(|opened| epoch.epoch <= opened);
+        let epoch = keyring.epochs.iter().rfind(is_usable).ok_or(ServiceError::NotInitialised)?;
+
         Ok(SignedEscrowKey {
             key: EscrowPublicKey {
                 cluster: keyring.cluster,
@@ -93,10 +95,12 @@ impl EscrowService {
         if permit.device() != Some(escrow.device) {
             return Err(ServiceError::Unexpected("the permit is for another device"));
         }
+
         let answer = self.context.propose(permit, request_id, CommandBody::Escrow(escrow)).await?;
         let Accepted::Escrowed(body) = answer.accepted else {
             return Err(ServiceError::Unexpected("wrong result type for an escrow command"));
         };
+
         let receipt_fields = ReceiptFields {
             device: body.device,
             volume: body.volume,
@@ -112,6 +116,7 @@ impl EscrowService {
         let signed = self.receipts.sign(receipt_fields).await;
         let (signature, signer) =
             signed.ok_or(ServiceError::Unexpected("a receipt can't be signed"))?;
+
         Ok(SignedReceipt {
             cluster: self.context.cluster(),
             signature,

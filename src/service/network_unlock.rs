@@ -46,12 +46,15 @@ impl NetworkUnlockService {
     ) -> Result<Point, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         self.context.refuse_sealed()?;
+
         let keyring = query::keyring(self.context.consensus().state_store())?;
         let newest = keyring.and_then(|mut keyring| keyring.epochs.pop());
         let epoch = newest.ok_or(ServiceError::NotInitialised)?.epoch;
+
         let nonce = holdfast_core::runtime::random_uuid().into_bytes();
         let public_key = self.exchange_key(epoch, (device, volume), &nonce)?.public_key();
         let key = BindingKey { id: public_key.thumbprint(), volume, epoch, nonce };
+
         let body = CommandBody::NetworkUnlock(NetworkUnlock::Create { device, key });
         self.context.change(permit, new_request_id(), body).await?;
         Ok(public_key)
@@ -59,9 +62,9 @@ impl NetworkUnlockService {
 
     /// Publishes this server's address as `host:port`, unless the state already has it.
     pub async fn announce(&self, address: &Text) -> Result<(), ServiceError> {
-        let own = UnlockAddress { node: self.context.node(), address: address.clone() };
-        if !query::unlock_addresses(self.context.consensus().state_store())?.contains(&own) {
-            let body = CommandBody::NetworkUnlock(NetworkUnlock::Announce(own.address));
+        let entry = UnlockAddress { node: self.context.node(), address: address.clone() };
+        if !query::unlock_addresses(self.context.consensus().state_store())?.contains(&entry) {
+            let body = CommandBody::NetworkUnlock(NetworkUnlock::Announce(entry.address));
             self.context.propose_as(self.context.node_proposer(), new_request_id(), body).await?;
         }
         Ok(())
@@ -69,8 +72,8 @@ impl NetworkUnlockService {
 
     /// Returns true if the local state, which may be stale, has the request's binding.
     pub fn knows(&self, request: &ExchangeRequest) -> Result<bool, ServiceError> {
-        let all = query::bindings(self.context.consensus().state_store(), request.device)?;
-        Ok(all.iter().any(|binding| binding.key.id == request.binding))
+        let bindings = query::bindings(self.context.consensus().state_store(), request.device)?;
+        Ok(bindings.iter().any(|binding| binding.key.id == request.binding))
     }
 
     /// Answers a request from `address`. It waits for as long as there is no quorum or this server
@@ -92,6 +95,7 @@ impl NetworkUnlockService {
                 return Err(Rejection::UnknownBinding.into());
             }
         }
+
         loop {
             match self.try_answer(request, address).await {
                 Err(
@@ -102,6 +106,7 @@ impl NetworkUnlockService {
                 ) => tokio::time::sleep(RETRY_INTERVAL).await,
                 result => return result,
             }
+
             while self.sealing.decryptor().is_err() {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
@@ -120,10 +125,12 @@ impl NetworkUnlockService {
             let decision = query::unlock_decision(store, meta, (device, binding), address)?;
             Ok(decision.ok_or(Rejection::UnknownBinding)?)
         };
+
         if !bug_injection::is(InjectedBug::UnlockFromLocalState) {
             self.context.read(false).await?;
         }
         self.context.check_chain()?;
+
         let mut decision = decide(&self.context.consensus().current_meta())?;
         loop {
             // The key is derived first, so that a server without it does not audit an answer.
@@ -134,10 +141,12 @@ impl NetworkUnlockService {
             if decision.is_audited || bug_injection::is(InjectedBug::UnlockUnaudited) {
                 return Ok(key?.exchange(&point));
             }
+
             let body = CommandBody::NetworkUnlock(NetworkUnlock::Request { device, binding });
             let proposer = self.context.node_proposer_for(Some(address));
             let audited = self.context.propose_as(proposer, new_request_id(), body).await?;
             self.context.wait_applied(audited.position).await?;
+
             // The state's own time is used now, so that a fast local clock cannot cause a loop.
             decision = decide(&self.context.state_meta()?)?;
         }

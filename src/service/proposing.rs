@@ -64,7 +64,8 @@ impl Proposer {
         address: Option<IpAddr>,
         operation: &'static str,
     ) -> Self {
-        let (actor, certificate) = (Actor::Agent(device), Some(certificate));
+        let actor = Actor::Agent(device);
+        let certificate = Some(certificate);
         Self { actor, certificate, address, claims: LoginClaims::default(), operation }
     }
 }
@@ -79,7 +80,8 @@ impl Context {
     /// Returns a proposer identity for a command that this node proposes for a possibly
     /// unauthenticated client at `address`.
     pub(super) fn node_proposer_for(&self, address: Option<IpAddr>) -> Proposer {
-        let (certificate, claims) = (None, LoginClaims::default());
+        let certificate = None;
+        let claims = LoginClaims::default();
         Proposer {
             actor: Actor::Node(self.node()),
             certificate,
@@ -120,6 +122,7 @@ impl Context {
             }
             _ => return Ok(Reservations::default()),
         };
+
         let reservations =
             Reservations::reserve(source, &self.record_limiter, &self.report_limiter, body);
         reservations.map_err(|wait| {
@@ -152,6 +155,7 @@ impl Context {
         body: CommandBody,
     ) -> Result<ProposalResult, ServiceError> {
         let reservations = self.reserve_capacity(&proposer, &body)?;
+
         let Proposer { actor, certificate, address, claims, operation: _ } = proposer;
         let time = self.now();
         let is_count = matches!(body, CommandBody::Refusals(_));
@@ -165,14 +169,17 @@ impl Context {
             time,
             body,
         };
+
         let proposed = self.consensus().propose(command);
         let applied = tokio::time::timeout(self.deadlines().propose, proposed).await;
         let applied = applied.unwrap_or(Err(RaftError::OutcomeUnknown));
+
         // This refusal reaches the audit log once the clock is correct again. Until then, none of
         // this node's proposals are accepted.
         if matches!(applied, Err(RaftError::Refused(Refusal::ClockAhead))) && !is_count {
             self.count_unauthenticated(None, "Clock", "CLOCK_AHEAD");
         }
+
         reservations.charge_outcome(&applied);
         let Applied { position, audit, outcome, .. } = applied?;
         Ok(ProposalResult { position, audit, accepted: outcome? })

@@ -85,11 +85,12 @@ impl KeyDisclosureService {
         disclose: Disclose,
     ) -> Result<Disclosure, ServiceError> {
         let with_package = disclose.with_package;
-        let requested = (disclose.protector, disclose.version);
+        let requested = KeyRef { protector: disclose.protector, version: disclose.version };
         let by_approval = disclose.approval.is_some();
+
         let body = CommandBody::Disclose(disclose);
         let disclosed =
-            self.commit_and_decrypt(permit, (request_id, body), requested, with_package).await?;
+            self.commit_and_decrypt(permit, request_id, body, requested, with_package).await?;
         self.context.counters().disclosed(by_approval);
         Ok(disclosed)
     }
@@ -107,13 +108,14 @@ impl KeyDisclosureService {
     ) -> Result<Disclosure, ServiceError> {
         // An exclusion that has been acknowledged must be in the command.
         self.context.read(false).await?;
+
         let accounts = permit.caller().accounts().to_vec();
         let (without, domains) = self.context.self_service_rules()?;
         let body =
             CommandBody::DiscloseOwn(DiscloseOwn { protector, reason, accounts, without, domains });
-        let requested = (protector, KeyVersion::NONE);
-        let disclosed =
-            self.commit_and_decrypt(permit, (request_id, body), requested, false).await?;
+
+        let requested = KeyRef { protector, version: KeyVersion::NONE };
+        let disclosed = self.commit_and_decrypt(permit, request_id, body, requested, false).await?;
         self.context.counters().disclosed(false);
         Ok(disclosed)
     }
@@ -121,6 +123,7 @@ impl KeyDisclosureService {
     /// Returns the keys that the caller may obtain through self-service. The read is linearizable.
     pub async fn own_keys(&self, permit: &Permit) -> Result<Vec<KeySummary>, ServiceError> {
         self.context.read_permitted(permit, false).await?;
+
         let accounts = permit.caller().accounts().to_vec();
         let (without, domains) = self.context.self_service_rules()?;
         self.context
@@ -139,6 +142,7 @@ impl KeyDisclosureService {
     ) -> Result<Vec<KeySummary>, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         self.context.check_scope(permit, device)?;
+
         let scope = self.context.scope(permit)?;
         let read = move |view: &_| query::key_history(view, device, volume, after, limit, &scope);
         self.context.scan(read).await
@@ -149,8 +153,9 @@ impl KeyDisclosureService {
     async fn commit_and_decrypt(
         &self,
         permit: &Permit,
-        (request_id, body): (RequestId, CommandBody),
-        requested: (ProtectorId, KeyVersion),
+        request_id: RequestId,
+        body: CommandBody,
+        requested: KeyRef,
         with_package: bool,
     ) -> Result<Disclosure, ServiceError> {
         // Check the seal first: it applies to the whole cluster, so trying another node would not
@@ -159,27 +164,32 @@ impl KeyDisclosureService {
         if meta.sealed {
             return Err(self.reject_while_sealed(permit, request_id, body).await);
         }
+
         // The disclosure would be recorded in an audit log that cannot be trusted. Another node's
         // log may be intact.
         self.context.check_chain()?;
         let decryptor = self.sealing.decryptor()?;
         self.check_epoch(decryptor.as_ref(), requested)?;
+
         let answer = self.context.propose(permit, request_id, body).await;
         let answer = answer.inspect_err(|error| {
-            if let ServiceError::Rejected(why) = error {
-                self.context.counters().disclosure_refused(why);
+            if let ServiceError::Rejected(rejection) = error {
+                self.context.counters().disclosure_refused(rejection);
             }
         })?;
+
         let audits = self.audit_positions(permit, request_id, meta.audit.sequence, &answer).await?;
         let Accepted::Disclosed { keys, mut omitted, repeated } = answer.accepted else {
             return Err(wrong_result());
         };
-        let (mut opened, mut package) = (Vec::new(), None);
+
+        let mut opened = Vec::new();
+        let mut package = None;
         for (key, audit) in keys.into_iter().zip(audits) {
             let is_requested = opened.is_empty();
             match self.decrypt(decryptor.as_ref(), &key, with_package && is_requested) {
-                Ok((plaintext, its_package)) => {
-                    package = package.or(its_package);
+                Ok((plaintext, key_package)) => {
+                    package = package.or(key_package);
                     let (recovery_key, malformed) = check_format(key.protector_kind, plaintext);
                     opened.push(DisclosedKey { recovery_key, key, audit, malformed });
                 }
@@ -194,6 +204,7 @@ impl KeyDisclosureService {
                 Err(error) => return Err(error),
             }
         }
+
         let mut opened = opened.into_iter();
         let DisclosedKey { recovery_key, key, audit, malformed } =
             opened.next().ok_or_else(wrong_result)?;
@@ -228,12 +239,14 @@ impl KeyDisclosureService {
         if bug_injection::is(InjectedBug::DiscloseBeforeAudit) {
             return Ok(vec![answer.audit; keys.len()]);
         }
+
         self.context.wait_applied(answer.position).await?;
         let records = self.context.records_of_entry(before, answer.audit)?;
         let outcome = if *repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
+
         // The record must belong to this request and to the key that is about to be decrypted.
         let position = |key: &KeySummary| {
-            let found = records.iter().find(|record| {
+            let matching = records.iter().find(|record| {
                 record.action == AuditAction::Disclose
                     && record.outcome == outcome
                     && record.actor.as_ref() == Some(permit.actor())
@@ -241,7 +254,7 @@ impl KeyDisclosureService {
                     && record.protector == Some(key.protector)
                     && record.version == key.version
             });
-            found.map(AuditRecord::head).ok_or_else(not_recorded)
+            matching.map(AuditRecord::head).ok_or_else(not_recorded)
         };
         keys.iter().map(position).collect()
     }
@@ -274,10 +287,10 @@ impl KeyDisclosureService {
     fn check_epoch(
         &self,
         decryptor: &dyn KeyDecryptor,
-        (protector, version): (ProtectorId, KeyVersion),
+        requested: KeyRef,
     ) -> Result<(), ServiceError> {
         let view = self.context.consensus().state_store();
-        match query::sealed_key(view, KeyRef { protector, version })? {
+        match query::sealed_key(view, requested)? {
             Some(key) if !decryptor.has_epoch(key.sealed.epoch) => {
                 Err(decryption_error(CryptoError::UnknownEpoch(key.sealed.epoch)))
             }
@@ -295,8 +308,8 @@ impl KeyDisclosureService {
     ) -> ServiceError {
         match self.context.propose(permit, request_id, body).await {
             Err(error) => {
-                if let ServiceError::Rejected(why) = &error {
-                    self.context.counters().disclosure_refused(why);
+                if let ServiceError::Rejected(rejection) = &error {
+                    self.context.counters().disclosure_refused(rejection);
                 }
                 error
             }
@@ -316,16 +329,24 @@ impl KeyDisclosureService {
         key: &KeySummary,
         record: u64,
     ) {
-        let (requester, version) = (permit.actor().clone(), key.version);
+        let requester = permit.actor().clone();
+        let version = key.version;
         let key = KeyRef { protector: key.protector, version };
         let body =
             CommandBody::DisclosureFailed(DisclosureFailed { requester, request, key, record });
+
         let recorded =
             self.context.propose_as(self.context.node_proposer(), new_request_id(), body).await;
         if let Err(error) = recorded {
-            tracing::error!(%error, record, event = "disclosure.failure_not_audited", "could not audit a failed disclosure yet; the audit log shows the key as disclosed although it was not delivered");
-            let what = permit.operation().name();
-            self.context.count_denied(permit.caller().origin(), what, "INTEGRITY_CHECK_FAILED");
+            tracing::error!(
+                %error,
+                record,
+                event = "disclosure.failure_not_audited",
+                "could not audit a failed disclosure yet; the audit log shows the key as \
+                 disclosed although it was not delivered"
+            );
+            let action = permit.operation().name();
+            self.context.count_denied(permit.caller().origin(), action, "INTEGRITY_CHECK_FAILED");
         }
     }
 
@@ -336,15 +357,20 @@ impl KeyDisclosureService {
         with_package: bool,
     ) -> Result<(Secret, Option<Secret>), ServiceError> {
         let view = self.context.consensus().state_store();
-        let at = KeyRef { protector: key.protector, version: key.version };
-        let stored = query::sealed_key(view, at)?.ok_or_else(|| missing_from_state("the key"))?;
+        let key_ref = KeyRef { protector: key.protector, version: key.version };
+        let stored =
+            query::sealed_key(view, key_ref)?.ok_or_else(|| missing_from_state("the key"))?;
+
         let binding = binding_of(&stored, self.context.cluster());
         let recovery_key =
             decryptor.open(&binding, Part::Key, &stored.sealed).map_err(decryption_error)?;
-        let package = stored.package.filter(|_| with_package);
-        let open =
-            |package| decryptor.open(&binding, Part::Package, &package).map_err(decryption_error);
-        Ok((recovery_key, package.map(open).transpose()?))
+        let package = match stored.package {
+            Some(package) if with_package => {
+                Some(decryptor.open(&binding, Part::Package, &package).map_err(decryption_error)?)
+            }
+            _ => None,
+        };
+        Ok((recovery_key, package))
     }
 }
 
@@ -352,8 +378,8 @@ const fn wrong_result() -> ServiceError {
     ServiceError::Unexpected("wrong result type for a disclosure command")
 }
 
-fn missing_from_state(what: &str) -> ServiceError {
-    ServiceError::Integrity(format!("{what} was disclosed and is not in the state"))
+fn missing_from_state(item: &str) -> ServiceError {
+    ServiceError::Integrity(format!("{item} was disclosed and is not in the state"))
 }
 
 pub(super) fn decryption_error(error: CryptoError) -> ServiceError {
@@ -362,7 +388,9 @@ pub(super) fn decryption_error(error: CryptoError) -> ServiceError {
             ServiceError::Sealed(format!("epoch {epoch} of the escrow key is not unlocked here"))
         }
         other => ServiceError::Integrity(format!(
-            "the key does not open ({other}), and was not disclosed: most likely the agent of its device encrypted it incorrectly. If it is the volume's newest, the device is asked for another one with its next report"
+            "the key does not open ({other}), and was not disclosed: most likely the agent of its \
+             device encrypted it incorrectly. If it is the volume's newest, the device is asked \
+             for another one with its next report"
         )),
     }
 }

@@ -44,8 +44,8 @@ impl Context {
         limit: usize,
     ) -> Result<Vec<ScheduledDeletion>, ServiceError> {
         self.read_linearizable(permit, move |view| {
-            let found = query::deletions(view, after, limit)?.into_iter();
-            found.map(|deletion| ScheduledDeletion::read(view, deletion)).collect()
+            let deletions = query::deletions(view, after, limit)?.into_iter();
+            deletions.map(|deletion| ScheduledDeletion::read(view, deletion)).collect()
         })
         .await
     }
@@ -71,11 +71,12 @@ impl Context {
             FindQuery::Protector(id) => &id.as_bytes()[..],
             _ => return Ok(Vec::new()),
         };
+
         Ok(query::deleted_keys(self.consensus().state_store(), prefix, &self.scope(permit)?)?)
     }
 
-    /// Returns whether this server applies the retention periods: it is the leader of an initialised
-    /// cluster in which no restore awaits confirmation.
+    /// Returns whether this server applies the retention periods: it is the leader of an
+    /// initialised cluster in which no restore awaits confirmation.
     pub fn applies_retention(&self) -> Result<bool, ServiceError> {
         let meta = self.state_meta()?;
         Ok(self.consensus().is_leader()
@@ -83,19 +84,21 @@ impl Context {
             && meta.restored.is_none_or(|restored| restored.confirmed))
     }
 
-    /// Counts a day of the waiting periods, if a deletion is scheduled and a day has passed. Returns
-    /// true if so.
+    /// Counts a day of the waiting periods, if a deletion is scheduled and a day has passed.
+    /// Returns true if so.
     pub async fn count_waiting_day(&self) -> Result<bool, ServiceError> {
         let meta = self.state_meta()?;
         if meta.deletions == 0 || self.cluster_time() < meta.waiting_day_began.plus_days(1) {
             return Ok(false);
         }
+
         self.propose_step(RetentionStep::CountDay).await
     }
 
     /// Cancels the deletions that are no longer permitted, and carries out those that are due.
     pub async fn advance_deletions(&self) -> Result<(), ServiceError> {
-        let (now, meta) = (self.now(), self.consensus().current_meta());
+        let now = self.now();
+        let meta = self.consensus().current_meta();
         let ready = self.scan(move |view| {
             let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
             let mut ready = Vec::new();
@@ -108,6 +111,7 @@ impl Context {
             }
             Ok(ready)
         });
+
         for device in ready.await? {
             while self.propose_step(RetentionStep::AdvanceDeletion(device)).await? {}
         }

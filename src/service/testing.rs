@@ -125,8 +125,8 @@ impl TestClock {
 
 impl Clock for TestClock {
     fn now(&self) -> Timestamp {
-        let right = SystemClock.now().as_millis() + self.passed_ms.load(Ordering::Relaxed);
-        Timestamp::from_millis(right - self.behind_ms.load(Ordering::Relaxed))
+        let correct = SystemClock.now().as_millis() + self.passed_ms.load(Ordering::Relaxed);
+        Timestamp::from_millis(correct - self.behind_ms.load(Ordering::Relaxed))
     }
 
     fn skipped(&self) -> Duration {
@@ -165,12 +165,12 @@ impl Dial for NoPeers {
     }
 }
 
-fn options(knows: StateVersion) -> NodeOptions {
+fn options(version: StateVersion) -> NodeOptions {
     let NodeSpec { id, peer_address, client_address } = node(1);
     NodeOptions {
         cluster: CLUSTER,
         id,
-        supported_version: knows,
+        supported_version: version,
         data_dir: "/data".into(),
         peer_address,
         client_address,
@@ -222,6 +222,7 @@ impl Bench {
         if unsealable {
             write_root_key(&dir.path().join("root.key"));
         }
+
         let ca = TestCa::new("node");
         let authorities = trusting(ca.authority());
         Self::start(SimFs::new(), ca, authorities, dir, StateVersion::NEWEST).await
@@ -251,21 +252,25 @@ impl Bench {
         ca: TestCa,
         authorities: Authorities,
         dir: tempfile::TempDir,
-        knows: StateVersion,
+        version: StateVersion,
     ) -> Self {
         let key_file = dir.path().join("root.key");
         let key_file = key_file.exists().then_some(key_file);
+
         let clock = Arc::new(TestClock::default());
         let started =
-            Node::start_simulated(disk.clone(), options(knows), clock.clone(), Arc::new(NoPeers));
+            Node::start_simulated(disk.clone(), options(version), clock.clone(), Arc::new(NoPeers));
         let node = started.await.unwrap();
         node.staged();
+
         let context = Context::new(node.clone(), clock.clone(), CLUSTER, NodeId::new(1), DEADLINES);
         let context = Arc::new(context);
         let sealing = Arc::new(Sealing::new(CLUSTER, key_file, dir.path().join("data")));
+
         let issued = ca.issue(&CertificateSpec::node(1));
         let signer = NodeSigner::new(CLUSTER, NodeId::new(1), issued.chain(), &issued.private_key);
         let signers = watch::Sender::new(Arc::new(signer.unwrap()));
+
         let shared = || Arc::clone(&context);
         Self {
             clock,
@@ -319,11 +324,13 @@ impl Bench {
         let path = self.dir.path().join("root.key");
         let key_file = path.exists().then_some(path);
         self.sealing = Arc::new(Sealing::new(CLUSTER, key_file, self.dir.path().join("data")));
+
         let shared = || (Arc::clone(&self.context), Arc::clone(&self.sealing));
         let (context, sealing) = shared();
         self.root_key = RootKeyService::new(context, sealing, self.authorities.clone());
         let (context, sealing) = shared();
         self.cluster = ClusterService::new(context, sealing, self.ca.authority());
+
         refresh_sealing(&self.context, &self.sealing).await.unwrap();
     }
 
@@ -342,6 +349,7 @@ impl Bench {
 
     pub async fn grant_for(&self, n: u8, operator: &str, role: Role, reach: DeviceScope) {
         self.create_groups(reach.groups().cloned().collect::<Vec<_>>()).await;
+
         let permit = self.permit(&alice(), Operation::GrantRole).unwrap();
         let grant = CommandBody::Grant {
             grantee: operator.parse().unwrap(),
@@ -387,6 +395,7 @@ impl Bench {
             has_tpm: None,
             is_portable: None,
         });
+
         let permit = self.permit(&agent(), Operation::ReportCompliance).unwrap();
         self.context.propose(&permit, request(id), report).await.unwrap();
     }
@@ -401,6 +410,7 @@ impl Bench {
                 .expose_secret()
                 .to_owned()
         });
+
         let volumes =
             [(VOLUME, "/"), (VolumeId::from_bytes([0x71; 16]), "/home"), (SWAP_VOLUME, "[SWAP]")];
         let permit = self.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
@@ -409,15 +419,21 @@ impl Bench {
             let escrow = Escrow { volume_kind: VolumeKind::FixedData, ..sealed };
             self.escrow.escrow(&permit, request(n), escrow).await.unwrap();
         }
-        let volumes = (1..).zip(volumes).map(|(boot_order, (volume, at))| VolumeCompliance {
-            volume,
-            kind: if at == "/" { VolumeKind::OperatingSystem } else { VolumeKind::FixedData },
-            mount_point: Text::name("mount_point", at).unwrap(),
-            boot_order,
-            recovery_keys: Default::default(),
-            recovery_keys_complete: false,
-            ..holdfast_state::testing::compliance(0, EncryptionState::Encrypted)
-        });
+
+        let volumes =
+            (1..).zip(volumes).map(|(boot_order, (volume, mount_point))| VolumeCompliance {
+                volume,
+                kind: if mount_point == "/" {
+                    VolumeKind::OperatingSystem
+                } else {
+                    VolumeKind::FixedData
+                },
+                mount_point: Text::name("mount_point", mount_point).unwrap(),
+                boot_order,
+                recovery_keys: Default::default(),
+                recovery_keys_complete: false,
+                ..holdfast_state::testing::compliance(0, EncryptionState::Encrypted)
+            });
         let report = CommandBody::ReportCompliance(ReportCompliance {
             host_name: Text::name("host_name", "pc-1").unwrap(),
             users: vec![User::new("CORP", "bob").unwrap()],
@@ -426,6 +442,7 @@ impl Bench {
         });
         let permit = self.permit(&agent(), Operation::ReportCompliance).unwrap();
         self.context.propose(&permit, request(92), report).await.unwrap();
+
         keys
     }
 
@@ -436,6 +453,7 @@ impl Bench {
     fn sealed_for(&self, volume: VolumeId, protector: ProtectorId, secret: &[u8]) -> Escrow {
         let permit = self.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
         let key = self.escrow.escrow_key(&permit).unwrap().key;
+
         let binding = Binding {
             cluster: CLUSTER,
             device: DEVICE,
@@ -444,6 +462,7 @@ impl Bench {
             protector_kind: ProtectorKind::Luks2RecoveryKey,
             version: KeyVersion::new(1),
         };
+
         let seal = |part, secret| seal(&key, &binding, part, secret, &mut rng()).unwrap();
         Escrow {
             device: DEVICE,
@@ -496,8 +515,8 @@ impl Bench {
 fn named_device(caller: &Caller, operation: Operation) -> Option<DeviceId> {
     let named = [Operation::EscrowRecoveryKey, Operation::ReportCompliance, Operation::CheckIn]
         .contains(&operation);
-    let own = if let Actor::Agent(own) = caller.actor() { *own } else { DEVICE };
-    named.then_some(own)
+    let device = if let Actor::Agent(device) = caller.actor() { *device } else { DEVICE };
+    named.then_some(device)
 }
 
 /// Returns the CAs of a node that verifies its peers with `node_ca`.
@@ -581,6 +600,7 @@ pub fn sealed_import(
 ) -> ImportedKey {
     let permit = bench.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
     let to = bench.escrow.escrow_key(&permit).unwrap().key;
+
     let kind = ProtectorKind::Luks2RecoveryKey;
     let binding = Binding {
         cluster: CLUSTER,
@@ -590,6 +610,7 @@ pub fn sealed_import(
         protector_kind: kind,
         version: KeyVersion::IMPORTED,
     };
+
     ImportedKey {
         device,
         protector,

@@ -17,10 +17,14 @@ const TOKEN_OPERATION: &str = "AccessToken";
 impl Context {
     /// Refuses a caller whose identity or certificate is on the deny-list. The refusal is counted
     /// and audited later.
-    pub fn refuse_denied(&self, caller: &Caller, what: &'static str) -> Result<(), ServiceError> {
+    pub fn refuse_denied(
+        &self,
+        caller: &Caller,
+        operation: &'static str,
+    ) -> Result<(), ServiceError> {
         self.check_denied(caller).inspect_err(|error| {
             if let ServiceError::Denied(denied) = error {
-                self.count_denied(caller.origin(), what, denied.reason);
+                self.count_denied(caller.origin(), operation, denied.reason);
             }
         })
     }
@@ -31,11 +35,13 @@ impl Context {
         if let (0, _) = self.consensus().denials() {
             return Ok(());
         }
+
         let view = self.consensus().state_store();
         let mut entry = query::denial_of(view, caller.actor(), caller.certificate())?;
         if let (None, Some(renewal)) = (&entry, caller.renewal()) {
             entry = query::denial_of(view, caller.actor(), Some(renewal.into()))?;
         }
+
         match entry {
             None => Ok(()),
             Some(entry) => Err(ServiceError::Denied(Denied::by_deny_list(caller.actor(), &entry))),
@@ -63,12 +69,14 @@ impl Context {
     async fn check_majority_without(&self, node: NodeId) -> Result<(), ServiceError> {
         let members = self.consensus().statuses(true).await.members;
         let voters: Vec<_> = members.iter().filter(|status| status.voter).collect();
-        let (own, others): (Vec<_>, Vec<_>) =
+        let (target, others): (Vec<_>, Vec<_>) =
             voters.iter().partition::<Vec<&&MemberStatus>, _>(|status| status.member.id == node);
+
         let unresponsive: Vec<_> = others.iter().filter(|status| status.report.is_err()).collect();
-        if own.is_empty() || others.len() - unresponsive.len() > voters.len() / 2 {
+        if target.is_empty() || others.len() - unresponsive.len() > voters.len() / 2 {
             return Ok(());
         }
+
         for status in &unresponsive {
             // The state machine rejects the denial of a second node, with a more informative
             // reason.
@@ -77,12 +85,14 @@ impl Context {
                 return Ok(());
             }
         }
+
         let unresponsive = unresponsive.first().map_or_else(
             || "there are too few voters".to_owned(),
             |status| format!("node {} does not", status.member.id),
         );
         Err(RaftError::Membership(format!(
-            "no majority would be left that answers: {unresponsive}. Bring another one back, or add one, first; or close the peer port to node {node}"
+            "no majority would be left that answers: {unresponsive}. Bring another one back, or \
+             add one, first; or close the peer port to node {node}"
         ))
         .into())
     }
@@ -103,12 +113,15 @@ impl Context {
     /// Returns the error for a call that a proxy for devices must not carry, and counts the refusal
     /// for later auditing. `caller` is the holder of the connection's certificate, if any.
     pub fn refuse_proxied(&self, caller: Option<&Caller>, address: IpAddr) -> ServiceError {
-        let (operation, reason) = ("ProxiedCall", "PROXY_FOR_DEVICES");
+        let operation = "ProxiedCall";
+        let reason = "PROXY_FOR_DEVICES";
         match caller {
             Some(caller) => self.count_denied(caller.origin(), operation, reason),
             None => self.count_unauthenticated(Some(address), operation, reason),
         }
-        let message = "this address is a proxy for devices, which serves no users: connect to the servers' own addresses";
+
+        let message = "this address is a proxy for devices, which serves no users: connect to the \
+             servers' own addresses";
         Denied::new(reason, message.to_owned()).into()
     }
 

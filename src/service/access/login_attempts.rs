@@ -68,7 +68,9 @@ impl Context {
             reserve,
             window_ms,
         };
-        let (store, now) = (self.consensus().state_store(), self.cluster_time());
+
+        let store = self.consensus().state_store();
+        let now = self.cluster_time();
         let is_admitted =
             !account.lockout.is_exhausted && query::admits_login_attempt(store, &attempt, now)?;
         Ok(is_admitted.then_some(attempt))
@@ -85,6 +87,7 @@ impl Context {
         let Some(attempt) = self.admitted_attempt(account, is_self_service)? else {
             return Ok(false);
         };
+
         let body = CommandBody::CountLoginAttempt(attempt);
         let answer = self.propose_as(self.node_proposer(), new_request_id(), body).await?;
         Ok(matches!(answer.accepted, Accepted::Done { changed: true }))
@@ -105,7 +108,9 @@ impl Context {
         account: &Account,
     ) -> Result<PausedPorts, ServiceError> {
         let body = CommandBody::UnlockLogin(account.caller.actor().clone());
-        self.wait_applied(self.change(permit, request_id, body).await?.position).await?;
+        let unlocked = self.change(permit, request_id, body).await?;
+        self.wait_applied(unlocked.position).await?;
+
         Ok(PausedPorts {
             internal: self.admitted_attempt(account, false)?.is_none(),
             self_service: self.admitted_attempt(account, true)?.is_none(),

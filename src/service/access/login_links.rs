@@ -24,20 +24,24 @@ impl Context {
         digest: [u8; 32],
     ) -> Result<Session, ServiceError> {
         let certificate = permit.caller().user_certificate().ok_or_else(|| {
-            let what = "only a certificate can create a login link: call without an access token";
-            FieldError::new("authorization", what)
+            let problem =
+                "only a certificate can create a login link: call without an access token";
+            FieldError::new("authorization", problem)
         })?;
+
         let body = CommandBody::CreateLoginLink(CreateLoginLink { digest, certificate });
         let stored = self.change(permit, request_id, body).await?;
         self.wait_applied(stored.position).await?;
+
         let number = stored.position.index;
         let link = match stored.changed {
             true => query::session(self.consensus().state_store(), number)?,
             // The first attempt of this request has stored the link under its own log index.
             false => self.scan(move |store| query::login_link(store, &digest, number)).await?,
         };
-        let what = "belongs to a link that is no longer valid: create another link";
-        Ok(link.ok_or_else(|| FieldError::new("request_id", what))?)
+
+        let problem = "belongs to a link that is no longer valid: create another link";
+        Ok(link.ok_or_else(|| FieldError::new("request_id", problem))?)
     }
 
     /// Exchanges the login link `NUMBER.HEX_SECRET` of `user` for a session. Returns `None` if the
@@ -51,20 +55,26 @@ impl Context {
         let Ok(mut link) = link.parse::<SessionKey>() else { return Ok(None) };
         link.kind = KeyKind::LoginLink;
         let now = self.cluster_time();
+
         // An invalid link must not cause a log entry, because anybody can send one.
         let record = self.stored_session(&link).await?;
         let record = record.filter(|record| record.person == *user && now < record.ends_at());
         let Some(caller) = record.and_then(|record| caller_of(record, now)) else {
             return Ok(None);
         };
+
         let caller = caller.with_address(remote);
         caller.check_valid(self.now())?;
         self.refuse_denied(&caller, LOGIN_OPERATION)?;
+
         let key = SessionKey::generate(KeyKind::Internal);
-        let (number, digest, session_digest) = (link.number, link.digest(), key.digest());
+        let number = link.number;
+        let digest = link.digest();
+        let session_digest = key.digest();
         let body = CommandBody::UseLoginLink(UseLoginLink { number, digest, session_digest });
         let proposer = Proposer::for_caller(&caller, LOGIN_OPERATION);
         let answer = self.propose_as(proposer, new_request_id(), body).await?;
+
         let is_used = matches!(answer.accepted, Accepted::Done { changed: true });
         Ok(is_used.then(|| key.with_number(answer.position.index)))
     }

@@ -6,8 +6,8 @@ use holdfast_auth::Caller;
 use holdfast_core::domain::{Actor, Expiry, Fingerprint, OperatorName};
 use tokio::sync::watch;
 
-/// Where a user's certificate was seen. A browser keeps its own copy, which a renewal on the command
-/// line does not replace, so the expiry of that copy is tracked separately.
+/// Where a user's certificate was seen. A browser keeps its own copy, which a renewal on the
+/// command line does not replace, so the expiry of that copy is tracked separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Usage {
     /// In any call, including those from a browser.
@@ -25,13 +25,14 @@ pub type SeenCertificate = (OperatorName, Fingerprint, Usage);
 pub struct OperatorCertificates(watch::Sender<BTreeMap<SeenCertificate, Expiry>>);
 
 impl OperatorCertificates {
-    /// Records the certificate of `caller`, and returns its expiry. Returns `None` unless the caller
-    /// is a user with a certificate.
+    /// Records the certificate of `caller`, and returns its expiry. Returns `None` unless the
+    /// caller is a user with a certificate.
     pub fn observe(&self, caller: &Caller, usage: Usage) -> Option<Expiry> {
         let Actor::Operator(name) = caller.actor() else { return None };
-        let first = caller.certificate()?.fingerprint;
+        let fingerprint = caller.certificate()?.fingerprint;
+
         let expiry = Expiry::of_leaf(caller.not_before(), caller.not_after());
-        self.record((name.clone(), first, usage), expiry);
+        self.record((name.clone(), fingerprint, usage), expiry);
         Some(expiry)
     }
 

@@ -20,20 +20,24 @@ impl Context {
     /// # Errors
     /// Fails with [`ServiceError::CatchingUp`] instead of finding no role in outdated grants.
     pub fn resolve_groups(&self, caller: Caller) -> Result<Caller, ServiceError> {
-        let (store, asserted) = (self.consensus().state_store(), &caller.claims().groups);
+        let store = self.consensus().state_store();
+        let asserted = &caller.claims().groups;
+
         // Active Directory ignores the case of names.
         let ignores_case = matches!(caller.actor(), Actor::Oidc(login) if login.issuer().is_none());
         let lower = |group: &ProviderGroup| group.as_str().to_lowercase();
         let mut groups = query::granted_groups(store)?;
         groups.retain(|granted| {
             asserted.contains(granted)
-                || ignores_case && asserted.iter().any(|own| lower(own) == lower(granted))
+                || ignores_case && asserted.iter().any(|group| lower(group) == lower(granted))
         });
+
         let claims = LoginClaims { groups, ..caller.claims().clone() };
         let has_role = !query::granted(store, caller.actor(), &claims)?.is_empty();
         if !has_role {
             self.check_can_deny()?;
         }
+
         Ok(caller.with_granted_groups(claims.groups, has_role))
     }
 
@@ -69,6 +73,7 @@ impl Context {
             };
             names.extend(name.filter(|name| !name.is_empty()).map(|name| (identity, name)));
         }
+
         Ok(names)
     }
 

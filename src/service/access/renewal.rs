@@ -25,17 +25,20 @@ impl Context {
         secrets: Option<&ServerSecrets>,
     ) -> Result<RenewalKey, ServiceError> {
         self.refuse_denied(caller, NODE_OPERATION)?;
+
         let members = self.consensus().statuses(false).await.members;
         let mut members = members.iter().map(|status| status.member.id);
         let member = members.find(|id| *caller.actor() == Actor::Node(*id));
         let secrets = secrets.ok_or_else(no_secrets)?;
         let secret = member.and_then(|id| secrets.of_node(id));
+
         let (Some(secret), Some(certificate)) = (secret, caller.certificate()) else {
             let reason = "NOT_A_MEMBER";
             self.count_denied(caller.origin(), NODE_OPERATION, reason);
             let message = format!("{} is not another member of the cluster", caller.actor());
             return Err(Denied::new(reason, message).into());
         };
+
         Ok(secret.key(certificate.fingerprint, RenewalPeriod::at(self.now())))
     }
 
@@ -49,41 +52,53 @@ impl Context {
         let (Actor::Operator(_), Some(certificate)) =
             (permit.actor(), permit.caller().certificate())
         else {
-            let what = "only a certificate can be renewed: call without an access token";
-            return Err(FieldError::new("authorization", what).into());
+            let problem = "only a certificate can be renewed: call without an access token";
+            return Err(FieldError::new("authorization", problem).into());
         };
+
         let secret = secrets.ok_or_else(no_secrets)?.of_operators();
-        let (first, period) = (certificate.fingerprint, RenewalPeriod::at(self.now()));
+        let fingerprint = certificate.fingerprint;
+        let period = RenewalPeriod::at(self.now());
+
         // The period is left out, so that a retry in the next period is the same command.
-        let details = AuditDetails::of(Detail::Certificate, first);
+        let details = AuditDetails::of(Detail::Certificate, fingerprint);
         self.propose(permit, request_id, CommandBody::RenewOperator { details }).await?;
-        Ok(secret.key(first, period))
+        Ok(secret.key(fingerprint, period))
     }
 
-    /// Returns the users with a role whose last certificate to expire is due, or whose last one in a
-    /// browser is. Denied certificates do not count. An expired certificate in a browser does not
+    /// Returns the users with a role whose last certificate to expire is due, or whose last one in
+    /// a browser is. Denied certificates do not count. An expired certificate in a browser does not
     /// count either if the user has a later one, so that a user who has stopped using a browser is
     /// not listed permanently.
     pub fn due_operators(&self) -> Result<Vec<(OperatorName, Usage, Expiry)>, ServiceError> {
-        let (store, now) = (self.consensus().state_store(), self.now());
+        let store = self.consensus().state_store();
+        let now = self.now();
+
         let mut by_user = BTreeMap::<_, (Expiry, Option<Expiry>)>::new();
-        for ((name, first, usage), expiry) in self.operator_certificates().all() {
+        for ((name, fingerprint, usage), expiry) in self.operator_certificates().all() {
             let actor = Actor::Operator(name.clone());
-            if query::denial_of(store, &actor, Some(first.into()))?.is_none() {
+            if query::denial_of(store, &actor, Some(fingerprint.into()))?.is_none() {
                 let (latest, in_browser) = by_user.entry(name).or_insert((expiry, None));
                 *latest = expiry.max(*latest);
                 *in_browser = (usage == Usage::Browser).then_some(expiry).max(*in_browser);
             }
         }
+
         let mut due = Vec::new();
         for (name, (latest, in_browser)) in by_user {
-            let counts = |one: &Expiry| one.is_due(now) && (now <= one.not_after || *one == latest);
-            let (usage, expiry) =
-                in_browser.filter(counts).map_or((Usage::Any, latest), |one| (Usage::Browser, one));
+            let counts = |expiry: &Expiry| {
+                expiry.is_due(now) && (now <= expiry.not_after || *expiry == latest)
+            };
+            let (usage, expiry) = match in_browser.filter(counts) {
+                Some(expiry) => (Usage::Browser, expiry),
+                None => (Usage::Any, latest),
+            };
+
             if expiry.is_due(now) && !query::roles_of(store, &name)?.is_empty() {
                 due.push((name, usage, expiry));
             }
         }
+
         Ok(due)
     }
 
@@ -104,6 +119,7 @@ impl Context {
         if self.check_fresh().is_err() {
             return Ok(());
         }
+
         for seen in self.operator_certificates().all().into_keys() {
             if query::roles_of(self.consensus().state_store(), &seen.0)?.is_empty() {
                 self.operator_certificates().remove(&seen);
@@ -114,6 +130,7 @@ impl Context {
 }
 
 fn no_secrets() -> FieldError {
-    let what = "this server's key file has no renewal secrets: issue its certificate with `holdfast cert issue node`";
-    FieldError::new("tls.key", what)
+    let problem = "this server's key file has no renewal secrets: issue its certificate with \
+         `holdfast cert issue node`";
+    FieldError::new("tls.key", problem)
 }

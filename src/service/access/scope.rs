@@ -32,6 +32,7 @@ impl Context {
             Some(entry) => Err(Denied::by_deny_list(actor, &entry)),
             None => permit.check(&self.roles(permit.caller())?),
         };
+
         checked.map_err(|denied| {
             self.count_denied(permit.caller().origin(), permit.operation().name(), denied.reason);
             denied.into()
@@ -58,6 +59,7 @@ impl Context {
             self.check_can_deny()?;
             return Err(self.out_of_scope(permit));
         }
+
         Ok(())
     }
 
@@ -69,12 +71,14 @@ impl Context {
         group: Option<&GroupName>,
     ) -> Result<(), ServiceError> {
         let Some(group) = group else { return Ok(()) };
+
         if !self.scope(permit)?.includes(group) {
             return Err(self.out_of_scope(permit));
         }
         if !query::created_groups(self.consensus().state_store())?.contains(group) {
             return Err(Rejection::UnknownGroup(group.clone()).into());
         }
+
         Ok(())
     }
 

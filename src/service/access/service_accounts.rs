@@ -13,18 +13,22 @@ impl Context {
     /// which its command is applied or its read is served.
     pub async fn service_account(&self, token: &str) -> Result<Option<Caller>, ServiceError> {
         let digest = service_token::digest(token);
-        let (store, id) = (self.consensus().state_store(), service_token::id(&digest));
+        let store = self.consensus().state_store();
+        let id = service_token::id(&digest);
+
         // The token may have just been created at another server.
         if query::service_token(store, id)?.is_none() {
             self.read(false).await?;
         }
+
         let valid = query::service_token(store, id)?
             .filter(|stored| stored.digest == digest && self.cluster_time() < stored.expires_at);
         let Some(stored) = valid else { return Ok(None) };
+
+        let settings = query::settings(store, &[SettingGroup::Login])?;
         let claims = LoginClaims {
             service_token: Some(id),
-            lacks_second_factor: query::settings(store, &[SettingGroup::Login])?
-                .requires_second_factor(),
+            lacks_second_factor: settings.requires_second_factor(),
             ..LoginClaims::default()
         };
         Ok(Some(Caller::from_service_token(stored.account, stored.expires_at, claims)))

@@ -1,7 +1,7 @@
 //! Portal sessions. They are replicated, so a login at one server is valid at all of them.
 //!
-//! Calls in a session are authorised like any other, with the groups that the identity provider last
-//! returned. A denial takes effect immediately.
+//! Calls in a session are authorised like any other, with the groups that the identity provider
+//! last returned. A denial takes effect immediately.
 
 use holdfast_auth::{CODE_BYTES, Caller, KeyKind, LoggedIn, SessionKey, command_line_digest};
 use holdfast_core::crypto::system_rng;
@@ -58,15 +58,18 @@ impl Context {
         known: Option<SessionKey>,
     ) -> Result<SessionKey, ServiceError> {
         self.refuse_denied(caller, LOGIN_OPERATION)?;
+
         if let Some(key) = known
             && self.renew_session(caller, &key).await?
         {
             return Ok(key);
         }
-        let key = SessionKey::generate(match caller.claims().is_self_service_only {
+
+        let kind = match caller.claims().is_self_service_only {
             true => KeyKind::SelfService,
             false => KeyKind::Internal,
-        });
+        };
+        let key = SessionKey::generate(kind);
         let number = self.start_session(caller, key.digest()).await?;
         Ok(key.with_number(number))
     }
@@ -89,6 +92,7 @@ impl Context {
         challenge: &[u8; 32],
     ) -> Result<String, ServiceError> {
         self.refuse_denied(caller, LOGIN_OPERATION)?;
+
         let code: [u8; CODE_BYTES] = system_rng().random();
         let number = self.start_session(caller, command_line_digest(&code, challenge)).await?;
         Ok(format!("{number}.{}", hex::encode(code)))
@@ -110,15 +114,19 @@ impl Context {
     ) -> Result<Option<u64>, ServiceError> {
         let accounts = caller.accounts().to_vec();
         let keep = KeepSession { number, digest, accounts };
+
         let now = self.cluster_time().as_millis();
         if let Some(session) = self.unchanged_session(caller.actor(), caller.claims(), &keep)?
             && now.saturating_sub(session.renewed_at.as_millis()) < MIN_RENEWAL_INTERVAL_MS
         {
             return Ok(Some(session.number));
         }
-        let (id, body) = (new_request_id(), CommandBody::KeepSession(keep));
+
+        let id = new_request_id();
+        let body = CommandBody::KeepSession(keep);
         let answer =
             self.propose_as(Proposer::for_caller(caller, LOGIN_OPERATION), id, body).await?;
+
         let kept = matches!(answer.accepted, Accepted::Done { changed: true });
         Ok(kept.then_some(answer.position.index))
     }
@@ -149,30 +157,33 @@ impl Context {
         key: &SessionKey,
     ) -> Result<Option<Session>, ServiceError> {
         let view = self.consensus().state_store();
-        let found = match query::session(view, key.number)? {
+        let stored = match query::session(view, key.number)? {
             Some(session) => Some(session),
             None => {
                 self.read(false).await?;
                 query::session(view, key.number)?
             }
         };
-        Ok(found.filter(|session| session.digest == key.digest() && fits(key.kind, session)))
+
+        Ok(stored.filter(|session| session.digest == key.digest() && fits(key.kind, session)))
     }
 
     /// Returns the user of the session `key`, or `None` if there is no valid session.
     pub async fn session(&self, key: &SessionKey) -> Result<Option<LoggedIn>, ServiceError> {
-        let found = self.stored_session(key).await?;
+        let stored = self.stored_session(key).await?;
         let now = self.cluster_time();
-        Ok(found.filter(|session| now < session.ends_at()).and_then(|session| {
-            let is_short = key.kind != KeyKind::Internal || !session.has_role;
-            let ttl = if is_short { SHORT_SESSION_MS } else { ROLES_TTL_MS };
-            let roles_end = session.renewed_at.as_millis().saturating_add(ttl);
-            let end = session.ends_at().min(Timestamp::from_millis(roles_end));
-            let Session { renewed_at, has_changed_login, .. } = session;
-            let caller = caller_of(session, end)?;
-            caller.check_valid(now).ok()?;
-            Some(LoggedIn { caller, renewed_at, has_changed_login })
-        }))
+        let Some(session) = stored.filter(|session| now < session.ends_at()) else {
+            return Ok(None);
+        };
+
+        let is_short = key.kind != KeyKind::Internal || !session.has_role;
+        let ttl = if is_short { SHORT_SESSION_MS } else { ROLES_TTL_MS };
+        let roles_end = session.renewed_at.as_millis().saturating_add(ttl);
+        let end = session.ends_at().min(Timestamp::from_millis(roles_end));
+
+        let Session { renewed_at, has_changed_login, .. } = session;
+        let caller = caller_of(session, end).filter(|caller| caller.check_valid(now).is_ok());
+        Ok(caller.map(|caller| LoggedIn { caller, renewed_at, has_changed_login }))
     }
 
     /// Ends the session `key` on all servers, if it exists, and returns its user. The age of its
@@ -182,6 +193,7 @@ impl Context {
         let end = session.ends_at();
         let caller = caller_of(session, end)
             .ok_or(ServiceError::Unexpected("a session does not belong to a user"))?;
+
         let body = CommandBody::EndSession(key.number);
         self.propose_as(Proposer::for_caller(&caller, LOGIN_OPERATION), new_request_id(), body)
             .await?;

@@ -58,7 +58,7 @@ const MAX_ENTRY_RECORDS: usize = limits::MAX_BOOT_KEYS + limits::MAX_MERGED_DEVI
 /// cleared, because only an operator can determine what happened.
 #[derive(Debug, Default)]
 pub(crate) struct ChainConflict {
-    why: OnceLock<String>,
+    reason: OnceLock<String>,
     /// Number of checkpoint destinations whose newest checkpoint has not been compared with the
     /// audit log since startup.
     pending_comparisons: AtomicUsize,
@@ -71,15 +71,17 @@ impl Context {
         &self,
         known: AuditPosition,
     ) -> Result<RecordPresence, ServiceError> {
-        if let Some(found) = self.has_record(known)? {
-            return Ok(found);
+        if let Some(presence) = self.has_record(known)? {
+            return Ok(presence);
         }
+
         match self.read(false).await {
             Ok(_) => {}
             Err(error @ ServiceError::Store(_)) => return Err(error),
             // Without a quorum there is no proof that the other nodes' logs are not longer.
             Err(_) => return Ok(RecordPresence::NotYet),
         }
+
         let ends = self.state_meta()?.audit.sequence;
         Ok(self.has_record(known)?.unwrap_or(RecordPresence::No(ChainMismatch::Truncated { ends })))
     }
@@ -91,17 +93,19 @@ impl Context {
         if holdfast_state::StateMeta::load(view)?.audit.sequence < sequence {
             return Ok(None);
         }
-        let found = query::audit_records(view, sequence, sequence, 1)?;
+
+        let records = query::audit_records(view, sequence, sequence, 1)?;
         let start = holdfast_state::StateMeta::load(view)?.audit_start();
-        let same = match found.first() {
+        let same = match records.first() {
             Some(record) => record.hash() == hash,
             None if sequence == start.sequence => start.hash == hash,
             None if sequence < start.sequence => return Ok(Some(RecordPresence::Archived)),
             None => {
-                let what = format!("record {sequence} is missing");
-                return Err(StoreError::Corrupt { table: Table::Audit, what });
+                let problem = format!("record {sequence} is missing");
+                return Err(StoreError::Corrupt { table: Table::Audit, what: problem });
             }
         };
+
         Ok(Some(if same {
             RecordPresence::Yes
         } else {
@@ -123,11 +127,11 @@ impl Context {
         is_expected: impl FnOnce(&AuditRecord) -> bool,
     ) -> Result<(), ServiceError> {
         let AuditPosition { sequence, hash } = claimed;
-        let found =
+        let record =
             query::audit_records(self.consensus().state_store(), sequence, sequence, 1)?.pop();
-        if found
-            .is_some_and(|found| sequence > before && found.hash() == hash && is_expected(&found))
-        {
+        if record.is_some_and(|record| {
+            sequence > before && record.hash() == hash && is_expected(&record)
+        }) {
             return Ok(());
         }
         Err(not_recorded())
@@ -141,18 +145,20 @@ impl Context {
         claimed: AuditPosition,
     ) -> Result<Vec<AuditRecord>, ServiceError> {
         self.check_recorded(before, claimed, |_| true)?;
+
         let earlier = claimed.sequence.saturating_sub(MAX_ENTRY_RECORDS as u64).max(before);
         let mut records = Vec::<AuditRecord>::new();
         // The search goes backwards, because under load most records belong to other entries.
         for sequence in (earlier.saturating_add(1)..=claimed.sequence).rev() {
-            let found =
+            let record =
                 query::audit_records(self.consensus().state_store(), sequence, sequence, 1)?.pop();
-            let is_of_entry = |found: &AuditRecord| {
-                records.first().is_none_or(|last| last.log_index == found.log_index)
+            let is_of_entry = |record: &AuditRecord| {
+                records.first().is_none_or(|last| last.log_index == record.log_index)
             };
-            let Some(found) = found.filter(is_of_entry) else { break };
-            records.push(found);
+            let Some(record) = record.filter(is_of_entry) else { break };
+            records.push(record);
         }
+
         records.reverse();
         Ok(records)
     }
@@ -192,14 +198,14 @@ impl Context {
 
     /// Records that the audit log conflicts with a signed checkpoint, and why. Returns true on the
     /// first call.
-    pub fn report_chain_conflict(&self, why: String) -> bool {
-        self.chain.why.set(why).is_ok()
+    pub fn report_chain_conflict(&self, reason: String) -> bool {
+        self.chain.reason.set(reason).is_ok()
     }
 
     /// Returns the reason why the audit log conflicts with a signed checkpoint, if a conflict is
     /// known.
     pub fn chain_conflict(&self) -> Option<&str> {
-        self.chain.why.get().map(String::as_str)
+        self.chain.reason.get().map(String::as_str)
     }
 
     /// Checks that the audit log can be trusted, which is required before any key is decrypted.
@@ -209,7 +215,7 @@ impl Context {
     /// [`ServiceError::CatchingUp`] if a comparison is still pending.
     pub(crate) fn check_chain(&self) -> Result<(), ServiceError> {
         match self.chain_conflict() {
-            Some(why) => Err(ServiceError::ChainConflict(why.to_owned())),
+            Some(reason) => Err(ServiceError::ChainConflict(reason.to_owned())),
             None if self.is_comparing_checkpoints() => Err(ServiceError::CatchingUp),
             None => Ok(()),
         }
@@ -217,6 +223,7 @@ impl Context {
 }
 
 pub(crate) fn not_recorded() -> ServiceError {
-    let what = "the leader reported that the request was audited, but this node's audit log has no such record";
-    ServiceError::Integrity(what.to_owned())
+    let problem = "the leader reported that the request was audited, but this node's audit log \
+         has no such record";
+    ServiceError::Integrity(problem.to_owned())
 }

@@ -43,6 +43,7 @@ impl Context {
         if !self.is_forwarder()? {
             return Ok(Vec::new());
         }
+
         let known = query::forwarded(self.consensus().state_store())?.last(to);
         self.records_after(known.max(sent)).await
     }
@@ -73,6 +74,7 @@ impl Context {
             for sequence in mail_pending {
                 pending.extend(query::audit_records(view, sequence, sequence, 1)?);
             }
+
             // No mail is sent for disclosures from before mail was configured.
             let read = if mail == 0 { StateMeta::load(view)?.audit.sequence } else { mail };
             Ok((read, pending))
@@ -91,6 +93,7 @@ impl Context {
         if read <= known.mail && known.mail_pending.is_subset(&pending) {
             return Ok(());
         }
+
         let reached = Forwarded { mail_pending: pending, ..progress_at(Destination::Mail, read) };
         let body = CommandBody::NoteForwarded(reached);
         self.propose_as(self.node_proposer(), new_request_id(), body).await.map(drop)
@@ -106,6 +109,7 @@ impl Context {
         let view = self.consensus().state_store();
         let key = query::key(view, protector, record.version)?;
         let Some(key) = key else { return Ok(Default::default()) };
+
         Ok((key.summary.host_name, query::users_to_notify(view, protector, record.version)?))
     }
 
@@ -115,9 +119,11 @@ impl Context {
         &self,
         first: &AuditRecord,
     ) -> Result<Vec<AuditRecord>, ServiceError> {
-        let (view, from) = (self.consensus().state_store(), first.sequence.saturating_sub(1));
+        let view = self.consensus().state_store();
+        let from = first.sequence.saturating_sub(1);
         let last = StateMeta::load(view)?.audit.sequence;
         let mut records = query::audit_records(view, from, last, limits::MAX_BOOT_KEYS + 1)?;
+
         records.retain(|record| {
             (record.log_index, record.request_id, record.action)
                 == (first.log_index, first.request_id, first.action)
@@ -125,6 +131,7 @@ impl Context {
         if records.iter().any(|record| record.sequence < first.sequence) {
             records.clear();
         }
+
         Ok(records)
     }
 
@@ -165,6 +172,7 @@ impl Context {
         let forwarded = query::forwarded(view)?;
         let pending = forwarded.mail_pending.first().filter(|_| to == Destination::Mail);
         let next = pending.copied().unwrap_or_else(|| forwarded.last(to).saturating_add(1));
+
         let oldest = query::audit_records(view, next, u64::MAX, 1)?;
         let waited =
             |record: &AuditRecord| self.now().as_millis().saturating_sub(record.time.as_millis());

@@ -24,8 +24,24 @@ pub const MAX_REFUSAL_KINDS: usize = limits::MAX_PAGE_ITEMS;
 /// exhausted.
 const MERGED_ACTION: &str = "Several";
 
-/// Identifies a kind of refusal: actor, action, reason and device.
-type RefusalKind = (Actor, &'static str, &'static str, Option<DeviceId>);
+/// Identifies a kind of refusal. Kinds are ordered by their actor first.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RefusalKind {
+    actor: Actor,
+    action: &'static str,
+    reason: &'static str,
+    device: Option<DeviceId>,
+}
+
+/// The refusals of one kind that have been counted since the last batch.
+#[derive(Debug, Default)]
+struct RefusalTally {
+    count: u64,
+    /// The client address of the most recent refusal.
+    address: Option<IpAddr>,
+    /// The actor's most recent display name.
+    actor_name: Text,
+}
 
 /// In-memory counts of refused calls, kept until they are written to the audit log as a batch.
 #[derive(Debug)]
@@ -36,9 +52,8 @@ pub struct Refusals {
 
 #[derive(Debug, Default)]
 struct RefusalState {
-    /// The count, and the most recent client address and display name, for each kind of refusal
-    /// that is not in a batch yet.
-    counts: BTreeMap<RefusalKind, (u64, Option<IpAddr>, Text)>,
+    /// The tally for each kind of refusal that is not in a batch yet.
+    counts: BTreeMap<RefusalKind, RefusalTally>,
     /// The batch of refusals being committed, if any. It keeps its request id until the outcome is
     /// known, so that it is recorded only once.
     pending: Option<(RequestId, Vec<RefusalCount>)>,
@@ -47,8 +62,9 @@ struct RefusalState {
 impl RefusalState {
     /// Returns true if a refusal of `actor` has been counted since the last batch.
     fn has_actor(&self, actor: &Actor) -> bool {
-        let first = self.counts.range((actor.clone(), "", "", None)..).next();
-        first.is_some_and(|((of, ..), _)| of == actor)
+        let lowest = RefusalKind { actor: actor.clone(), action: "", reason: "", device: None };
+        let first = self.counts.range(lowest..).next();
+        first.is_some_and(|(kind, _)| kind.actor == *actor)
     }
 }
 
@@ -64,31 +80,45 @@ impl Refusals {
     pub fn count<'a>(
         &self,
         from: impl Into<Origin<'a>>,
-        (action, reason): (&'static str, &'static str),
+        action: &'static str,
+        reason: &'static str,
         device: Option<DeviceId>,
         has_capacity: impl FnOnce() -> bool,
     ) {
         let Origin { actor, address, display_name } = from.into();
         let mut state = self.state.lock();
-        let mut kind = (actor.clone(), action, reason, device);
+
+        let mut kind = RefusalKind { actor: actor.clone(), action, reason, device };
         let mut known = state.counts.contains_key(&kind);
         if !known && state.has_actor(actor) && !has_capacity() {
-            kind = (actor.clone(), MERGED_ACTION, TOO_MANY_RECORDS, None);
+            kind = RefusalKind {
+                actor: actor.clone(),
+                action: MERGED_ACTION,
+                reason: TOO_MANY_RECORDS,
+                device: None,
+            };
             known = state.counts.contains_key(&kind);
         }
+
         // One slot is reserved for the overflow entry.
         let kind = if known || state.counts.len() < MAX_REFUSAL_KINDS.saturating_sub(1) {
             kind
         } else {
-            (self.node.clone(), "Other", "OVERFLOW", None)
+            RefusalKind {
+                actor: self.node.clone(),
+                action: "Other",
+                reason: "OVERFLOW",
+                device: None,
+            }
         };
-        let display_name = display_name.filter(|_| kind.0 == *actor);
-        let (count, last, name) = state.counts.entry(kind).or_default();
+
+        let display_name = display_name.filter(|_| kind.actor == *actor);
+        let tally = state.counts.entry(kind).or_default();
         if let Some(display_name) = display_name {
-            name.clone_from(display_name);
+            tally.actor_name.clone_from(display_name);
         }
-        *count = count.saturating_add(1);
-        *last = address;
+        tally.count = tally.count.saturating_add(1);
+        tally.address = address;
     }
 
     /// Returns the batch of refusals to audit, with its request id: the previous batch if it is
@@ -97,19 +127,18 @@ impl Refusals {
         let mut state = self.state.lock();
         if state.pending.is_none() && !state.counts.is_empty() {
             let counts = std::mem::take(&mut state.counts);
-            let of_kind =
-                |((actor, action, reason, device), (count, address, actor_name))| RefusalCount {
-                    actor,
-                    actor_name,
-                    action: text(action),
-                    reason: text(reason),
-                    count,
-                    device,
-                    address,
-                };
-            let counts = counts.into_iter().map(of_kind);
+            let counts = counts.into_iter().map(|(kind, tally)| RefusalCount {
+                actor: kind.actor,
+                actor_name: tally.actor_name,
+                action: text(kind.action),
+                reason: text(kind.reason),
+                count: tally.count,
+                device: kind.device,
+                address: tally.address,
+            });
             state.pending = Some((new_request_id(), counts.collect()));
         }
+
         state.pending.clone()
     }
 
@@ -125,36 +154,37 @@ impl Context {
     pub(crate) fn count_denied<'a>(
         &self,
         from: impl Into<Origin<'a>>,
-        what: &'static str,
+        action: &'static str,
         reason: &'static str,
     ) {
-        self.count_denied_for_device(from, what, reason, None);
+        self.count_denied_for_device(from, action, reason, None);
     }
 
     /// Counts a refused call, to be audited later with the `device` that it concerns, if any.
     pub(crate) fn count_denied_for_device<'a>(
         &self,
         from: impl Into<Origin<'a>>,
-        what: &'static str,
+        action: &'static str,
         reason: &'static str,
         device: Option<DeviceId>,
     ) {
         self.counters().refused();
+
         let from: Origin<'a> = from.into();
         let source = RateLimitKey::for_refusals(from.actor);
         let has_capacity =
             || source.is_none_or(|source| self.record_limiter.reserve_uncounted(source).is_ok());
-        self.refusals.count(from, (what, reason), device, has_capacity);
+        self.refusals.count(from, action, reason, device, has_capacity);
     }
 
     /// Counts a refused call from an unauthenticated client, attributed to this node.
     pub(crate) fn count_unauthenticated(
         &self,
         address: Option<IpAddr>,
-        what: &'static str,
+        action: &'static str,
         reason: &'static str,
     ) {
-        self.count_denied((&Actor::Node(self.node()), address), what, reason);
+        self.count_denied((&Actor::Node(self.node()), address), action, reason);
     }
 
     /// Writes the refusals counted since the last flush to the audit log, if there are any.
@@ -164,10 +194,12 @@ impl Context {
     /// machine rejected them.
     pub async fn flush_refusals(&self) -> Result<(), ServiceError> {
         let Some((request_id, counts)) = self.refusals.begin() else { return Ok(()) };
+
         let proposed =
             self.propose_as(self.node_proposer(), request_id, CommandBody::Refusals(counts)).await;
         match proposed {
-            // A retry of a rejected or invalid batch would not help, and would block all later ones.
+            // A retry of a rejected or invalid batch would not help, and would block all later
+            // ones.
             Ok(_)
             | Err(
                 ServiceError::Rejected(_)
@@ -175,6 +207,7 @@ impl Context {
             ) => self.refusals.done(),
             Err(_) => {}
         }
+
         proposed.map(drop)
     }
 }
@@ -203,18 +236,23 @@ mod tests {
     fn equal_refusals_become_one_count() {
         let refusals = refusals();
         for _ in 0..5 {
-            refusals.count((&agent(1), None), ("DiscloseKey", "NOT_GRANTED"), None, || true);
+            refusals.count((&agent(1), None), "DiscloseKey", "NOT_GRANTED", None, || true);
         }
-        refusals.count((&agent(1), None), ("FindKeys", "NOT_GRANTED"), None, || true);
+        refusals.count((&agent(1), None), "FindKeys", "NOT_GRANTED", None, || true);
+
         let (_, counts) = refusals.begin().unwrap();
-        assert_eq!(counts.iter().map(|c| c.count).collect::<Vec<_>>(), [5, 1]);
+        assert_eq!(counts.iter().map(|refusal| refusal.count).collect::<Vec<_>>(), [5, 1]);
     }
 
     #[test]
     fn refusal_keeps_the_display_name_of_its_caller() {
-        let (refusals, actor, name) = (refusals(), "ad/S-1-5-7".parse().unwrap(), text("Hugo"));
+        let refusals = refusals();
+        let actor = "ad/S-1-5-7".parse().unwrap();
+        let name = text("Hugo");
         let origin = Origin { actor: &actor, address: None, display_name: Some(&name) };
-        refusals.count(origin, ("Login", "WRONG_PASSWORD"), None, || true);
+
+        refusals.count(origin, "Login", "WRONG_PASSWORD", None, || true);
+
         assert_eq!(refusals.begin().unwrap().1[0].actor_name, name);
     }
 
@@ -226,10 +264,12 @@ mod tests {
     #[test]
     fn a_batch_keeps_its_request_id_until_it_is_recorded() {
         let refusals = refusals();
-        refusals.count((&agent(1), None), ("FindKeys", "NOT_GRANTED"), None, || true);
+        refusals.count((&agent(1), None), "FindKeys", "NOT_GRANTED", None, || true);
         let first = refusals.begin().unwrap();
-        refusals.count((&agent(2), None), ("FindKeys", "NOT_GRANTED"), None, || true);
+
+        refusals.count((&agent(2), None), "FindKeys", "NOT_GRANTED", None, || true);
         assert_eq!(refusals.begin().unwrap(), first);
+
         refusals.done();
         let (id, counts) = refusals.begin().unwrap();
         assert_ne!(id, first.0);
@@ -240,13 +280,14 @@ mod tests {
     fn refusals_beyond_a_thousand_kinds_are_counted_together() {
         let refusals = refusals();
         for n in 0..1100 {
-            refusals.count((&agent(n), None), ("FindKeys", "NOT_GRANTED"), None, || true);
+            refusals.count((&agent(n), None), "FindKeys", "NOT_GRANTED", None, || true);
         }
-        refusals.count((&agent(0), None), ("FindKeys", "NOT_GRANTED"), None, || true);
+        refusals.count((&agent(0), None), "FindKeys", "NOT_GRANTED", None, || true);
+
         let (_, counts) = refusals.begin().unwrap();
         assert_eq!(counts.len(), MAX_REFUSAL_KINDS);
-        assert_eq!(counts.iter().map(|c| c.count).sum::<u64>(), 1101);
-        let rest = counts.iter().find(|c| c.reason.as_str() == "OVERFLOW").unwrap();
+        assert_eq!(counts.iter().map(|refusal| refusal.count).sum::<u64>(), 1101);
+        let rest = counts.iter().find(|refusal| refusal.reason.as_str() == "OVERFLOW").unwrap();
         assert_eq!((rest.count, &rest.actor), (101, &Actor::Node(NodeId::new(1))));
     }
 
@@ -254,12 +295,14 @@ mod tests {
     fn rate_limited_actors_refusals_are_merged_into_two_records() {
         let refusals = refusals();
         for action in ["FindKeys", "DiscloseKey", "ListGrants", "DiscloseKey", "FindKeys"] {
-            refusals.count((&agent(1), None), (action, "NOT_AN_OPERATOR"), None, || false);
+            refusals.count((&agent(1), None), action, "NOT_AN_OPERATOR", None, || false);
         }
-        refusals.count((&agent(2), None), ("FindKeys", "NOT_AN_OPERATOR"), None, || false);
+        refusals.count((&agent(2), None), "FindKeys", "NOT_AN_OPERATOR", None, || false);
+
         let (_, counts) = refusals.begin().unwrap();
-        let actual =
-            counts.iter().map(|c| (&c.actor, c.action.as_str(), c.reason.as_str(), c.count));
+        let actual = counts.iter().map(|refusal| {
+            (&refusal.actor, refusal.action.as_str(), refusal.reason.as_str(), refusal.count)
+        });
         assert!(actual.eq([
             (&agent(1), "FindKeys", "NOT_AN_OPERATOR", 2),
             (&agent(1), "Several", "TOO_MANY_RECORDS", 3),

@@ -23,9 +23,11 @@ impl Context {
         command: CommandBody,
     ) -> Result<Position, ServiceError> {
         self.check_chain()?;
+
         let before = self.state_meta()?.audit.sequence;
         let answer = self.propose(permit, request_id, command).await?;
         self.wait_applied(answer.position).await?;
+
         self.check_recorded_since(before, |record| {
             record.action == AuditAction::NodeAdmit
                 && matches!(record.outcome, AuditOutcome::Ok | AuditOutcome::Repeated)

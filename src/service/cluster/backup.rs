@@ -49,17 +49,22 @@ impl BackupService {
     pub async fn key(&self) -> Result<BackupKey, ServiceError> {
         let keyring = self.keyring()?;
         let aborted = |_| ServiceError::Unexpected("a read task was aborted");
-        let (context, root_check) = (Arc::clone(&self.context), keyring.root_check);
+
+        let context = Arc::clone(&self.context);
+        let root_check = keyring.root_check;
         let stored = holdfast_core::runtime::blocking(move || stored_key(&context, root_check));
         if let Some(key) = stored.await.map_err(aborted)?? {
             return Ok(key);
         }
+
         let root = self.sealing.root_key_of(&keyring).await.map_err(|error| match error {
-            ServiceError::Sealed(why) => ServiceError::Sealed(format!(
-                "it can write backups only after it has been unsealed once with the current root key: {why}"
+            ServiceError::Sealed(reason) => ServiceError::Sealed(format!(
+                "it can write backups only after it has been unsealed once with the current root \
+                 key: {reason}"
             )),
             other => other,
         })?;
+
         let context = Arc::clone(&self.context);
         let issued = holdfast_core::runtime::blocking(move || {
             let _one_at_a_time = context.backup_key_lock.lock();
@@ -85,6 +90,7 @@ impl BackupService {
         let Accepted::Recorded = answer.accepted else {
             return Err(ServiceError::Unexpected("wrong result type for a backup's audit command"));
         };
+
         self.context.wait_applied(answer.position).await
     }
 
@@ -92,8 +98,10 @@ impl BackupService {
     /// result is true, the backup has been audited and this node has applied every previously
     /// acknowledged write. `newest` is the audit sequence number of the newest known backup.
     pub async fn begin_scheduled(&self, newest: u64) -> Result<bool, ServiceError> {
-        let (own, id) = (self.context.node_proposer(), new_request_id());
-        let answer = self.context.propose_as(own, id, CommandBody::BeginBackup(newest)).await?;
+        let proposer = self.context.node_proposer();
+        let id = new_request_id();
+        let answer =
+            self.context.propose_as(proposer, id, CommandBody::BeginBackup(newest)).await?;
         self.context.wait_applied(answer.position).await?;
         Ok(matches!(answer.accepted, Accepted::Done { changed: true }))
     }
@@ -118,8 +126,9 @@ impl BackupService {
 
     /// Proposes a command in this node's name, and waits until this node has applied it.
     async fn apply(&self, body: CommandBody) -> Result<(), ServiceError> {
-        let (own, id) = (self.context.node_proposer(), new_request_id());
-        let answer = self.context.propose_as(own, id, body).await?;
+        let proposer = self.context.node_proposer();
+        let id = new_request_id();
+        let answer = self.context.propose_as(proposer, id, body).await?;
         self.context.wait_applied(answer.position).await
     }
 
@@ -133,10 +142,12 @@ impl BackupService {
         // Any failure other than low disk space stops the server.
         let full = RaftError::Refused(Refusal::DiskLow);
         let file = self.context.consensus().take_snapshot().await.ok_or(full)?;
+
         // A backup that one root key opens and whose keyring needs another could not be restored.
         if self.keyring()?.root_check != *key.authority().root_check() {
             return Err(Rejection::KeyringChanged.into());
         }
+
         // The head is read after the snapshot, so a state that contains this record contains every
         // record of the snapshot.
         let audit = self.context.state_meta()?.audit;
@@ -164,6 +175,7 @@ fn load_or_issue(
     if let Some(key) = stored_key(context, keyring.root_check)? {
         return Ok(key);
     }
+
     let key = BackupKey::issue(root, keyring.cluster, context.node(), &mut system_rng());
     let key = key.map_err(|_| ServiceError::Unexpected("a backup key can't be generated"))?;
     context.consensus().data_dir().store_backup_key(&key).map_err(unusable)?;
@@ -199,18 +211,22 @@ pub fn check_chain(
 ) -> Result<AuditPosition, BackupCheckError> {
     let store = backup.state_store();
     let meta = StateMeta::load(store)?;
-    let (mut head, end) = (meta.audit_start(), meta.audit);
+    let mut head = meta.audit_start();
+    let end = meta.audit;
     let mut erasures = ErasureVerifier::default();
+
     while head.sequence < end.sequence {
         let next = head.sequence.saturating_add(1);
         let page = query::audit_records(store, next, end.sequence, limits::MAX_PAGE_ITEMS)?;
         if page.is_empty() {
             return Err(BackupCheckError::ChainEnd);
         }
+
         head = verify_chain(head, &page)?;
         page.iter().try_for_each(|record| erasures.verify_next(record))?;
         progress(head.sequence - meta.audit_start().sequence, backup.record_count(Table::Audit));
     }
+
     let is_complete = head == end && erasures.awaited().is_none();
     if is_complete { Ok(head) } else { Err(BackupCheckError::ChainEnd) }
 }
@@ -222,8 +238,10 @@ pub fn check_keys(
     root: &RootKey,
     progress: &mut (dyn FnMut(u64, u64) + Send),
 ) -> Result<KeyCheck, BackupCheckError> {
-    let (store, total) = (backup.state_store(), backup.record_count(Table::Keys));
+    let store = backup.state_store();
+    let total = backup.record_count(Table::Keys);
     let keyring = query::keyring(store)?.ok_or(BackupCheckError::Empty)?;
+
     let parts = keyring_parts(&keyring);
     let opener = UnlockedKeyring::unlock(root, keyring.cluster, &parts, &mut system_rng())?;
     Ok(decrypt_all(store, &opener, keyring.cluster, |done| progress(done, total))?)

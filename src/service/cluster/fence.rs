@@ -69,11 +69,14 @@ impl Fence {
         authorities: Arc<Authorities>,
     ) -> Arc<Self> {
         let backups = BackupService::new(Arc::clone(&context), sealing);
-        let (is_fenced, write_lock) = Default::default();
+        let is_fenced = watch::Sender::default();
+        let write_lock = Arc::default();
+
         let meta = StateMeta::load(context.consensus().state_store());
         let meta = meta.inspect_err(|fault| context.report_fault(fault)).unwrap_or_default();
         let last_active = if meta.cluster.is_some() { meta.time } else { context.now() };
         let started = Instant::now();
+
         Arc::new(Self {
             context,
             authorities,
@@ -99,6 +102,7 @@ impl Fence {
     /// Verifies an order, stores it durably, and completes [`Fence::fenced`].
     pub async fn receive(self: Arc<Self>, order: FenceOrder) -> Result<(), FenceRefusal> {
         let administrator = self.verify(&order).await?;
+
         let turn = Arc::clone(&self.write_lock).lock_owned().await;
         // The task continues if the caller disconnects, so a stored order always stops the server.
         let stored = holdfast_core::runtime::blocking(move || {
@@ -107,11 +111,18 @@ impl Fence {
             if !markers.set(&order).map_err(FenceRefusal::Storage)? {
                 return Err(FenceRefusal::Undone);
             }
+
             if !self.is_fenced.send_replace(true) {
-                tracing::warn!(%administrator, order = %order.fields().id, event = "fence.order_accepted", "accepted a fence order from a restored cluster; stopping");
+                tracing::warn!(
+                    %administrator,
+                    order = %order.fields().id,
+                    event = "fence.order_accepted",
+                    "accepted a fence order from a restored cluster; stopping"
+                );
             }
             Ok(())
         });
+
         stored.await.map_err(|_| ServiceError::Unexpected("a write task was aborted"))?
     }
 
@@ -125,21 +136,25 @@ impl Fence {
 
     /// Returns the administrator who has signed a valid order.
     async fn verify(&self, order: &FenceOrder) -> Result<Actor, FenceRefusal> {
-        let (fields, node) = (order.fields(), self.context.consensus());
-        let own = node.identity();
+        let fields = order.fields();
+        let node = self.context.consensus();
+        let identity = node.identity();
         if (fields.cluster, fields.node, fields.incarnation)
-            != (own.cluster, own.id, own.incarnation)
+            != (identity.cluster, identity.id, identity.incarnation)
         {
             return Err(FenceRefusal::OtherServer);
         }
+
         let key = self.backups.key().await.map_err(|error| match error {
             ServiceError::Sealed(_) => FenceRefusal::NeverUnsealed,
             other => other.into(),
         })?;
+
         let former = query::former_servers(node.state_store()).map_err(ServiceError::from)?;
         if fields.generation <= former.generation {
             return Err(FenceRefusal::NotSuperseded);
         }
+
         let needed = RootKeyId::of(key.authority().root_check());
         order.verify_root_key(key.authority()).map_err(|_| FenceRefusal::RootKey(needed))?;
 
@@ -147,8 +162,9 @@ impl Fence {
         let peer = PeerCertificates::new(chain, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
         // The signer chooses the time of signing, so that time alone would revive old certificates.
         let when = fields.signed_at.max(self.time_without_outage());
-        let signer = identify(&peer, &self.authorities, own.cluster, when);
+        let signer = identify(&peer, &self.authorities, identity.cluster, when);
         let signer = signer.map_err(not_accepted)?;
+
         self.context.check_denied(&signer).map_err(|error| match error {
             ServiceError::Denied(denied) => not_accepted(denied),
             other => other.into(),
@@ -159,15 +175,17 @@ impl Fence {
     }
 }
 
-fn not_accepted(why: impl std::fmt::Display) -> FenceRefusal {
-    FenceRefusal::Administrator(why.to_string())
+fn not_accepted(reason: impl std::fmt::Display) -> FenceRefusal {
+    FenceRefusal::Administrator(reason.to_string())
 }
 
 impl Context {
-    /// Records what this node has learned about a former server, and waits until it is applied here.
+    /// Records what this node has learned about a former server, and waits until it is applied
+    /// here.
     pub async fn record_fence_step(&self, step: FenceStep) -> Result<(), ServiceError> {
-        let (own, id) = (self.node_proposer(), new_request_id());
-        let answer = self.propose_as(own, id, CommandBody::Fence(step)).await?;
+        let proposer = self.node_proposer();
+        let id = new_request_id();
+        let answer = self.propose_as(proposer, id, CommandBody::Fence(step)).await?;
         self.wait_applied(answer.position).await
     }
 }

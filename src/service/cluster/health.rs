@@ -20,6 +20,7 @@ impl Context {
     /// Fails if the read fails or takes longer than one second, plus the allowance for distance.
     pub async fn check_caught_up(&self) -> Result<(), ServiceError> {
         self.check_fresh()?;
+
         let timeout = self.consensus().extend_for_distance(PROBE_TIMEOUT);
         let read = tokio::time::timeout(timeout, self.read(false)).await;
         read.map_err(|_| RaftError::NoLeader)?.map(drop)
@@ -35,10 +36,14 @@ impl Context {
     /// Checks the conditions of a disclosure that need neither a quorum nor the disk.
     pub fn check_local_disclosure(&self, sealing: &Sealing) -> Result<(), ServiceError> {
         self.consensus().check_running()?;
-        if let Some(why) = sealing.lacks_keys_because() {
-            return Err(ServiceError::Sealed(why));
+        if let Some(reason) = sealing.lacks_keys_because() {
+            return Err(ServiceError::Sealed(reason));
         }
         self.check_chain()?;
-        self.consensus().write_refusal().map_or(Ok(()), |why| Err(RaftError::Refused(why).into()))
+
+        match self.consensus().write_refusal() {
+            Some(refusal) => Err(RaftError::Refused(refusal).into()),
+            None => Ok(()),
+        }
     }
 }

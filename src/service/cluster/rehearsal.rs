@@ -15,20 +15,21 @@ pub struct Rehearsal {
 }
 
 impl Rehearsal {
-    /// Checks that the rehearsal is evidence for a cluster with `stored` keys. A backup always lacks
-    /// the newest keys. The share counts restored keys, because a device can store keys that never
-    /// decrypt.
+    /// Checks that the rehearsal is evidence for a cluster with `stored` keys. A backup always
+    /// lacks the newest keys. The share counts restored keys, because a device can store keys that
+    /// never decrypt.
     fn check(&self, stored: u64) -> Result<(), FieldError> {
         let Self { keys_restored, keys_decrypted, .. } = *self;
         if keys_decrypted > 0 && keys_restored >= stored.div_ceil(2) {
             return Ok(());
         }
-        let what = format!(
-            "has {keys_restored} keys, of which {keys_decrypted} were decrypted, and the cluster has \
-             {stored}. A rehearsal needs at least half of them. Store a new backup, with \"Back up \
-             now\" in the portal or with `holdfast backup create`, and rehearse again"
+
+        let problem = format!(
+            "has {keys_restored} keys, of which {keys_decrypted} were decrypted, and the cluster \
+             has {stored}. A rehearsal needs at least half of them. Store a new backup, with \
+             \"Back up now\" in the portal or with `holdfast backup create`, and rehearse again"
         );
-        Err(FieldError::new("backup", what))
+        Err(FieldError::new("backup", problem))
     }
 }
 
@@ -47,6 +48,7 @@ impl Context {
         if stored == 0 {
             return Ok(None);
         }
+
         rehearsal.check(stored)?;
         self.change(permit, id, CommandBody::RecordRehearsal(rehearsal.backup)).await.map(Some)
     }

@@ -31,9 +31,10 @@ impl Context {
     /// Returns the current settings, and the edits of `change` with its secrets encrypted.
     ///
     /// With `sealing`, a secret that is already stored or pending keeps its ciphertext, so that a
-    /// retry is recognised and a repeated command changes nothing. A dry run leaves no audit record,
-    /// and must pass `None`: it could otherwise be used to guess a password. A stored secret whose
-    /// recipient changes is encrypted again, which shows the state machine that the caller knows it.
+    /// retry is recognised and a repeated command changes nothing. A dry run leaves no audit
+    /// record, and must pass `None`: it could otherwise be used to guess a password. A stored
+    /// secret whose recipient changes is encrypted again, which shows the state machine that the
+    /// caller knows it.
     pub async fn prepare_settings(
         &self,
         permit: &Permit,
@@ -45,10 +46,12 @@ impl Context {
             Ok((settings, query::pending_changes(view, 0, usize::MAX)?, query::keyring(view)?))
         });
         let (settings, pending, keyring) = read.await?;
+
         let epoch = keyring.and_then(|mut keyring| keyring.epochs.pop());
         let epoch = epoch.ok_or(ServiceError::NotInitialised)?;
-        let to =
+        let recipient =
             EscrowPublicKey { cluster: self.cluster(), epoch: epoch.epoch, key: epoch.public_key };
+
         let new = settings.clone().with(&change.edits);
         let mut known: Vec<_> = settings.entries().collect();
         for change in &pending {
@@ -56,23 +59,27 @@ impl Context {
                 known.extend(edits.iter());
             }
         }
-        known.retain(|set| {
-            settings.get(set.key()) != Some(set.value())
-                || !settings.changes_recipient(&new, set.key())
+        known.retain(|edit| {
+            settings.get(edit.key()) != Some(edit.value())
+                || !settings.changes_recipient(&new, edit.key())
         });
+
         let decryptor = sealing.and_then(|sealing| sealing.decryptor().ok());
         let mut edits = change.edits.clone();
         for (name, secret) in &change.secrets {
-            let open = |one: &SettingEdit| decryptor.as_ref()?.open_setting(name, one.value()).ok();
-            let same =
-                known.iter().find(|one| one.key() == *name && open(one).as_ref() == Some(secret));
+            let open =
+                |edit: &SettingEdit| decryptor.as_ref()?.open_setting(name, edit.value()).ok();
+            let same = known
+                .iter()
+                .find(|edit| edit.key() == *name && open(edit).as_ref() == Some(secret));
             let sealed = match same {
                 Some(same) => same.value().to_owned(),
-                None => seal_setting(&to, name, secret, &mut system_rng())
+                None => seal_setting(&recipient, name, secret, &mut system_rng())
                     .map_err(|_| ServiceError::Unexpected("a secret can't be encrypted"))?,
             };
             edits.push(SettingEdit::new(name, &sealed)?);
         }
+
         Ok((settings, edits))
     }
 
@@ -107,14 +114,15 @@ impl Context {
         Ok(query::settings(self.consensus().state_store(), &[group])?)
     }
 
-    /// Returns, from the local state, the device groups that are excluded from self-service, and the
-    /// account domains whose users can log in for it.
+    /// Returns, from the local state, the device groups that are excluded from self-service, and
+    /// the account domains whose users can log in for it.
     ///
     /// # Errors
     /// Fails if a name is invalid: an exclusion is never skipped.
     pub fn self_service_rules(&self) -> Result<(Vec<GroupName>, Vec<Text>), ServiceError> {
         let view = self.consensus().state_store();
         let settings = query::settings(view, &[SettingGroup::Login])?;
+
         let without = settings.list("self_service.without").into_iter().map(str::parse);
         let domains = settings.table("self_service.claims").into_keys();
         let domains = domains.map(|domain| Text::name("self_service.claims", domain));

@@ -35,21 +35,26 @@ impl Context {
         let Some(record) = record.filter(|record| record.digest() == digest) else {
             return Ok(None);
         };
+
         let Ok(reservation) = self.report_limiter.reserve_uncounted(RateLimitKey::Device(device))
         else {
             return Ok(None);
         };
+
         let present = record.volumes.iter().filter(|volume| !volume.gone);
         let mut reported = present.filter_map(|volume| volume.compliance.as_ref());
         let may_encrypt = reported.any(|(volume, _)| may_start_encryption(volume));
-        let (certificate, address) = (permit.caller().certificate(), permit.caller().address());
+
+        let certificate = permit.caller().certificate();
+        let address = permit.caller().address();
         let result = self.enqueue_check_in(CheckIn { device, digest, certificate, address }).await;
         let result = result.unwrap_or(Err(RaftError::OutcomeUnknown));
         if result.as_ref().is_err_and(|error| *error != RaftError::OutcomeUnknown) {
             reservation.refund();
         }
-        let Some(stored) = result? else { return Ok(None) };
-        self.report_response(permit, device, may_encrypt, stored).await.map(Some)
+
+        let Some((accepted, position)) = result? else { return Ok(None) };
+        self.report_response(permit, device, may_encrypt, accepted, position).await.map(Some)
     }
 
     /// Adds a check-in to the next batch, and returns the channel for its result.
@@ -61,6 +66,7 @@ impl Context {
             tokio::spawn(propose_after_delay(Arc::downgrade(self)));
         }
         waiting.push((check_in, sender));
+
         result
     }
 
@@ -77,9 +83,12 @@ impl Context {
             // The state machine has audited its rejection of this node's command.
             Ok(_) | Err(_) => Err(None),
         };
+
         for sender in senders {
             let result = match &mut results {
-                Ok(results) => Ok(results.next().filter(|(one, _)| *one != Accepted::Nothing)),
+                Ok(results) => {
+                    Ok(results.next().filter(|(accepted, _)| *accepted != Accepted::Nothing))
+                }
                 Err(Some(error)) => Err(error.clone()),
                 Err(None) => Ok(None),
             };
@@ -93,11 +102,13 @@ impl Context {
 async fn propose_after_delay(context: Weak<Context>) {
     tokio::time::sleep(CHECK_IN_DELAY).await;
     let Some(context) = context.upgrade() else { return };
+
     let mut waiting = std::mem::take(&mut *context.check_ins.lock());
     let mut proposals = Vec::new();
     while !waiting.is_empty() {
         let batch = waiting.split_off(waiting.len().saturating_sub(limits::MAX_CHECK_INS));
         proposals.push(context.propose_check_ins(batch));
     }
+
     futures::future::join_all(proposals).await;
 }

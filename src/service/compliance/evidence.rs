@@ -54,14 +54,17 @@ impl AuditService {
         context.check_chain()?;
         let audited = context.propose(permit, request_id, CommandBody::AuditEvidence(device));
         context.wait_applied(audited.await?.position).await?;
+
         let facts = context.scan(move |view| query::device_evidence(view, device)).await?;
         let facts = facts.ok_or(ServiceError::NoSuchDevice)?;
+
         // Read after the facts, the coverage includes what was archived or deleted in the meantime.
         let has_newer_backup = context.consensus().faults().is_failing(FaultKind::NewerBackup);
         let coverage = context.scan(move |view| Coverage::read(view, has_newer_backup)).await?;
         let time = signing_time(&context.state_meta()?, context.now());
-        let describe = |one: &Option<Mark>| {
-            let Some(mark @ Mark { at, by, .. }) = one else { return Ok("no".to_owned()) };
+
+        let describe = |mark: &Option<Mark>| {
+            let Some(mark @ Mark { at, by, .. }) = mark else { return Ok("no".to_owned()) };
             let reason = mark.shown_reason();
             // The identity of a login is permanent, but tells a reader nothing.
             let name = context.display_name(by, *at)?;
@@ -70,18 +73,21 @@ impl AuditService {
         };
         let marks =
             [describe(&facts.lost)?, describe(&facts.device.retired)?, describe(&facts.hold)?];
+
         let signer = self.signer.borrow();
         let text = text_of(&facts, &coverage, marks, signer.cluster(), time);
         let text_sha256 = Sha256::digest(&text).into();
         let fields = EvidenceFields { device, text_sha256, head: facts.head, time };
-        let signature = signer.sign_evidence(&fields);
+        let signature = signer
+            .sign_evidence(&fields)
+            .map_err(|_| ServiceError::Unexpected("the evidence can't be signed"))?;
+
         Ok(SignedEvidence {
             cluster: signer.cluster(),
             text,
             fields,
             node: signer.node(),
-            signature: signature
-                .map_err(|_| ServiceError::Unexpected("the evidence can't be signed"))?,
+            signature,
             signer_chain: signer.chain().to_vec(),
         })
     }
@@ -118,17 +124,21 @@ fn text_of(
         field("Retired", retired),
         field("Legal hold", hold),
     ];
-    let merged = facts.merged.iter().map(|one| format!("{} ({})", one.id, one.host_name));
+
+    let merged = facts.merged.iter().map(|other| format!("{} ({})", other.id, other.host_name));
     lines.extend(merged.map(|record| field("Merged with", record)));
     if device.is_shared {
         lines.push("  Several machines have used this id. A report may be another's.".to_owned());
     }
+
     lines.push("\nOTHER RECORDS WITH THIS FIRMWARE UUID, SERIAL NUMBER OR NAME".to_owned());
     lines.extend(similar_lines(facts));
+
     lines.push("\nCOMPLIANCE AT THE LAST REPORT".to_owned());
     lines.push(field("Rule", "all fixed volumes are encrypted; no exemption applies"));
     lines.push(field("Last report", date(device.last_report())));
     lines.push(field("Status", facts.last_verdict.verdict.summary()));
+
     lines.push("\nVOLUMES, AS THE DEVICE LAST REPORTED THEM".to_owned());
     lines.extend(device.volumes.iter().flat_map(|volume| volume_lines(facts, volume)));
     if device.volumes.is_empty() {
@@ -136,13 +146,16 @@ fn text_of(
             "  No report of a volume is recorded. The encryption state is unknown.".to_owned(),
         );
     }
+
     if let Some(unlock) = &facts.network_unlock {
         lines.extend(unlock_lines(unlock));
         lines.extend(coverage.warning("Answers, bindings and later reports"));
     }
+
     lines.push("\nDISCLOSURES OF RECOVERY KEYS".to_owned());
     lines.extend(disclosure_lines(facts));
     lines.extend(coverage.warning("Disclosures"));
+
     lines.push("\nThe next line is the signature of the text above.".to_owned());
     lines.join("\n") + "\n"
 }
@@ -151,6 +164,7 @@ fn similar_lines(facts: &DeviceEvidence) -> Vec<String> {
     if facts.similar.is_empty() && !facts.has_more_similar {
         return vec!["  None is stored.".to_owned()];
     }
+
     let mut lines = vec![
         "  WARNING: each may be the same machine, or another that claims to be. This".to_owned(),
         "  statement does not cover their state. Obtain the evidence about them too.".to_owned(),
@@ -166,6 +180,7 @@ fn similar_lines(facts: &DeviceEvidence) -> Vec<String> {
         ];
         lines.extend(fields.map(|field| format!("  {field}")));
     }
+
     if facts.has_more_similar {
         lines.push("  There are too many such records to list them all.".to_owned());
     }
@@ -176,12 +191,14 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
     let mut lines =
         vec![format!("  Volume {} ({})", volume.id, holdfast_report::kind(volume.kind))];
     let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
+
     if let Some((reported, at)) = &volume.compliance {
         let mut methods: Vec<_> = reported.unlocks.iter().map(|method| method.phrase()).collect();
         // The agent does not report Holdfast's own bindings as a method.
         if facts.network_unlock.as_ref().is_some_and(|unlock| unlock.is_bound(volume.id)) {
             methods.push("network unlock (see below)");
         }
+
         let absent = if volume.gone { " (missing from the device's last report)" } else { "" };
         add("Reported", format!("{}{absent}", date(*at)));
         add("Mounted at", reported.mount_point.to_string());
@@ -189,11 +206,13 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
         add("Protection", if reported.protection_on { "on" } else { "OFF" }.to_owned());
         add("Cipher", holdfast_report::cipher(reported).to_owned());
         add("Unlocked by", methods.join(", "));
+
         if let Some(verdict) = facts.last_verdict.volumes.get(&volume.id) {
             add("Status", verdict.summary());
         }
-        for name in reported.findings.iter().map(|it| it.name.as_str()).filter(|it| !it.is_empty())
-        {
+
+        let names = reported.findings.iter().map(|finding| finding.name.as_str());
+        for name in names.filter(|name| !name.is_empty()) {
             let policy = match facts.accepted.contains(name) {
                 true => "accepted by the policy for the device's present groups",
                 false => "not accepted at the time of the last report",
@@ -203,6 +222,7 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
         for finding in volume.present_findings().iter().filter(|finding| finding.is_dismissed) {
             add("Dismissed", ReasonCodes::from_iter([finding.code]).to_string());
         }
+
         if volume.gone && !volume.is_remembered && volume.has_lasting_finding() {
             add("Not counted", "it had a finding, and was dismissed or replaced".to_owned());
         }
@@ -215,6 +235,7 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
     } else {
         add("Encryption", "no report is recorded".to_owned());
     }
+
     match facts.newest_keys.get(&volume.id) {
         Some(key) => {
             let name = key_name(KeyRef { protector: key.protector, version: key.version });
@@ -225,11 +246,13 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
         }
         None => add("Recovery key", "none is stored".to_owned()),
     }
+
     let listed = volume.compliance.iter().flat_map(|(reported, _)| &reported.recovery_keys);
     for id in listed.filter(|id| volume.key.is_none_or(|newest| newest.protector != **id)) {
         let stored = facts.listed_keys.get(id).map(|key| key_name(*key));
         add("Also unlocks it", stored.unwrap_or_else(|| format!("{id} (NOT escrowed)")));
     }
+
     lines
 }
 
@@ -246,12 +269,16 @@ fn unlock_lines(unlock: &UnlockOverview) -> Vec<String> {
             limits::UNLOCK_BINDING_WINDOW_MS / 60_000
         ),
     ];
+
     lines.extend(unlock.notes().iter().map(|note| format!("  {note}")));
-    let answers = unlock.linked.iter().filter_map(|(id, one)| Some((id, one.last_answer()?)));
+    let answers = unlock.linked.iter().filter_map(|(id, linked)| Some((id, linked.last_answer()?)));
     if let Some((id, last)) = answers.max_by_key(|(_, answer)| answer.audit_sequence) {
         lines.push(format!("  Their last answer was for device {id}: {}", answer_text(last)));
     }
-    lines.extend(unlock.bindings.iter().filter(|one| !one.is_superseded).flat_map(binding_lines));
+
+    lines.extend(
+        unlock.bindings.iter().filter(|listed| !listed.is_superseded).flat_map(binding_lines),
+    );
     lines
 }
 
@@ -270,6 +297,7 @@ fn binding_lines(listed: &ListedBinding) -> Vec<String> {
             Some(binding.last_answer().map_or_else(|| "not recorded".to_owned(), answer_text)),
         ),
     ];
+
     let fields = fields.into_iter().filter_map(|(label, value)| Some(field(label, value?)));
     let heading = format!("Binding {}", binding.key.id);
     std::iter::once(heading).chain(fields).map(|line| format!("  {line}")).collect()
@@ -281,33 +309,40 @@ fn answer_text(answer: &AuditedRequest) -> String {
 }
 
 fn disclosure_lines(facts: &DeviceEvidence) -> Vec<String> {
-    let (all, most) = (facts.disclosures.len(), limits::MAX_EVIDENCE_DISCLOSURES);
-    let mut lines = vec![field("Audit records", all)];
-    if all == 0 && facts.disclosed_without_record.is_empty() {
+    let total = facts.disclosures.len();
+    let max_listed = limits::MAX_EVIDENCE_DISCLOSURES;
+    let mut lines = vec![field("Audit records", total)];
+    if total == 0 && facts.disclosed_without_record.is_empty() {
         lines.push(
             "  No disclosure of its stored keys is recorded in the covered periods.".to_owned(),
         );
     }
-    if all > most {
-        lines.push(format!("  Only the newest {most} are listed. The audit log has all."));
+    if total > max_listed {
+        lines.push(format!("  Only the newest {max_listed} are listed. The audit log has all."));
     }
-    let listed = facts.disclosures.values().skip(all.saturating_sub(most));
+
+    let listed = facts.disclosures.values().skip(total.saturating_sub(max_listed));
     lines.extend(listed.flat_map(|record| record_lines(facts, record)));
+
     let unrecorded = &facts.disclosed_without_record;
     if !unrecorded.is_empty() {
         lines.push(format!(
             "  Keys that were disclosed before their import or in archived audit records: {}",
             unrecorded.len()
         ));
-        lines.extend(unrecorded.iter().take(most).map(|key| format!("    {}", key_name(*key))));
+        lines.extend(
+            unrecorded.iter().take(max_listed).map(|key| format!("    {}", key_name(*key))),
+        );
     }
+
     if !facts.deleted_keys.is_empty() {
         let count = facts.deleted_keys.len();
         lines.push(format!(
             "  Reported keys that were deleted, and whose disclosures are NOT listed: {count}"
         ));
-        lines.extend(facts.deleted_keys.iter().take(most).map(|id| format!("    {id}")));
+        lines.extend(facts.deleted_keys.iter().take(max_listed).map(|id| format!("    {id}")));
     }
+
     lines
 }
 
@@ -316,6 +351,7 @@ fn record_lines(facts: &DeviceEvidence, record: &AuditRecord) -> Vec<String> {
     let mut lines =
         vec![format!("  {}, audit record {}{retry}", date(record.time), record.sequence)];
     let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
+
     let key = record.protector.map(|protector| KeyRef { protector, version: record.version });
     add("Recovery key", key.map(key_name).unwrap_or_default());
     if let Some(other) = record.device.filter(|id| *id != facts.device.id) {
@@ -324,20 +360,23 @@ fn record_lines(facts: &DeviceEvidence, record: &AuditRecord) -> Vec<String> {
     if key.is_some_and(|key| facts.ended_claims.contains(&key)) {
         add("Claim", "an administrator has declared that this device lacks the key".to_owned());
     }
+
     let actor = record.actor.as_ref().map_or_else(|| "(erased)".to_owned(), ToString::to_string);
     add("Disclosed to", format!("{actor} ({})", record.caller_kind.as_str()));
     if !record.actor_name.is_empty() {
         add("Name", record.actor_name.to_string());
     }
-    let reason = record.reason.as_ref().map(|it| wording::reason(it.code(), it.text()));
+
+    let reason = record.reason.as_ref().map(|reason| wording::reason(reason.code(), reason.text()));
     add("Reason", reason.unwrap_or_default());
     if record.subject.is_erased() {
         add("For user", "(erased, with the ticket, the remarks and the approver)".to_owned());
     } else {
-        let user = record.user.as_ref().map(|it| format!("{}\\{}", it.domain(), it.name()));
+        let user = record.user.as_ref().map(|user| format!("{}\\{}", user.domain(), user.name()));
         add("For user", user.unwrap_or_default().trim_start_matches('\\').to_owned());
         add("Ticket", record.ticket.to_string());
     }
+
     add("Details", record.details.to_string());
     lines
 }

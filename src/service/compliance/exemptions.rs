@@ -28,9 +28,11 @@ impl ListedExemption {
     fn of(view: &impl Store, exemption: ExemptionRecord) -> Result<Self, StoreError> {
         let device = exemption.device.map(|id| query::device(view, id)).transpose()?.flatten();
         let (host_name, volumes) =
-            device.map(|one| (one.host_name, one.volumes)).unwrap_or_default();
-        let volume = volumes.into_iter().find(|one| Some(one.id) == exemption.subject.volume());
-        let mount_point = volume.and_then(|one| Some(one.compliance?.0.mount_point));
+            device.map(|device| (device.host_name, device.volumes)).unwrap_or_default();
+
+        let volume =
+            volumes.into_iter().find(|volume| Some(volume.id) == exemption.subject.volume());
+        let mount_point = volume.and_then(|volume| Some(volume.compliance?.0.mount_point));
         Ok(Self { exemption, host_name, mount_point: mount_point.unwrap_or_default() })
     }
 }
@@ -52,32 +54,37 @@ impl Context {
         limit: usize,
     ) -> Result<(Vec<ListedExemption>, u64), ServiceError> {
         self.read_permitted(permit, false).await?;
-        let (scope, now) = (self.scope(permit)?, self.cluster_time());
+        let scope = self.scope(permit)?;
+
+        let now = self.cluster_time();
         let sequence = self.state_meta()?.audit.sequence;
         let is_filtered = scope.is_limited() || filter != ExemptionFilter::default();
-        let all = usize::try_from(limits::MAX_EXEMPTIONS).unwrap_or(usize::MAX);
+        let max_exemptions = usize::try_from(limits::MAX_EXEMPTIONS).unwrap_or(usize::MAX);
+        let max_scanned = if is_filtered { max_exemptions } else { limit };
+
         self.scan(move |view| {
-            let (domains, mut found) = (query::user_domains(view)?, Vec::new());
-            for one in
-                query::exemptions(view, after.as_ref(), if is_filtered { all } else { limit })?
-            {
-                let is_selected = found.len() < limit
-                    && (!filter.waiting || one.is_waiting(now))
-                    && filter.user.as_ref().is_none_or(|user| one.is_for(user, &domains))
-                    && filter
-                        .device
-                        .is_none_or(|id| one.device == Some(id) && one.subject.user().is_none());
-                let is_listed = match one.device {
+            let domains = query::user_domains(view)?;
+            let mut listed = Vec::new();
+            for exemption in query::exemptions(view, after.as_ref(), max_scanned)? {
+                let is_selected = listed.len() < limit
+                    && (!filter.waiting || exemption.is_waiting(now))
+                    && filter.user.as_ref().is_none_or(|user| exemption.is_for(user, &domains))
+                    && filter.device.is_none_or(|id| {
+                        exemption.device == Some(id) && exemption.subject.user().is_none()
+                    });
+
+                let is_listed = match exemption.device {
                     Some(id) if is_selected && scope.is_limited() => {
                         scope.covers(&query::groups_of(view, id)?)
                     }
                     Some(_) | None => is_selected && !scope.is_limited(),
                 };
                 if is_listed {
-                    found.push(ListedExemption::of(view, one)?);
+                    listed.push(ListedExemption::of(view, exemption)?);
                 }
             }
-            Ok((found, sequence))
+
+            Ok((listed, sequence))
         })
         .await
     }

@@ -41,8 +41,10 @@ impl Export {
     ) -> Result<Self, ServiceError> {
         let read = context.read_permitted(permit, stale).await?;
         context.check_unlimited(permit)?;
+
         let slot = Arc::clone(&context.exports).try_acquire_owned();
         let slot = slot.map_err(|_| ServiceError::TooManyExports)?;
+
         let roles = context.roles(permit.caller())?;
         let with_audit = Right::ReadAudit.roles().iter().any(|role| roles.contains(role));
         if with_audit && !stale {
@@ -50,11 +52,14 @@ impl Export {
             let body = CommandBody::AuditRead { details };
             context.propose(permit, new_request_id(), body).await?;
         }
-        let (now, cluster) = (context.now(), context.cluster());
+
+        let now = context.now();
+        let cluster = context.cluster();
         let begun = context.scan(move |view| begin(view, now, cluster, read.age));
-        let (mut rest, exporter, first) = begun.await?;
-        rest.truncate(if with_audit { 2 } else { 1 });
-        Ok(Self { context, rest, exporter: Arc::new(exporter), _slot: slot, leading_lines: first })
+        let ExportStart { mut ranges, exporter, leading_lines } = begun.await?;
+        ranges.truncate(if with_audit { 2 } else { 1 });
+
+        Ok(Self { context, rest: ranges, exporter: Arc::new(exporter), _slot: slot, leading_lines })
     }
 
     /// Returns the next lines of the export (possibly none), or `None` at the end.
@@ -69,22 +74,35 @@ impl Export {
         if self.rest.is_empty() {
             return Ok(None);
         }
-        let (mut rest, exporter) = (self.rest.remove(0), Arc::clone(&self.exporter));
+
+        let mut rest = self.rest.remove(0);
+        let exporter = Arc::clone(&self.exporter);
         let read = self.context.scan(move |view| {
-            let (mut lines, mut read) = (Vec::new(), 0);
+            let mut lines = Vec::new();
+            let mut records_read = 0;
             for record in rest.by_ref().take(RECORDS_PER_BATCH) {
-                read += 1;
+                records_read += 1;
                 let (table, (key, value)) = record?;
                 if let Some(record) = query::exported(table, &key, &value)? {
                     lines.extend(exporter.lines(view, &record)?);
                 }
             }
-            Ok((lines, (read == RECORDS_PER_BATCH).then_some(rest)))
+            Ok((lines, (records_read == RECORDS_PER_BATCH).then_some(rest)))
         });
+
         let (lines, rest) = read.await?;
         self.rest.splice(0..0, rest);
         Ok(Some(lines))
     }
+}
+
+/// The frozen state from which an export starts.
+struct ExportStart {
+    /// The ranges to read: devices and keys, then the audit log.
+    ranges: Vec<FrozenState>,
+    exporter: Exporter,
+    /// The header and the rule lines.
+    leading_lines: Vec<ExportLine>,
 }
 
 /// Freezes the state for an export, and returns the ranges to read, the exporter and the leading
@@ -95,21 +113,25 @@ fn begin(
     now: Timestamp,
     cluster: ClusterId,
     age: std::time::Duration,
-) -> Result<(Vec<FrozenState>, Exporter, Vec<ExportLine>), StoreError> {
-    let [all, audit, rules] = view.freeze_ranges([
+) -> Result<ExportStart, StoreError> {
+    let [records, audit, rules] = view.freeze_ranges([
         (Table::Meta, Some(Table::Keys)),
         (Table::Audit, Some(Table::Audit)),
         (Table::DeviceGroups, None),
     ])?;
-    let (mut exporter, mut lines) = (Exporter::new(now, query::user_domains(view)?), Vec::new());
+
+    let mut exporter = Exporter::new(now, query::user_domains(view)?);
+    let mut lines = Vec::new();
     for record in rules {
         let (table, (key, value)) = record?;
         if let Some(record) = query::exported(table, &key, &value)? {
             lines.extend(exporter.load(record));
         }
     }
-    let position = all.state_meta().and_then(|meta| meta.position);
+
+    let position = records.state_meta().and_then(|meta| meta.position);
     let index = position.map_or(0, |position| position.index);
     lines.insert(0, exporter.begin(cluster, index, age)?);
-    Ok((vec![all, audit], exporter, lines))
+
+    Ok(ExportStart { ranges: vec![records, audit], exporter, leading_lines: lines })
 }

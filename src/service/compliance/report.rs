@@ -113,7 +113,8 @@ impl ReportService {
     /// Loads the in-memory device table if necessary and updates it, so that reports have little
     /// catching up to do.
     pub async fn refresh(self: &Arc<Self>) -> Result<(), ServiceError> {
-        let (service, now) = (Arc::clone(self), self.context.cluster_time());
+        let service = Arc::clone(self);
+        let now = self.context.cluster_time();
         self.context
             .scan(move |view| {
                 let _guard = service.update_lock.lock();
@@ -121,9 +122,10 @@ impl ReportService {
                 if service.apply_changes(view, now, BULK_CHANGE_THRESHOLD)? {
                     return Ok(());
                 }
+
                 // Changes from this point on are tracked.
-                let read = Fleet::read(view, now)?;
-                *service.fleet.write() = Some(read);
+                let fleet = Fleet::read(view, now)?;
+                *service.fleet.write() = Some(fleet);
                 Ok(())
             })
             .await
@@ -141,19 +143,23 @@ impl ReportService {
         if *self.counted.lock().get_or_insert(today) == today {
             return Ok(());
         }
+
         // A total with a wrong date would displace the oldest totals.
         if matches!(consensus.current_meta().clock_status(), holdfast_state::ClockStatus::Ahead(_))
         {
             return Ok(());
         }
+
         if !query::totals(consensus.state_store(), day)?.is_empty() {
             *self.counted.lock() = Some(today);
             return Ok(());
         }
+
         // A total that is proposed before the bootstrap would be rejected, and audited each time.
         if !consensus.is_leader() || self.context.state_meta()?.cluster.is_none() {
             return Ok(());
         }
+
         let index = self.context.state_meta()?.position.map_or(0, |position| position.index);
         let service = Arc::clone(self);
         let counted = self.context.scan(move |_| {
@@ -163,8 +169,10 @@ impl ReportService {
             }))
         });
         let Some(total) = counted.await? else { return Ok(()) };
-        let (own, body) = (self.context.node_proposer(), CommandBody::NoteTotal(total));
-        self.context.propose_as(own, new_request_id(), body).await.map(drop)
+
+        let proposer = self.context.node_proposer();
+        let body = CommandBody::NoteTotal(total);
+        self.context.propose_as(proposer, new_request_id(), body).await.map(drop)
     }
 
     /// Returns imported devices that are known only by host name, each paired with a reporting
@@ -180,18 +188,22 @@ impl ReportService {
     ) -> Result<Vec<HostNameMatch>, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         self.context.check_unlimited(permit)?;
-        let (service, now) = (Arc::clone(self), self.context.cluster_time());
-        let found = self.context.scan(move |view| {
+
+        let service = Arc::clone(self);
+        let now = self.context.cluster_time();
+        let scanned = self.context.scan(move |view| {
             let ready = service.catch_up(view, now)?;
             let fleet = service.fleet.read();
             let Some(fleet) = fleet.as_ref().filter(|_| ready) else { return Ok(None) };
-            let mut found = fleet.host_name_matches(after, limit);
-            for both in &mut found {
-                both.is_ambiguous |= !query::reports_import(view, both.device, both.imported)?;
+
+            let mut matches = fleet.host_name_matches(after, limit);
+            for pair in &mut matches {
+                pair.is_ambiguous |= !query::reports_import(view, pair.device, pair.imported)?;
             }
-            Ok(Some(found))
+            Ok(Some(matches))
         });
-        found.await?.ok_or(ServiceError::ReportsNotReady)
+
+        scanned.await?.ok_or(ServiceError::ReportsNotReady)
     }
 
     /// Returns the groups in the caller's scope.
@@ -204,13 +216,15 @@ impl ReportService {
     ) -> Result<BTreeMap<GroupName, GroupSummary>, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         let scope = self.context.scope(permit)?;
-        let (service, now) = (Arc::clone(self), self.context.cluster_time());
-        let found = self.context.scan(move |view| {
+
+        let service = Arc::clone(self);
+        let now = self.context.cluster_time();
+        let groups = self.context.scan(move |view| {
             let ready = service.catch_up(view, now)?;
             let fleet = service.fleet.read();
             fleet.as_ref().filter(|_| ready).map(|fleet| fleet.groups(view, &scope)).transpose()
         });
-        found.await?.ok_or(ServiceError::ReportsNotReady)
+        groups.await?.ok_or(ServiceError::ReportsNotReady)
     }
 
     /// Deletes a group.
@@ -241,6 +255,7 @@ impl ReportService {
         let consensus = self.context.consensus();
         let days = query::setting_days(consensus.state_store(), "device.retire_after_days")?;
         let Some(days) = days.filter(|_| consensus.is_leader()) else { return Ok(()) };
+
         let now = consensus.current_meta().verified_days(now, days);
         let is_recent = |(searched_days, at): (u32, Timestamp)| {
             searched_days == days
@@ -249,11 +264,14 @@ impl ReportService {
         if self.last_retirement_search.lock().is_some_and(is_recent) {
             return Ok(());
         }
-        let (service, limit) = (Arc::clone(self), limits::MAX_RETIREMENTS_PER_STEP);
-        let found = self.context.scan(move |_| {
+
+        let service = Arc::clone(self);
+        let limit = limits::MAX_RETIREMENTS_PER_STEP;
+        let silent = self.context.scan(move |_| {
             Ok(service.fleet.read().as_ref().map(|fleet| fleet.silent_devices(days, now, limit)))
         });
-        let Some(devices) = found.await? else { return Ok(()) };
+        let Some(devices) = silent.await? else { return Ok(()) };
+
         let is_last_step = devices.len() < limit;
         if !devices.is_empty() {
             let body = CommandBody::RetireSilentDevices(devices);
@@ -288,12 +306,14 @@ impl ReportService {
         if changes.replaced {
             *fleet = None;
         }
+
         match &mut *fleet {
             Some(fleet) => {
                 fleet.apply_changes(view, &changes.records, now)?;
                 if changes.records.len() < burst {
                     fleet.update_name_order();
                 }
+
                 let epochs = query::keyring(view)?.map(|keyring| keyring.epochs);
                 let epoch = epochs.and_then(|epochs| epochs.last().map(|newest| newest.epoch));
                 let unopened = self.context.undecryptable_keys.lock().clone();
@@ -320,18 +340,24 @@ impl ReportService {
         if report == Report::OverTime {
             self.context.check_unlimited(permit)?;
         }
-        let (service, time) = (Arc::clone(self), self.context.cluster_time());
-        let (within, order, draft) = (scope.clone(), selection.order, selection.draft.clone());
+
+        let service = Arc::clone(self);
+        let time = self.context.cluster_time();
+        let within = scope.clone();
+        let order = selection.order;
+        let draft = selection.draft.clone();
         let begun = self.context.scan(move |view| {
             if !service.catch_up(view, time)? {
                 return Ok(None);
             }
+
             let fleet = service.fleet.read();
             let Some(fleet) = &*fleet else { return Ok(None) };
             let mut begun =
                 ReportSetup { policy_version: fleet.policy_version(), ..ReportSetup::default() };
             begun.filter_values =
                 selection.with_filter_values.then(|| fleet.filter_values(&within));
+
             if report == Report::OverTime {
                 let totals = query::totals(view, 0)?;
                 begun.summary = Some(totals.iter().map(day_line).collect());
@@ -340,8 +366,11 @@ impl ReportService {
                 let limit = selection.limit;
                 let and_one = Selection { limit: limit.saturating_add(1), ..selection };
                 let selected = fleet.select(report, &and_one, &within, view, time)?;
-                (begun.total, begun.is_upper_bound) = (selected.total, selected.is_upper_bound);
-                (begun.devices, begun.replacements) = (selected.devices, selected.replacements);
+                begun.total = selected.total;
+                begun.is_upper_bound = selected.is_upper_bound;
+                begun.devices = selected.devices;
+                begun.replacements = selected.replacements;
+
                 if begun.devices.len() > limit {
                     begun.devices.truncate(limit);
                     begun.next = begun.devices.last().and_then(|last| fleet.mark(*last));
@@ -355,6 +384,7 @@ impl ReportService {
             Ok(Some(begun))
         });
         let begun = begun.await?.ok_or(ServiceError::ReportsNotReady)?;
+
         let ReportSetup { policy_version, total, is_upper_bound, .. } = begun;
         Ok(ReportStream {
             service: Arc::clone(self),
@@ -401,7 +431,10 @@ impl ReportStream {
             summary.into_iter().for_each(|line| lines.line(line));
             return Ok(Some(lines));
         }
-        let (report, now, draft) = (self.report, self.heading.time, self.draft.clone());
+
+        let report = self.report;
+        let now = self.heading.time;
+        let draft = self.draft.clone();
         let replacements = self.replacements.clone();
         self.next_batch(move |fleet, device, view, lines: &mut L| {
             match (&replacements, &draft) {
@@ -416,7 +449,8 @@ impl ReportStream {
 
     /// Like [`Self::next_lines`], but returns only the ids of the devices that have a line.
     pub async fn next_ids(&mut self) -> Result<Option<Vec<DeviceId>>, ServiceError> {
-        let (report, now) = (self.report, self.heading.time);
+        let report = self.report;
+        let now = self.heading.time;
         self.next_batch(move |fleet, device, view, ids: &mut Vec<DeviceId>| {
             ids.extend(fleet.has_line(report, device, view, now)?.then_some(device.0));
             Ok(())
@@ -438,16 +472,20 @@ impl ReportStream {
         if devices.is_empty() {
             return Ok(None);
         }
-        let (service, scope) = (Arc::clone(&self.service), self.scope.clone());
+
+        let service = Arc::clone(&self.service);
+        let scope = self.scope.clone();
         let output = self.service.context.scan(move |view| {
             let fleet = service.fleet.read();
             let Some(fleet) = &*fleet else { return Ok(None) };
+
             let mut output = T::default();
             for device in devices {
                 add(fleet, (device, &scope), view, &mut output)?;
             }
             Ok(Some(output))
         });
+
         output.await?.ok_or(ServiceError::ReportsNotReady).map(Some)
     }
 }

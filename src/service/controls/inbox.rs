@@ -12,18 +12,28 @@ use crate::{Context, ServiceError};
 /// A cache of the expiry times of the undecided exemption requests, so that counting them reads
 /// the exemptions only after one was written.
 #[derive(Debug, Default)]
-pub struct WaitingExemptions(Mutex<(u64, Vec<Timestamp>)>);
+pub struct WaitingExemptions(Mutex<CachedExpiries>);
+
+/// The expiry times of the undecided exemption requests at one point.
+#[derive(Debug, Default)]
+struct CachedExpiries {
+    /// The number of writes to the exemptions when they were read.
+    writes: u64,
+    expiries: Vec<Timestamp>,
+}
 
 impl WaitingExemptions {
     fn count(&self, store: &impl Store, now: Timestamp) -> Result<usize, StoreError> {
         let writes = StateMeta::load(store)?.exemption_writes;
-        if self.0.lock().0 != writes {
+        if self.0.lock().writes != writes {
             let limit = usize::try_from(limits::MAX_EXEMPTIONS).unwrap_or(usize::MAX);
-            let mut all = query::exemptions(store, None, limit)?;
-            all.retain(|one| one.state == ExemptionState::Requested);
-            *self.0.lock() = (writes, all.iter().map(|one| one.until).collect());
+            let mut requests = query::exemptions(store, None, limit)?;
+            requests.retain(|exemption| exemption.state == ExemptionState::Requested);
+            let expiries = requests.iter().map(|request| request.until).collect();
+            *self.0.lock() = CachedExpiries { writes, expiries };
         }
-        Ok(self.0.lock().1.iter().filter(|until| now < **until).count())
+
+        Ok(self.0.lock().expiries.iter().filter(|until| now < **until).count())
     }
 }
 
@@ -34,23 +44,27 @@ impl Context {
         caller: &Caller,
         exemptions: &WaitingExemptions,
     ) -> Result<Decidable, ServiceError> {
-        let (store, now) = (self.consensus().state_store(), self.cluster_time());
+        let store = self.consensus().state_store();
+        let now = self.cluster_time();
         let decider = Decider::of(store, caller.actor(), caller.claims())?;
-        let mut found = Decidable::default();
+
+        let mut decidable = Decidable::default();
         if decider.has_role_for(RequestKind::Exemption) {
-            found.exemptions = exemptions.count(store, now)?;
+            decidable.exemptions = exemptions.count(store, now)?;
         }
+
         // Every role that decides anything also decides key requests.
         if decider.has_role_for(RequestKind::Key) {
             for request in query::numbered_requests(store, now)? {
                 if decider.can_decide(store, &request)? {
                     let is_key = request.kind == RequestKind::Key;
-                    let numbers = if is_key { &mut found.keys } else { &mut found.changes };
+                    let numbers = if is_key { &mut decidable.keys } else { &mut decidable.changes };
                     numbers.insert(request.number);
                 }
             }
         }
-        Ok(found)
+
+        Ok(decidable)
     }
 
     /// Returns the request that an audit record has created, if it still waits.

@@ -98,6 +98,7 @@ fn links_of(
             Some(_) | None => LinkedDevice::Hidden,
         })
     };
+
     let sources = query::restriction_sources(view, device)?;
     let mut restricted_by = Vec::new();
     for source in sources.devices {
@@ -114,10 +115,14 @@ fn links_of(
             hold: source.device.hold.is_some(),
         });
     }
+
     let mut moved = Vec::new();
     for volume in &device.volumes {
-        moved.extend(volume.moved_to.map(linked).transpose()?.map(|to| (volume.id, to)));
+        if let Some(other) = volume.moved_to {
+            moved.push((volume.id, linked(other)?));
+        }
     }
+
     Ok(DeviceLinks {
         merged_into: device.merged_into.map(linked).transpose()?,
         restricted_by,

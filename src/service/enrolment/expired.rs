@@ -68,6 +68,7 @@ impl EnrolmentService {
             }
             Err(_) => {}
         }
+
         renewed.map(|(issued, _)| issued)
     }
 
@@ -79,6 +80,7 @@ impl EnrolmentService {
         if !self.context.consensus().initialized() {
             return Err(ServiceError::NotInitialised);
         }
+
         self.context.read(false).await?;
         let device = request.device;
         let known = self.authenticate(request)?.ok_or_else(|| {
@@ -86,20 +88,25 @@ impl EnrolmentService {
             self.context.count_unauthenticated(address, OPERATION, refusal.reason());
             refusal
         })?;
+
         let count = |reason| {
             self.context.count_denied((&Actor::Agent(device), address), OPERATION, reason);
         };
-        // A device that cannot renew asks again in every round, and must not add a record each time.
+
+        // A device that cannot renew asks again in every round, and must not add a record each
+        // time.
         if let Some(refusal) = self.predict_refusal(&known)? {
             count(refusal.reason());
             return Err(refusal.into());
         }
         self.refuse_shared(device)?;
+
         let certificate = self.sign_renewal(device, &request.csr).await.inspect_err(|error| {
             if let ServiceError::Csr(error) = error {
                 count(error.reason());
             }
         })?;
+
         let body = CommandBody::Renew(Renew {
             device,
             certificate,
@@ -118,15 +125,18 @@ impl EnrolmentService {
         &self,
         request: &ExpiredRenewal,
     ) -> Result<Option<Authenticated>, ServiceError> {
-        let (store, device) = (self.context.consensus().state_store(), request.device);
+        let store = self.context.consensus().state_store();
+        let device = request.device;
         let fingerprint = Fingerprint::of(&request.certificate);
         let verify = || verify_renewal(&request.certificate, &request.csr, &request.signature);
         let presented = |number| PresentedCertificate { fingerprint, agent_ca: Some(number) };
+
         if query::adopted_certificate(store, device)? == Some(fingerprint) {
             // The administrator has named only a fingerprint, so the subject and the issuer are
             // still unverified.
             let uri = Actor::Agent(device).spiffe_uri(self.context.cluster());
             let Some(leaf) = verify().filter(|leaf| leaf.uri == uri) else { return Ok(None) };
+
             let issuer = query::agent_cas(store)?.into_iter().find(|ca| {
                 Authority::from_der("agent", vec![ca.certificate.to_vec().into()])
                     .and_then(|ca| {
@@ -134,6 +144,7 @@ impl EnrolmentService {
                     })
                     .is_ok()
             });
+
             let expired = ExpiredCertificate {
                 device,
                 is_newest: true,
@@ -147,6 +158,7 @@ impl EnrolmentService {
                 is_retry: false,
             }));
         }
+
         let known = query::enrolment(store, device)?.filter(|known| known.lists(&fingerprint));
         Ok(known.and_then(|known| {
             Some(Authenticated {

@@ -98,6 +98,7 @@ impl EscrowService {
     ) -> Result<ImportReport, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         self.context.check_unlimited(permit)?;
+
         let roles = self.context.roles(permit.caller())?;
         let shows_stored = Right::ManageDevices.roles().iter().any(|role| roles.contains(role));
         if mode == ImportMode::Correct && !shows_stored {
@@ -105,6 +106,7 @@ impl EscrowService {
             let body = CommandBody::AmendImports { keys: Vec::new(), correct: true };
             self.context.propose(permit, new_request_id(), body).await?;
         }
+
         if mode == ImportMode::NewOnly {
             let outcomes = self.import_new(permit, keys).await?;
             return Ok(ImportReport { outcomes, differences: Vec::new(), shows_stored });
@@ -116,7 +118,9 @@ impl EscrowService {
             true => self.compare_with_stored(permit, keys.clone()).await?,
             false => keys.iter().map(|_| (ImportOutcome::Stored, None)).collect(),
         };
-        let (mut positions, mut new) = (Vec::new(), Vec::new());
+
+        let mut positions = Vec::new();
+        let mut new = Vec::new();
         for ((index, mut key), (outcome, copy)) in keys.into_iter().zip(&compared) {
             if *outcome == ImportOutcome::Stored && mode != ImportMode::DryRun {
                 key.disclosed |= copy.as_ref().is_some_and(|copy| copy.values.disclosed);
@@ -126,6 +130,7 @@ impl EscrowService {
             }
         }
         self.store(permit, &new).await?;
+
         // Another client may have imported one of these keys concurrently.
         let lost = self.context.scan(move |view| {
             let mut lost = Vec::new();
@@ -143,12 +148,18 @@ impl EscrowService {
                 *slot = comparison;
             }
         }
+
         let (outcomes, amendments): (Vec<_>, Vec<_>) = compared.into_iter().unzip();
         let mut amendments: Vec<_> = amendments.into_iter().flatten().collect();
         self.amend(permit, &mut amendments, mode).await?;
+
         let mut differences = Vec::new();
         for Amendment { index, resolved, .. } in amendments {
-            differences.extend(resolved.into_iter().map(|(what, how)| (index, what, how)));
+            differences.extend(
+                resolved
+                    .into_iter()
+                    .map(|(difference, resolution)| (index, difference, resolution)),
+            );
         }
         Ok(ImportReport { outcomes, differences, shows_stored })
     }
@@ -159,11 +170,11 @@ impl EscrowService {
         permit: &Permit,
         keys: Vec<ImportedKey>,
     ) -> Result<Vec<ImportOutcome>, ServiceError> {
-        let all = keys.clone();
+        let submitted = keys.clone();
         let new = self.context.scan(move |view| {
             let mut new = Vec::new();
-            for key in all {
-                if candidates(view, (key.device, key.protector))?.is_empty() {
+            for key in submitted {
+                if candidates(view, key.device, key.protector)?.is_empty() {
                     new.push(key);
                 }
             }
@@ -203,20 +214,18 @@ impl EscrowService {
         while !keys.is_empty() {
             let begun = Instant::now();
             let is_contended = throttle.is_contended(begun);
-            let (now, later) = keys.split_at(if is_contended {
-                keys.len().min(MAX_THROTTLED_BATCH_KEYS)
-            } else {
-                keys.len()
-            });
-            let body = CommandBody::ImportKeys(now.to_vec());
-            let at = self.context.propose(permit, new_request_id(), body).await?.position;
-            self.context.wait_applied(at).await?;
-            throttle.record_entry(at.index, Instant::now());
+            let batch_size =
+                if is_contended { keys.len().min(MAX_THROTTLED_BATCH_KEYS) } else { keys.len() };
+            let (batch, later) = keys.split_at(batch_size);
+
+            let body = CommandBody::ImportKeys(batch.to_vec());
+            let position = self.context.propose(permit, new_request_id(), body).await?.position;
+            self.context.wait_applied(position).await?;
+            throttle.record_entry(position.index, Instant::now());
+
             if is_contended {
-                tokio::time::sleep(
-                    (begun.elapsed() * THROTTLE_PAUSE_FACTOR).min(CONTENTION_WINDOW / 4),
-                )
-                .await;
+                let pause = (begun.elapsed() * THROTTLE_PAUSE_FACTOR).min(CONTENTION_WINDOW / 4);
+                tokio::time::sleep(pause).await;
             }
             keys = later;
         }
@@ -233,14 +242,15 @@ impl EscrowService {
     ) -> Result<bool, ServiceError> {
         let ids: Vec<_> = keys.iter().map(|key| (key.device, key.protector)).collect();
         let compares = self.context.scan(move |view| {
-            for id in ids {
-                if !candidates(view, id)?.is_empty() {
+            for (device, protector) in ids {
+                if !candidates(view, device, protector)?.is_empty() {
                     return Ok(true);
                 }
             }
             Ok(false)
         });
         let compares = compares.await?;
+
         if compares {
             let body = CommandBody::ImportKeys(Vec::new());
             self.context.propose(permit, new_request_id(), body).await?;
@@ -257,10 +267,13 @@ impl EscrowService {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        let (decryptor, to) = (self.sealing.decryptor()?, self.escrow_key(permit)?.key);
+
+        let decryptor = self.sealing.decryptor()?;
+        let to = self.escrow_key(permit)?.key;
         let compared = self.context.scan(move |view| {
-            let all = keys.iter().map(|(at, key)| compare(view, decryptor.as_ref(), &to, *at, key));
-            Ok(all.collect::<Result<Vec<_>, ServiceError>>())
+            let comparisons =
+                keys.iter().map(|(index, key)| compare(view, decryptor.as_ref(), &to, *index, key));
+            Ok(comparisons.collect::<Result<Vec<_>, ServiceError>>())
         });
         compared.await?
     }
@@ -284,16 +297,20 @@ fn is_stored_as_sent(view: &StateStore, key: &ImportedKey) -> Result<bool, Store
 /// device's other keys if an import has derived one of the two ids.
 fn candidates(
     view: &StateStore,
-    (device, protector): (DeviceId, ProtectorId),
+    device: DeviceId,
+    protector: ProtectorId,
 ) -> Result<Vec<SealedKey>, StoreError> {
     let mut candidates = keys_by_id(view, protector)?;
     if is_derived(protector) || candidates.is_empty() {
-        for at in query::keys_of_device(view, device, MAX_COMPARED_KEYS)? {
-            if at.protector != protector && (is_derived(protector) || is_derived(at.protector)) {
-                candidates.extend(query::sealed_key(view, at)?);
+        for key_ref in query::keys_of_device(view, device, MAX_COMPARED_KEYS)? {
+            if key_ref.protector != protector
+                && (is_derived(protector) || is_derived(key_ref.protector))
+            {
+                candidates.extend(query::sealed_key(view, key_ref)?);
             }
         }
     }
+
     Ok(candidates)
 }
 
@@ -302,6 +319,7 @@ fn candidates(
 fn keys_by_id(view: &StateStore, protector: ProtectorId) -> Result<Vec<SealedKey>, StoreError> {
     let newest = query::sealed_key(view, KeyRef { protector, version: KeyVersion::NONE })?;
     let Some(newest) = newest else { return Ok(Vec::new()) };
+
     let imported = match newest.at.version {
         KeyVersion::IMPORTED => None,
         _ => query::sealed_key(view, imported_key_ref(protector))?,
@@ -309,8 +327,8 @@ fn keys_by_id(view: &StateStore, protector: ProtectorId) -> Result<Vec<SealedKey
     Ok([newest].into_iter().chain(imported).collect())
 }
 
-/// Decrypts an imported key and compares it with the stored keys that it may duplicate. A stored key
-/// that fails to decrypt counts as different.
+/// Decrypts an imported key and compares it with the stored keys that it may duplicate. A stored
+/// key that fails to decrypt counts as different.
 fn compare(
     view: &StateStore,
     decryptor: &dyn KeyDecryptor,
@@ -318,7 +336,7 @@ fn compare(
     index: usize,
     new: &ImportedKey,
 ) -> Result<Comparison, ServiceError> {
-    let mut same = candidates(view, (new.device, new.protector))?;
+    let mut same = candidates(view, new.device, new.protector)?;
     if same.is_empty() {
         return Ok((ImportOutcome::Stored, None));
     }
@@ -326,6 +344,7 @@ fn compare(
     if same.iter().any(|stored| stored.sealed == new.key) {
         return Ok((ImportOutcome::Duplicate, None));
     }
+
     let binding = Binding {
         cluster: to.cluster,
         device: new.device,
@@ -335,22 +354,27 @@ fn compare(
         version: KeyVersion::IMPORTED,
     };
     let sent = decryptor.open(&binding, Part::Key, &new.key).map_err(decryption_error)?;
+
     let is_taken = same.iter().any(|stored| stored.at == imported_key_ref(new.protector));
     same.retain(|stored| {
         let opened = decryptor.open(&binding_of(stored, to.cluster), Part::Key, &stored.sealed);
         opened.is_ok_and(|opened| opened.is_same(&sent))
     });
+
     // The id is bound into the ciphertext, so a key that gains its id is stored a second time.
-    let gains_id = !is_derived(new.protector) && same.iter().all(|it| is_derived(it.at.protector));
+    let gains_id =
+        !is_derived(new.protector) && same.iter().all(|stored| is_derived(stored.at.protector));
     let outcome = match same.is_empty() {
         true if is_taken => ImportOutcome::Different,
         false if !gains_id => ImportOutcome::Duplicate,
         true | false => ImportOutcome::Stored,
     };
+
     let imported = same.iter().filter(|stored| stored.at.version == KeyVersion::IMPORTED);
     let Some(stored) = imported.min_by_key(|stored| is_derived(stored.at.protector)) else {
         return Ok((outcome, None));
     };
+
     let mut amendment = Amendment::new(index, new.amendment(stored.at.protector, stored.device));
     if gains_id {
         let copy = query::key(view, stored.at.protector, stored.at.version)?;
@@ -359,12 +383,13 @@ fn compare(
     } else if let Some(package) = &new.package {
         let sent = decryptor.open(&binding, Part::Package, package).map_err(decryption_error)?;
         let binding = binding_of(stored, to.cluster);
-        match stored.package.as_ref().map(|own| decryptor.open(&binding, Part::Package, own)) {
+        match stored.package.as_ref().map(|sealed| decryptor.open(&binding, Part::Package, sealed))
+        {
             None => {
                 let sealed = seal_package(to, &binding, &sent);
                 amendment.values.package = Some(sealed.map_err(decryption_error)?);
             }
-            Some(Ok(own)) if own.is_same(&sent) => {}
+            Some(Ok(opened)) if opened.is_same(&sent) => {}
             Some(_) => {
                 let difference = ImportDifference {
                     field: ImportField::Package,
@@ -376,6 +401,7 @@ fn compare(
             }
         }
     }
+
     Ok((outcome, Some(amendment)))
 }
 
@@ -385,10 +411,13 @@ mod tests {
 
     #[test]
     fn import_is_throttled_briefly_after_another_clients_entry() {
-        let (mut throttle, now) = (ImportThrottle::default(), Instant::now());
+        let mut throttle = ImportThrottle::default();
+        let now = Instant::now();
+
         throttle.record_entry(7, now);
         throttle.record_entry(8, now);
         assert!(!throttle.is_contended(now));
+
         throttle.record_entry(10, now);
         throttle.record_entry(11, now + CONTENTION_WINDOW / 2);
         assert!(throttle.is_contended(now + CONTENTION_WINDOW / 2));

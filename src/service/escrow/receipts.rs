@@ -28,6 +28,7 @@ impl ReceiptBatchSigner {
         let (answer, signed) = oneshot::channel();
         self.waiting.lock().push((fields, answer));
         tokio::task::yield_now().await;
+
         // The first task to resume signs the whole batch, so that no call depends on one that may
         // be cancelled.
         self.sign_waiting();
@@ -38,6 +39,7 @@ impl ReceiptBatchSigner {
         let waiting = std::mem::take(&mut *self.waiting.lock());
         let (fields, answers): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
         let signer = Arc::clone(&self.signer.borrow());
+
         // On failure the senders are dropped, and each waiting call reports the error.
         let Ok(signatures) = signer.sign_receipts(&fields) else { return };
         for (signature, answer) in signatures.into_iter().zip(answers) {
@@ -63,13 +65,17 @@ mod tests {
         let signer = Arc::new(node_signer(&ca.issue(&CertificateSpec::node(1)), 1).unwrap());
         let receipts = ReceiptBatchSigner::new(watch::channel(signer).1);
         let fields = |index| ReceiptFields { index, ..receipt_fields() };
+
         assert!(receipts.sign(fields(0)).now_or_never().is_none());
-        let (one, two) = tokio::join!(receipts.sign(fields(1)), receipts.sign(fields(2)));
-        let signed = [one, two, receipts.sign(fields(3)).await].map(Option::unwrap);
+        let (first, second) = tokio::join!(receipts.sign(fields(1)), receipts.sign(fields(2)));
+        let signed = [first, second, receipts.sign(fields(3)).await].map(Option::unwrap);
+
         assert_eq!(signed.each_ref().map(|(signature, _)| signature.len()), [128, 128, 64]);
         let verifier = StatementVerifier::new(CLUSTER, ca.authority());
-        for (index, (signature, by)) in (1..).zip(signed) {
-            verifier.receipt(&fields(index), by.node(), by.chain(), &signature, now()).unwrap();
+        for (index, (signature, signer)) in (1..).zip(signed) {
+            verifier
+                .receipt(&fields(index), signer.node(), signer.chain(), &signature, now())
+                .unwrap();
         }
     }
 }

@@ -30,14 +30,16 @@ impl RootKeyService {
         if present == chain {
             return Ok(false);
         }
+
         let damaged = |error| ServiceError::Integrity(format!("the escrow signer: {error}"));
         let old = present.first().ok_or_else(|| damaged(CertificateError::Missing))?;
         let key = Leaf::read(old).map_err(damaged)?.public_key;
         let new = self.verify_signer_chain(&chain, self.context.cluster(), self.context.now())?;
         if new.public_key != key {
-            let what = "the certificate is for another key than the escrow signer has";
-            return Err(FieldError::new(SIGNER_CHAIN_FIELD, what).into());
+            let problem = "the certificate is for another key than the escrow signer has";
+            return Err(FieldError::new(SIGNER_CHAIN_FIELD, problem).into());
         }
+
         let body = CommandBody::RenewSigner(RenewSigner { replaces: Fingerprint::of(old), chain });
         Ok(self.change(permit, new_request_id(), body).await?.changed)
     }
@@ -54,12 +56,14 @@ impl RootKeyService {
         let leaf = node_ca.verify_exact(chain, Purpose::EscrowSigner, now).map_err(|error| {
             let hint = match error {
                 CertificateError::ForeignCa(_) => {
-                    ": this server does not trust that CA; add its certificate to the file tls.node_ca of all servers first"
+                    ": this server does not trust that CA; add its certificate to the file \
+                     tls.node_ca of all servers first"
                 }
                 _ => "",
             };
             FieldError::new(SIGNER_CHAIN_FIELD, format!("{error}{hint}"))
         })?;
+
         let expected = escrow_signer_uri(cluster);
         if leaf.uri == expected {
             Ok(leaf)

@@ -68,7 +68,8 @@ impl PeerUnsealing {
         match &given {
             Ok(given) => {
                 self.context.counters().root_key_given();
-                let (to, index) = (sender.id.get(), given.position.index);
+                let to = sender.id.get();
+                let index = given.position.index;
                 tracing::warn!(
                     to,
                     index,
@@ -77,16 +78,17 @@ impl PeerUnsealing {
                 );
             }
             Err(error) => {
-                let why = std::error::Error::source(error)
+                let reason = std::error::Error::source(error)
                     .map_or_else(|| error.to_string(), ToString::to_string);
                 tracing::warn!(
                     to = sender.id.get(),
-                    why,
+                    why = reason,
                     event = "unseal.root_key_refused",
                     "refused to give the root key"
                 );
             }
         }
+
         given
     }
 
@@ -102,15 +104,18 @@ impl PeerUnsealing {
                 "this server does not send the root key to peers (peer_unseal)".to_owned();
             return Err(self.refuse(caller, Denied::new("PEER_UNSEAL_OFF", message)));
         }
+
         // Use linearizable state to check for denials, removals and a sealed cluster.
         self.context.read(false).await?;
         self.context.refuse_denied(caller, GET_ROOT_KEY_OPERATION)?;
         PeerHandle::new(self.context.consensus()).check(sender, Call::MembersOnly)?.map_err(
             |refusal| {
-                let (reason, message) = (refusal.reason(), refusal.to_string());
+                let reason = refusal.reason();
+                let message = refusal.to_string();
                 self.refuse(caller, Denied::new(reason, message))
             },
         )?;
+
         let meta = self.context.state_meta()?;
         if meta.sealed {
             self.context.count_denied(
@@ -120,24 +125,30 @@ impl PeerUnsealing {
             );
             return Err(Rejection::Sealed.into());
         }
+
         // Do not audit a transfer if this node does not have the root key.
         self.sealing.root_key_of(&self.keyring()?).await?;
-        let (node, seals) = (self.context.node(), meta.seals);
+
+        let node = self.context.node();
+        let seals = meta.seals;
         let by = UnsealedBy::Peer { node: sender.id, giver: node };
         let body = CommandBody::Unseal(Unseal { seals, by });
-        let asker = Proposer::for_caller(caller, "Node");
+        let proposer = Proposer::for_caller(caller, "Node");
         let request = new_request_id();
-        let answer = self.context.propose_as(asker, request, body).await?;
+        let answer = self.context.propose_as(proposer, request, body).await?;
         self.context.wait_applied(answer.position).await?;
+
         // The leader may be the requesting node itself, so its response is not trusted.
         self.context.check_recorded_since(meta.audit.sequence, |record| {
             record.action == AuditAction::Unseal
                 && record.outcome == AuditOutcome::Ok
                 && record.request_id == Some(request)
         })?;
+
         // If the cluster has been sealed in the meantime, this discards the root key.
         refresh_sealing(&self.context, &self.sealing).await?;
         let root = self.sealing.root_key_of(&self.keyring()?).await?;
+
         let handover =
             RootKeyTransfer { cluster: self.context.cluster(), from: node, to: sender.id, seals };
         let sealed = handover
@@ -165,20 +176,26 @@ impl PeerUnsealing {
         if self.context.state_meta()?.sealed || !query::keyring(view)?.as_ref().is_some_and(lacks) {
             return Ok(PeerUnsealOutcome::NotNeeded);
         }
+
         let members = self.context.consensus().statuses(true).await.members;
         let mut outcome = PeerUnsealOutcome::NoUnsealedPeer;
         for status in members {
-            let (giver, unsealed) = (status.member.id, status.report.is_ok_and(|own| own.unsealed));
+            let giver = status.member.id;
+            let unsealed = status.report.is_ok_and(|report| report.unsealed);
             if giver == self.context.node() || !unsealed {
                 continue;
             }
+
             match self.request_from_peer(giver).await {
                 Ok(()) => return Ok(PeerUnsealOutcome::Received(giver)),
                 Err(ServiceError::Store(fault)) => return Err(fault.into()),
-                Err(ServiceError::Sealed(why)) => outcome = PeerUnsealOutcome::Refused(giver, why),
+                Err(ServiceError::Sealed(reason)) => {
+                    outcome = PeerUnsealOutcome::Refused(giver, reason)
+                }
                 Err(error) => outcome = PeerUnsealOutcome::Refused(giver, error.to_string()),
             }
         }
+
         Ok(outcome)
     }
 
@@ -199,20 +216,24 @@ impl PeerUnsealing {
         // Once the transfer's log entry is applied, this node has the keyring and seal state of
         // that moment.
         self.context.wait_applied(position).await?;
-        let (cluster, to) = (self.context.cluster(), self.context.node());
+
+        let cluster = self.context.cluster();
+        let to = self.context.node();
         let unusable =
             |error: holdfast_core::crypto::CryptoError| ServiceError::Sealed(error.to_string());
         let handover = RootKeyTransfer { cluster, from: giver, to, seals };
         let root = handover.open(key, &sealed).map_err(unusable)?;
+
         let parts = keyring_parts(&self.keyring()?);
         let unlocked = UnlockedKeyring::unlock(&root, cluster, &parts, &mut system_rng());
         let unlocked = unlocked.map_err(unusable)?;
         self.sealing.install(unlocked, parts, Some(Arc::new(root)), seals);
+
         // If the cluster has been sealed since, this discards the root key again.
         refresh_sealing(&self.context, &self.sealing).await?;
         match self.sealing.sealed_because() {
             None => Ok(()),
-            Some(why) => Err(ServiceError::Sealed(why)),
+            Some(reason) => Err(ServiceError::Sealed(reason)),
         }
     }
 }

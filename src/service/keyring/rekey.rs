@@ -37,6 +37,7 @@ impl RootKeyService {
     pub async fn rekey(&self, permit: &Permit, new: NewRootKey) -> Result<bool, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         self.context.refuse_sealed()?;
+
         let keyring = self.keyring()?;
         let cluster = self.context.cluster();
         if self.is_current_root_key(&new, &keyring) {
@@ -47,16 +48,19 @@ impl RootKeyService {
             }
             return Ok(false);
         }
+
         let old = self.sealing.root_key().await?;
         if new.current.check(cluster, &keyring.root_check).is_err() {
             let share_error = ShareError::new(
                 ShareErrorKind::OtherRootKey,
-                "the root key given is not the current one: give the shares of the current one, or its file",
+                "the root key given is not the current one: give the shares of the current one, \
+                 or its file",
             );
             let action = permit.operation().name();
             self.context.count_denied(permit.caller().origin(), action, share_error.kind.as_str());
             return Err(share_error.into());
         }
+
         let body = CommandBody::Rekey(self.rewrap(&keyring, &old, &new)?);
         let changed = match self.change(permit, new_request_id(), body).await {
             Ok(_) => true,
@@ -66,12 +70,14 @@ impl RootKeyService {
             }
             Err(error) => return Err(error),
         };
+
         let keyring = self.keyring().map_err(ServiceError::after_commit)?;
         // The concurrent change may be this same request, sent through a server whose response was
         // lost.
         if !changed && !self.is_current_root_key(&new, &keyring) {
             return Err(Rejection::KeyringChanged.into());
         }
+
         self.install_root_key(&keyring, &new).map_err(ServiceError::after_commit)?;
         Ok(changed)
     }
@@ -84,17 +90,20 @@ impl RootKeyService {
         old: &RootKey,
         new: &NewRootKey,
     ) -> Result<Rekey, ServiceError> {
-        let (cluster, parts) = (self.context.cluster(), keyring_parts(keyring));
+        let cluster = self.context.cluster();
+        let parts = keyring_parts(keyring);
         let failed =
             |error: holdfast_core::crypto::CryptoError| ServiceError::Sealed(error.to_string());
         let rewrapped = parts.rewrap(old, &new.root, cluster, &mut system_rng()).map_err(failed)?;
+
         let tried = UnlockedKeyring::unlock(&new.root, cluster, &rewrapped, &mut system_rng());
         drop(tried.map_err(failed)?);
+
         Ok(Rekey {
             replaces: keyring.root_check,
             root_check: rewrapped.root_check,
             signer: Wrapped(rewrapped.signer.private_key),
-            epochs: rewrapped.epochs.into_iter().map(|e| Wrapped(e.private_key)).collect(),
+            epochs: rewrapped.epochs.into_iter().map(|epoch| Wrapped(epoch.private_key)).collect(),
             agent_cas: rewrapped.agent_cas.into_iter().map(|ca| Wrapped(ca.private_key)).collect(),
             shares: new.shares,
         })
@@ -113,10 +122,12 @@ impl RootKeyService {
 
     /// Installs the new root key, because this may be the only node that has it so far.
     fn install_root_key(&self, keyring: &Keyring, new: &NewRootKey) -> Result<(), ServiceError> {
-        let (cluster, parts) = (self.context.cluster(), keyring_parts(keyring));
+        let cluster = self.context.cluster();
+        let parts = keyring_parts(keyring);
         let unlocked = UnlockedKeyring::unlock(&new.root, cluster, &parts, &mut system_rng());
         let unlocked = unlocked
             .map_err(|error| ServiceError::Integrity(format!("the new keyring: {error}")))?;
+
         let seals = self.context.state_meta()?.seals;
         self.sealing.install(unlocked, parts, Some(Arc::clone(&new.root)), seals);
         Ok(())

@@ -83,6 +83,7 @@ impl RootKeyService {
         let keyring = query::keyring(view)?;
         let shares = keyring.as_ref().and_then(|keyring| keyring.shares);
         let newest = keyring.as_ref().and_then(|keyring| keyring.epochs.last());
+
         Ok(SealStatus {
             node: self.context.node(),
             sealed_because: self.sealing.sealed_because(),
@@ -119,27 +120,32 @@ impl RootKeyService {
             ServiceError::from(share_error)
         };
         let _one_at_a_time = self.share_lock.lock().await;
+
         // Use the newest share set and seal count that a quorum knows.
         self.context.read_permitted(permit, false).await?;
         let seals = self.context.state_meta()?.seals;
         let keyring = query::keyring(self.context.consensus().state_store())?;
         let keyring = keyring.ok_or(ServiceError::NotInitialised)?;
         let Some(set) = keyring.shares else { return Err(refuse(not_split())) };
+
         let expected = ExpectedShares { cluster: self.context.cluster(), set, seals };
         // Check the share even if this node needs none, so that the holder of an invalid share
         // finds out before the share is needed.
         expected.check(&share).map_err(refuse)?;
+
         refresh_sealing(&self.context, &self.sealing).await?;
         // A node that has only unlocked an older keyring, from before a rekey, still needs the
         // shares.
         if self.sealing.has_unlocked(&keyring) {
             return Ok(self.unseal_progress(set, true, set.threshold()));
         }
+
         match self.sealing.add_share(share, request_id, expected).map_err(refuse)? {
             ShareStep::More(given) => Ok(self.unseal_progress(set, false, given)),
             ShareStep::Enough(root, numbers) => {
                 let unlocked = self.unlock(&root, &keyring, refuse)?;
                 tracing::info!(shares = ?numbers, "enough shares of the root key were given");
+
                 self.audit_unseal(permit, request_id, seals, numbers).await?;
                 self.sealing.install(unlocked, keyring_parts(&keyring), Some(root), seals);
                 refresh_sealing(&self.context, &self.sealing).await?;
@@ -158,15 +164,16 @@ impl RootKeyService {
         keyring: &Keyring,
         refuse: impl Fn(ShareError) -> ServiceError,
     ) -> Result<UnlockedKeyring, ServiceError> {
-        let (cluster, parts) = (self.context.cluster(), keyring_parts(keyring));
+        let cluster = self.context.cluster();
+        let parts = keyring_parts(keyring);
         UnlockedKeyring::unlock(root, cluster, &parts, &mut system_rng()).map_err(|error| {
             if matches!(error, CryptoError::WrongRootKey) {
                 // The checksums are valid and the shares are consistent, so this is not a typing
                 // error.
                 self.sealing.wipe_shares();
-                let what = "the shares together don't give this cluster's root key: at least one of them is forged. \
-                            All were dropped: start again with other shares";
-                return refuse(ShareError::new(ShareErrorKind::Forged, what));
+                let message = "the shares together don't give this cluster's root key: at least \
+                    one of them is forged. All were dropped: start again with other shares";
+                return refuse(ShareError::new(ShareErrorKind::Forged, message));
             }
             ServiceError::Integrity(format!("the keyring can't be unlocked: {error}"))
         })
@@ -213,9 +220,10 @@ impl RootKeyService {
         if keyring.is_some_and(|keyring| keyring.shares.is_some()) {
             // The operator who sealed the cluster expects that only the share holders can unseal
             // it.
-            let what = "the root key is split: servers can only be unsealed with its key shares";
-            return Err(ShareError::new(ShareErrorKind::SharesNeeded, what).into());
+            let message = "the root key is split: servers can only be unsealed with its key shares";
+            return Err(ShareError::new(ShareErrorKind::SharesNeeded, message).into());
         }
+
         let SealMark { seals, .. } = SealMark::from(&self.context.state_meta()?);
         let body = CommandBody::Unseal(Unseal { seals, by: UnsealedBy::Order });
         let done = self.change(permit, request_id, body).await?;
@@ -247,6 +255,7 @@ impl Context {
 fn not_split() -> ShareError {
     ShareError::new(
         ShareErrorKind::NotSplit,
-        "this cluster's root key is not split into shares: its servers read it from a file (auto_unseal_key_file) or a command (auto_unseal_command)",
+        "this cluster's root key is not split into shares: its servers read it from a file \
+         (auto_unseal_key_file) or a command (auto_unseal_command)",
     )
 }

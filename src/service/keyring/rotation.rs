@@ -81,19 +81,22 @@ impl RootKeyService {
         if Some(newest) == next && choice.suite.is_none_or(|chosen| chosen == suite) {
             return Ok(Rotated { epoch: newest, suite, changed: false });
         }
+
         if newest != current {
             return Err(Rejection::KeyringChanged.into());
         }
         if above.get().saturating_sub(newest.get()) > limits::MAX_SKIPPED_EPOCHS {
-            let most = newest.get().saturating_add(limits::MAX_SKIPPED_EPOCHS);
-            return Err(FieldError::new("above_epoch", format!("must be {most} or less")).into());
+            let highest = newest.get().saturating_add(limits::MAX_SKIPPED_EPOCHS);
+            return Err(FieldError::new("above_epoch", format!("must be {highest} or less")).into());
         }
         self.context.refuse_sealed()?;
+
         let rotate = self.create_epoch(&keyring, above, choice.suite).await?;
         let body =
             CommandBody::Rotate(Rotate { allow_downgrade: choice.allow_downgrade, ..rotate });
         self.change(permit, new_request_id(), body).await?;
         refresh_sealing(&self.context, &self.sealing).await?;
+
         let (epoch, suite) = newest_epoch(&self.keyring()?)?;
         Ok(Rotated { epoch, suite, changed: true })
     }
@@ -130,20 +133,23 @@ impl RootKeyService {
         self.context.refuse_sealed()?;
         refresh_sealing(&self.context, &self.sealing).await?;
         let decryptor = self.sealing.decryptor()?;
+
         let last = keyring.epochs.last().ok_or(ServiceError::NotInitialised)?;
         if self.sealing.newest_unlocked_epoch() != Some(last.epoch) {
-            let why = format!("epoch {} of the escrow key is not unlocked here", last.epoch);
-            return Err(ServiceError::Sealed(why));
+            let reason = format!("epoch {} of the escrow key is not unlocked here", last.epoch);
+            return Err(ServiceError::Sealed(reason));
         }
+
         let cluster = self.context.cluster();
         let to = EscrowPublicKey { cluster, epoch: last.epoch, key: last.public_key.clone() };
         let batch = self.context.scan(move |view| {
-            let found = query::sealed_keys(view, after, MAX_SCANNED_KEYS)?;
-            let at_end = found.len() < MAX_SCANNED_KEYS;
-            Ok(fill_batch(found, at_end, decryptor.as_ref(), &to))
+            let keys = query::sealed_keys(view, after, MAX_SCANNED_KEYS)?;
+            let at_end = keys.len() < MAX_SCANNED_KEYS;
+            Ok(fill_batch(keys, at_end, decryptor.as_ref(), &to))
         });
         let ResealBatch { mut step, keys, .. } = batch.await?;
         step.epoch = Some(last.epoch);
+
         if !keys.is_empty() {
             let sent = u32::try_from(keys.len()).unwrap_or(u32::MAX);
             let body = CommandBody::Reseal(Reseal { epoch: last.epoch, keys });
@@ -151,18 +157,20 @@ impl RootKeyService {
             let Accepted::Resealed { count } = answer.accepted else {
                 return Err(ServiceError::Unexpected("wrong result type for a reseal command"));
             };
+
             self.context.wait_applied(answer.position).await?;
             step.resealed = count;
             step.changed_meanwhile = sent.saturating_sub(count);
         }
+
         Ok(step)
     }
 }
 
-/// Creates an epoch above all that a restore or a rollback may have lost. Its number is the Unix time
-/// in seconds, because epochs are never created once per second. Agents reject an epoch older than
-/// one that they have seen, and a key encrypted to a lost epoch must not be mistaken for a key of
-/// the new one.
+/// Creates an epoch above all that a restore or a rollback may have lost. Its number is the Unix
+/// time in seconds, because epochs are never created once per second. Agents reject an epoch older
+/// than one that they have seen, and a key encrypted to a lost epoch must not be mistaken for a key
+/// of the new one.
 pub fn epoch_after_restore(
     keyring: &Keyring,
     root: &RootKey,
@@ -186,16 +194,20 @@ pub async fn rotate_after_rollback(
     if !context.state_meta()?.needs_epoch {
         return Ok(());
     }
+
     context.read(false).await?;
     let state = context.consensus().state_store();
     if query::seal(state)?.is_some_and(|seal| !matches!(seal.sealed_by, Actor::Node(_))) {
         return Err(ServiceError::Sealed("an administrator has sealed the cluster".to_owned()));
     }
+
     let keyring = query::keyring(state)?.ok_or(ServiceError::NotInitialised)?;
     let rotate = epoch_after_restore(&keyring, &*sealing.root_key().await?, context.now());
     let rotate = rotate.map_err(epoch_error)?;
-    let (own, body) = (context.node_proposer(), CommandBody::Rotate(rotate));
-    let answer = context.propose_as(own, new_request_id(), body).await?;
+
+    let proposer = context.node_proposer();
+    let body = CommandBody::Rotate(rotate);
+    let answer = context.propose_as(proposer, new_request_id(), body).await?;
     context.wait_applied(answer.position).await
 }
 
@@ -224,6 +236,7 @@ fn next_epoch(
     let created = parts.next_epoch(above, suite, root, cluster, &mut system_rng())?;
     parts.epochs.push(created.clone());
     drop(UnlockedKeyring::unlock(root, cluster, &parts, &mut system_rng())?);
+
     Ok(Rotate {
         root_check: keyring.root_check,
         epoch: epoch_record(created),
@@ -238,19 +251,20 @@ fn newest_epoch(keyring: &Keyring) -> Result<(Epoch, CipherSuite), ServiceError>
 
 /// Re-encrypts keys until the batch fills one log entry.
 fn fill_batch(
-    found: Vec<SealedKey>,
+    keys: Vec<SealedKey>,
     at_end: bool,
     decryptor: &dyn KeyDecryptor,
     to: &EscrowPublicKey,
 ) -> ResealBatch {
     let mut batch = ResealBatch::default();
-    let last = found.len();
-    for (n, key) in (1..).zip(found) {
+    let last = keys.len();
+    for (number, key) in (1..).zip(keys) {
         batch.step.scanned = batch.step.scanned.saturating_add(1);
-        batch.step.next = Some(key.at).filter(|_| n < last || !at_end);
+        batch.step.next = Some(key.at).filter(|_| number < last || !at_end);
         if !is_older(&key, to.epoch) {
             continue;
         }
+
         match reseal(&key, decryptor, to) {
             Ok(new) => {
                 let package = new.package.as_ref().map_or(0, Sealed::size);
@@ -259,14 +273,23 @@ fn fill_batch(
             }
             Err(error) => {
                 batch.step.failed = batch.step.failed.saturating_add(1);
-                let (key_id, version) = (key.at.protector.prefix(), key.at.version);
-                tracing::error!(%key_id, %version, %error, event = "reseal.decryption_failed", "failed to decrypt a stored key; leaving it unchanged");
+                let key_id = key.at.protector.prefix();
+                let version = key.at.version;
+                tracing::error!(
+                    %key_id,
+                    %version,
+                    %error,
+                    event = "reseal.decryption_failed",
+                    "failed to decrypt a stored key; leaving it unchanged"
+                );
             }
         }
+
         if batch.keys.len() >= limits::MAX_RESEALED_KEYS || batch.bytes >= MAX_ENTRY_BYTES {
             break;
         }
     }
+
     batch
 }
 
@@ -281,16 +304,14 @@ fn reseal(
 ) -> Result<ResealedKey, CryptoError> {
     let binding = binding_of(key, to.cluster);
     let reencrypt = |part, sealed: &Sealed| decryptor.reseal(to, &binding, part, sealed);
-    Ok(ResealedKey {
-        at: key.at,
-        replaces: sealed_digest(&key.sealed, key.package.as_ref()),
-        sealed: reencrypt(Part::Key, &key.sealed)?,
-        package: key
-            .package
-            .as_ref()
-            .map(|package| reencrypt(Part::Package, package))
-            .transpose()?,
-    })
+    let replaces = sealed_digest(&key.sealed, key.package.as_ref());
+
+    let sealed = reencrypt(Part::Key, &key.sealed)?;
+    let package = match &key.package {
+        Some(package) => Some(reencrypt(Part::Package, package)?),
+        None => None,
+    };
+    Ok(ResealedKey { at: key.at, replaces, sealed, package })
 }
 
 /// Returns the context that a stored key's ciphertext is bound to.

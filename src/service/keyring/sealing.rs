@@ -160,10 +160,10 @@ impl Sealing {
             SealState::Sealed(reason) => Some(reason.to_string()),
             SealState::Unsealed(Unsealed {
                 missing_epoch: Some(epoch),
-                unlock_problem: trouble,
+                unlock_problem: problem,
                 ..
             }) => {
-                let reason = trouble.as_deref().unwrap_or("it was not unlocked yet");
+                let reason = problem.as_deref().unwrap_or("it was not unlocked yet");
                 Some(format!("no key of epoch {epoch} or newer opens here: {reason}"))
             }
             SealState::Unsealed(_) => None,
@@ -222,8 +222,8 @@ impl Sealing {
     /// Returns why the configured file or command does not provide the current root key, whether or
     /// not this node is sealed.
     fn source_fault(&self) -> Option<String> {
-        if let SealState::Sealed(SealedReason::Other(why)) = &*self.state.read() {
-            return Some(why.clone());
+        if let SealState::Sealed(SealedReason::Other(reason)) = &*self.state.read() {
+            return Some(reason.clone());
         }
         self.unlock_problem()
     }
@@ -273,10 +273,12 @@ impl Sealing {
     ) -> Result<Arc<RootKey>, ServiceError> {
         self.decryptor()?;
         let root = self.root_key_for(&keyring_parts(keyring)).await?;
+
         // The cluster may have been sealed while the file was read.
         self.decryptor()?;
-        let right = root.check(self.cluster, &keyring.root_check);
-        right.map_err(|error| ServiceError::Sealed(error.to_string())).map(|()| root)
+        let checked = root.check(self.cluster, &keyring.root_check);
+        checked.map_err(|error| ServiceError::Sealed(error.to_string()))?;
+        Ok(root)
     }
 
     async fn read_root_key(&self) -> Result<RootKey, ServiceError> {
@@ -287,7 +289,9 @@ impl Sealing {
         let Some(path) = self.key_file.as_deref() else {
             return Err(ServiceError::Sealed("no auto_unseal_key_file is configured".to_owned()));
         };
-        let (file, data_dir) = (path.to_owned(), self.data_dir.clone());
+
+        let file = path.to_owned();
+        let data_dir = self.data_dir.clone();
         let load = move || RootKey::load(&file, &data_dir).map_err(std::io::Error::other);
         let root = self.key_file_reads.run(KEY_FILE_TIMEOUT, load).await;
         self.key_file_failed.store(root.is_err(), Ordering::Relaxed);
@@ -301,6 +305,7 @@ impl Sealing {
         if mark.sealed {
             return self.discard_keys();
         }
+
         // If the cluster was sealed and unsealed again, keys unlocked before that are no longer
         // valid.
         self.discard_keys_if_sealed_since(mark.seals);
@@ -352,6 +357,7 @@ impl Sealing {
         if mark.sealed || self.has_unlocked_parts(&parts) {
             return SealChange::None;
         }
+
         let unlocked = root.and_then(|root| {
             UnlockedKeyring::unlock(&root, self.cluster, &parts, &mut system_rng())
                 .map_err(|error| ServiceError::Sealed(describe(&error, self.key_file.as_deref())))
@@ -409,7 +415,10 @@ impl Sealing {
             SealState::Sealed(_) => None,
         };
         let kept = kept.filter(|kept| kept.check(self.cluster, &parts.root_check).is_ok());
-        let (decryptor, parts, root) = (Arc::new(keyring), Some(parts), root.or(kept));
+
+        let decryptor = Arc::new(keyring);
+        let parts = Some(parts);
+        let root = root.or(kept);
         *state = SealState::Unsealed(Unsealed {
             decryptor,
             parts,
@@ -420,6 +429,7 @@ impl Sealing {
             missing_epoch: None,
         });
         drop(state);
+
         *self.progress.lock() = None;
     }
 
@@ -435,6 +445,7 @@ impl Sealing {
         if !needs_file || keyring.shares.is_some() {
             return;
         }
+
         let thorough = thorough || self.key_file_failed.load(Ordering::Relaxed);
         let kept = match &*self.state.read() {
             SealState::Unsealed(Unsealed { root, key_file_problem: useless_file, .. })
@@ -444,6 +455,7 @@ impl Sealing {
             }
             SealState::Unsealed(_) | SealState::Sealed(_) => return,
         };
+
         let problem = self.read_root_key().await.and_then(|file_key| {
             file_key
                 .check(self.cluster, &keyring.root_check)
@@ -453,11 +465,13 @@ impl Sealing {
             ServiceError::Sealed(reason) => reason,
             other => other.to_string(),
         });
+
         let SealState::Unsealed(unsealed) = &mut *self.state.write() else { return };
         // The result does not apply to a keyring that was unlocked while the file was read.
         if unsealed.parts.as_ref().is_some_and(|parts| parts.root_check != keyring.root_check) {
             return;
         }
+
         if problem.is_none() {
             drop(unsealed.root.take_if(|root| kept.is_some_and(|kept| Arc::ptr_eq(root, &kept))));
         }
@@ -471,13 +485,16 @@ impl Sealing {
         if matches!(&*state, SealState::Sealed(SealedReason::Operator)) {
             return SealChange::None;
         }
+
         *state = SealState::Sealed(SealedReason::Operator);
         SealChange::Sealed(SealedReason::Operator.to_string())
     }
 
     fn discard_keys_if_sealed_since(&self, seals: u64) {
         let mut state = self.state.write();
-        if matches!(&*state, SealState::Unsealed(unsealed) if unsealed.parts.is_some() && unsealed.seals != seals)
+        if let SealState::Unsealed(unsealed) = &*state
+            && unsealed.parts.is_some()
+            && unsealed.seals != seals
         {
             *state = SealState::Sealed(SealedReason::Operator);
         }
@@ -487,7 +504,8 @@ impl Sealing {
         let reason = match (&keyring.shares, error) {
             (Some(set), error) => {
                 let reason = format!(
-                    "the root key is split: give this server {} of its {} shares with `holdfast root-key unseal`",
+                    "the root key is split: give this server {} of its {} shares with `holdfast \
+                     root-key unseal`",
                     set.threshold(),
                     set.shares()
                 );
@@ -503,6 +521,7 @@ impl Sealing {
             (_, ServiceError::Sealed(reason)) => reason,
             (_, other) => other.to_string(),
         };
+
         self.seal(SealedReason::Other(self.with_peer_unseal_hint(reason)), Some(keyring))
     }
 
@@ -511,7 +530,8 @@ impl Sealing {
             return reason;
         }
         format!(
-            "{reason}; it also asks the other servers for the root key (peer_unseal), as soon as one is unsealed"
+            "{reason}; it also asks the other servers for the root key (peer_unseal), as soon as \
+             one is unsealed"
         )
     }
 
@@ -520,15 +540,18 @@ impl Sealing {
     fn seal(&self, reason: SealedReason, keyring: Option<&Keyring>) -> SealChange {
         let mut state = self.state.write();
         let text = reason.to_string();
+
         if let SealState::Unsealed(unsealed) = &mut *state {
             // Another task may have unlocked this keyring since the caller's attempt. Nothing would
             // clear a problem that was recorded now.
             if keyring.is_some_and(|keyring| unsealed.parts == Some(keyring_parts(keyring))) {
                 return SealChange::None;
             }
+
             let newest = keyring.and_then(|keyring| keyring.epochs.last()).map(|last| last.epoch);
             unsealed.missing_epoch = newest.filter(|newest| !unsealed.decryptor.has_epoch(*newest));
         }
+
         match &mut *state {
             SealState::Sealed(known) if *known == reason => SealChange::None,
             SealState::Unsealed(unsealed) if unsealed.unlock_problem.as_ref() == Some(&text) => {

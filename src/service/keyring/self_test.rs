@@ -48,10 +48,9 @@ impl KeyCheck {
     fn test(&mut self, keys: &[SealedKey], decryptor: &dyn KeyDecryptor, cluster: ClusterId) {
         for key in keys {
             let binding = binding_of(key, cluster);
-            self.count(
-                key,
-                parts(key).all(|(part, it)| decryptor.open(&binding, part, it).is_ok()),
-            );
+            let decrypts =
+                parts(key).all(|(part, sealed)| decryptor.open(&binding, part, sealed).is_ok());
+            self.count(key, decrypts);
         }
     }
 
@@ -98,20 +97,26 @@ impl Context {
     pub async fn self_test(&self, sealing: &Sealing) -> Result<Option<SelfTest>, ServiceError> {
         let Ok(decryptor) = sealing.decryptor() else { return Ok(None) };
         let Some(newest) = sealing.newest_unlocked_epoch() else { return Ok(None) };
+
         let cluster = self.cluster();
         let from = ProtectorId::new(holdfast_core::runtime::random_uuid());
-        let before = self.undecryptable_keys.lock().clone();
+        let failed_before = self.undecryptable_keys.lock().clone();
+
         let test = self.scan(move |view| {
             let keyring = query::keyring(view)?;
-            let epoch =
-                keyring.iter().flat_map(|keyring| &keyring.epochs).find(|e| e.epoch == newest);
-            let public = epoch.map(|e| EscrowPublicKey {
+            let epoch = keyring
+                .iter()
+                .flat_map(|keyring| &keyring.epochs)
+                .find(|entry| entry.epoch == newest);
+            let public = epoch.map(|entry| EscrowPublicKey {
                 cluster,
-                epoch: e.epoch,
-                key: e.public_key.clone(),
+                epoch: entry.epoch,
+                key: entry.public_key.clone(),
             });
-            let mut sample = Sample::from_previous_failures(view, &before)?;
-            sample.draw(view, from, &before)?;
+
+            let mut sample = Sample::from_previous_failures(view, &failed_before)?;
+            sample.draw(view, from, &failed_before)?;
+
             let check = |keys: &[SealedKey]| {
                 let mut check = KeyCheck::default();
                 check.test(keys, decryptor.as_ref(), cluster);
@@ -121,9 +126,12 @@ impl Context {
             // data. The missing epoch is reported elsewhere.
             sample.newest.retain(|key| decryptor.has_epoch(key.sealed.epoch));
             sample.replaced.retain(|key| decryptor.has_epoch(key.sealed.epoch));
+
             let tested = u64::try_from(sample.newest.len()).unwrap_or(u64::MAX);
             let newest = check(&sample.newest);
-            let (failed, devices) = (newest.failed(), newest.faulty_devices(view)?);
+            let failed = newest.failed();
+            let devices = newest.faulty_devices(view)?;
+
             let test = SelfTest {
                 tested,
                 failed: id_prefixes(&failed),
@@ -134,6 +142,7 @@ impl Context {
             };
             Ok((test, failed))
         });
+
         let (test, failed) = test.await?;
         *self.undecryptable_keys.lock() = failed.into_iter().take(MAX_RETESTED_KEYS).collect();
         self.counters().self_tested(&test);
@@ -141,15 +150,16 @@ impl Context {
     }
 }
 
-/// Decrypts every key of an offline state, on all cores. `progress` receives the number of keys that
-/// have been read.
+/// Decrypts every key of an offline state, on all cores. `progress` receives the number of keys
+/// that have been read.
 pub(crate) fn decrypt_all(
     store: &impl Store,
     keyring: &UnlockedKeyring,
     cluster: ClusterId,
     mut progress: impl FnMut(u64) + Send,
 ) -> Result<KeyCheck, StoreError> {
-    let (mut after, mut read) = (None, 0);
+    let mut after = None;
+    let mut read = 0;
     let next_page = Mutex::new(|| -> Result<Vec<SealedKey>, StoreError> {
         progress(read);
         let page = query::sealed_keys(store, after, limits::MAX_PAGE_ITEMS)?;
@@ -157,12 +167,14 @@ pub(crate) fn decrypt_all(
         read += page.len() as u64;
         Ok(page)
     });
+
     let check = Mutex::new(KeyCheck::default());
     let work = || loop {
         let page = next_page.lock()()?;
         if page.is_empty() {
             return Ok::<_, StoreError>(());
         }
+
         for key in &page {
             let binding = binding_of(key, cluster);
             let opens =
@@ -170,15 +182,18 @@ pub(crate) fn decrypt_all(
             check.lock().count(key, opens);
         }
     };
+
     std::thread::scope(|scope| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         // The other threads do the work of one that cannot be started.
         let start = |_| std::thread::Builder::new().spawn_scoped(scope, work).ok();
         let others: Vec<_> = (1..cores).filter_map(start).collect();
+
         work()?;
         let mut results = others.into_iter().map(std::thread::ScopedJoinHandle::join);
         results.try_for_each(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
     })?;
+
     let mut check = check.into_inner();
     check.altered.sort_unstable();
     Ok(check)
@@ -195,16 +210,17 @@ impl Sample {
     /// Creates a sample of the previously failed keys that have not been superseded.
     fn from_previous_failures(
         view: &impl Store,
-        before: &BTreeSet<KeyRef>,
+        failed_before: &BTreeSet<KeyRef>,
     ) -> Result<Self, StoreError> {
         let mut sample = Self::default();
-        for at in before {
+        for at in failed_before {
             if let Some(key) = query::sealed_key(view, *at)?
                 && query::is_needed(view, key.at)?
             {
                 sample.newest.push(key);
             }
         }
+
         Ok(sample)
     }
 
@@ -213,39 +229,47 @@ impl Sample {
         &mut self,
         view: &impl Store,
         from: ProtectorId,
-        before: &BTreeSet<KeyRef>,
+        failed_before: &BTreeSet<KeyRef>,
     ) -> Result<(), StoreError> {
         let target_len = self.newest.len().saturating_add(SELF_TEST_SAMPLE_SIZE);
         let start = KeyRef { protector: from, version: KeyVersion::NONE };
-        let (mut after, mut wrapped, mut scanned) = (Some(start), false, 0);
+        let mut after = Some(start);
+        let mut wrapped = false;
+        let mut scanned = 0;
+
         while scanned < MAX_SCANNED_KEYS && self.newest.len() < target_len {
             let page = query::sealed_keys(view, after, SELF_TEST_SAMPLE_SIZE)?;
             scanned += SELF_TEST_SAMPLE_SIZE;
             after = page.last().map(|key| key.at);
             let is_last = page.len() < SELF_TEST_SAMPLE_SIZE;
+
             for key in page {
                 if wrapped && key.at.protector >= from {
                     return Ok(());
                 }
-                if before.contains(&key.at) {
+                if failed_before.contains(&key.at) {
                     continue;
                 }
-                let (keys, most) = if query::is_needed(view, key.at)? {
+
+                let (keys, limit) = if query::is_needed(view, key.at)? {
                     (&mut self.newest, target_len)
                 } else {
                     (&mut self.replaced, SELF_TEST_SAMPLE_SIZE)
                 };
-                if keys.len() < most {
+                if keys.len() < limit {
                     keys.push(key);
                 }
             }
+
             if is_last {
                 if wrapped {
                     return Ok(());
                 }
-                (after, wrapped) = (None, true);
+                after = None;
+                wrapped = true;
             }
         }
+
         Ok(())
     }
 }

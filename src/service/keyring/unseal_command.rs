@@ -87,7 +87,9 @@ impl UnsealCommand {
     async fn start(&self) -> io::Result<ProcessGroup> {
         let mut command = Command::new(&self.program);
         command.args(&self.args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let (program, runtime) = (self.program.clone(), Handle::current());
+
+        let program = self.program.clone();
+        let runtime = Handle::current();
         let spawn = move || {
             // A child that hangs in `exec` keeps the server's ports and locks, even after the
             // server has exited. This call hangs in its place. Any error is left to `exec`.
@@ -111,10 +113,12 @@ impl UnsealCommand {
 
     async fn run_to_end(&self) -> Result<RootKey, Fault> {
         let mut group = self.start().await?;
-        let (mut stdout, mut stderr) = (Output::new(), Output::new());
+        let mut stdout = Output::new();
+        let mut stderr = Output::new();
+
         {
-            let (out, err) =
-                (stdout.read(group.0.stdout.take()), stderr.read(group.0.stderr.take()));
+            let out = stdout.read(group.0.stdout.take());
+            let err = stderr.read(group.0.stderr.take());
             let mut reading = pin!(async { tokio::try_join!(out, err).map(drop) });
             let mut exit = pin!(self.wait_for_exit(group.leader()));
             tokio::select! {
@@ -125,9 +129,12 @@ impl UnsealCommand {
                 }
             }
         }
+
         group.kill();
         let status = group.0.wait().await?;
-        let (stdout, stderr) = (stdout.complete(), stderr.complete());
+        let stdout = stdout.complete();
+        let stderr = stderr.complete();
+
         if !status.success() {
             // A part of the output might end in the middle of a secret, which is then too short to
             // be redacted.
@@ -135,6 +142,7 @@ impl UnsealCommand {
             let stderr = stderr.map_or_else(too_long, quote);
             return Err(Fault::Failed { status, stderr });
         }
+
         let text = stdout.and_then(|stdout| str::from_utf8(stdout).ok());
         RootKey::parse(text.unwrap_or_default()).map_err(Fault::Output)
     }
@@ -194,12 +202,14 @@ fn quote(stderr: &[u8]) -> String {
     for run in stderr.chunk_by(|left, right| is_encoded(left) && is_encoded(right)) {
         redacted.extend(if run.len() < MIN_REDACTED_CHARS { run } else { b"[redacted]" });
     }
+
     let text = String::from_utf8_lossy(&redacted);
     let words = text.split(|c: char| c.is_whitespace() || c.is_control());
     let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
     if line.is_empty() {
         return "it printed no reason".to_owned();
     }
+
     line.chars().skip(line.chars().count().saturating_sub(MAX_QUOTED_CHARS)).collect()
 }
 
@@ -240,6 +250,7 @@ mod tests {
             assert!(error.contains(cause) && !error.contains("4242"), "{script}: {error}");
             assert!(error.len() < MAX_QUOTED_CHARS + 100, "{error}");
         }
+
         let missing = UnsealCommand::new(&["/nowhere".to_owned()]).unwrap().run().await;
         assert!(missing.unwrap_err().to_string().contains("(/nowhere) can't be run"));
     }
@@ -270,6 +281,7 @@ mod tests {
         let leave = format!("sleep 600 & echo $! > {}", file.display());
         shell(&format!("{leave}; echo {ROOT_KEY_PREFIX}{DIGITS}")).run().await.unwrap();
         wait_until_killed(&file).await;
+
         let error = shell(&format!("{leave}; echo no token >&2; false")).run().await.unwrap_err();
         assert!(error.to_string().ends_with("no token"), "{error}");
         wait_until_killed(&file).await;

@@ -47,13 +47,13 @@ impl Sealing {
     /// Returns the number of key shares of `set` that this node has received so far.
     pub fn shares_given(&self, set: ShareSet) -> u8 {
         let progress = self.progress.lock();
-        progress.as_ref().filter(|begun| begun.set == set).map_or(0, CollectedShares::given)
+        progress.as_ref().filter(|collected| collected.set == set).map_or(0, CollectedShares::given)
     }
 
     /// Wipes the collected key shares if they have expired or the cluster has been sealed since.
     pub(crate) fn wipe_expired_shares(&self, seals: u64) {
         let mut progress = self.progress.lock();
-        if progress.as_ref().is_some_and(|begun| begun.is_expired(seals)) {
+        if progress.as_ref().is_some_and(|collected| collected.is_expired(seals)) {
             *progress = None;
         }
     }
@@ -76,11 +76,11 @@ impl Sealing {
         expected: ExpectedShares,
     ) -> Result<ShareStep, ShareError> {
         let mut slot = self.progress.lock();
-        let current = |begun: &CollectedShares| {
-            begun.set == expected.set && !begun.is_expired(expected.seals)
+        let is_current = |collected: &CollectedShares| {
+            collected.set == expected.set && !collected.is_expired(expected.seals)
         };
         let progress = match &mut *slot {
-            Some(begun) if current(begun) => begun,
+            Some(collected) if is_current(collected) => collected,
             other => other.insert(CollectedShares {
                 set: expected.set,
                 seals: expected.seals,
@@ -88,6 +88,7 @@ impl Sealing {
                 last: Instant::now(),
             }),
         };
+
         let number = share.label().number;
         match progress.shares.get(&number) {
             Some((_, known)) if *known == request_id => {}
@@ -95,18 +96,19 @@ impl Sealing {
             // audited. Accept the duplicate, because its holder may be the only one still present.
             Some(_) if progress.given() >= expected.set.threshold() => {}
             Some(_) => {
-                let what = format!(
+                let message = format!(
                     "share {number} was given already; this server has {} of the {} that it takes",
                     progress.given(),
                     expected.set.threshold()
                 );
-                return Err(ShareError::new(ShareErrorKind::Repeated, what));
+                return Err(ShareError::new(ShareErrorKind::Repeated, message));
             }
             None => {
                 progress.shares.insert(number, (share, request_id));
             }
         }
         progress.last = Instant::now();
+
         if progress.given() < expected.set.threshold() {
             return Ok(ShareStep::More(progress.given()));
         }
@@ -141,21 +143,24 @@ impl ExpectedShares {
     pub(crate) fn check(&self, share: &Share) -> Result<(), ShareError> {
         let label = share.label();
         if label.cluster != self.cluster {
-            let what = format!(
+            let message = format!(
                 "share {} is from cluster {}, and this is cluster {}",
                 label.number, label.cluster, self.cluster
             );
-            return Err(ShareError::new(ShareErrorKind::OtherCluster, what));
+            return Err(ShareError::new(ShareErrorKind::OtherCluster, message));
         }
+
         if label.set != self.set {
-            let what = format!(
-                "share {} is from set {}, and the valid shares are from set {}: the root key was split again since",
+            let message = format!(
+                "share {} is from set {}, and the valid shares are from set {}: the root key was \
+                 split again since",
                 label.number,
                 label.set.id(),
                 self.set.id()
             );
-            return Err(ShareError::new(ShareErrorKind::OtherSet, what));
+            return Err(ShareError::new(ShareErrorKind::OtherSet, message));
         }
+
         Ok(())
     }
 }

@@ -1,9 +1,9 @@
 //! Rate limits on how much one device, or the holder of one enrolment token, may store permanently,
 //! and on the work that one device may cause.
 //!
-//! Keys and audit records are kept for years, so a single certificate could otherwise fill the disks
-//! of all servers. Each server counts independently and only since it started: the limit protects
-//! disk space, not secrets, and costs no Raft log entry.
+//! Keys and audit records are kept for years, so a single certificate could otherwise fill the
+//! disks of all servers. Each server counts independently and only since it started: the limit
+//! protects disk space, not secrets, and costs no Raft log entry.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -232,11 +232,14 @@ mod tests {
             drop(limiter.reserve(device(1)).unwrap());
         }
         assert_eq!(limiter.reserve(device(1)).unwrap_err(), HOUR);
+
         tokio::time::advance(HOUR / 2).await;
         assert_eq!(limiter.reserve(device(1)).unwrap_err(), HOUR / 2);
+
         tokio::time::advance(HOUR / 2).await;
         drop(limiter.reserve(device(1)).unwrap());
         assert_eq!(limiter.reserve(device(1)).unwrap_err(), HOUR);
+
         tokio::time::advance(100 * HOUR).await;
         for _ in 0..24 {
             drop(limiter.reserve(device(1)).unwrap());
@@ -251,6 +254,7 @@ mod tests {
         drop(limiter.reserve(device(1)).unwrap());
         limiter.reserve(device(1)).unwrap_err();
         assert_eq!(limiter.refused(), 1);
+
         drop(limiter.reserve(device(2)).unwrap());
         drop(limiter.reserve(RateLimitKey::Token(TokenId::from_bytes([0; 16]))).unwrap());
     }
@@ -262,6 +266,7 @@ mod tests {
             drop(limiter.reserve(device(1)).unwrap());
         }
         assert_eq!(limiter.reserve(device(1)).unwrap_err(), HOUR / 20);
+
         tokio::time::advance(HOUR / 20).await;
         drop(limiter.reserve(device(1)).unwrap());
         limiter.reserve(device(1)).unwrap_err();
@@ -276,6 +281,7 @@ mod tests {
             (0..30).filter(|_| limiter.reserve(key.clone()).is_ok()).count()
         };
         assert_eq!([true, false].map(admitted), [20, 20]);
+
         tokio::time::advance(HOUR / 60).await;
         assert_eq!(admitted(true), 1);
     }
@@ -295,6 +301,7 @@ mod tests {
         for n in 0..1024 {
             drop(limiter.reserve(device(n)).unwrap());
         }
+
         tokio::time::advance(2 * HOUR).await;
         drop(limiter.reserve(device(2000)).unwrap());
         assert_eq!(limiter.state.lock().full_at.len(), 1);

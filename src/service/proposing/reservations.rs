@@ -21,7 +21,8 @@ pub(crate) struct Reservations<'a> {
 
 impl<'a> Reservations<'a> {
     /// Reserves rate-limit capacity for one record of `source`. A compliance report also reserves
-    /// one report, and a record for each volume, so that concurrent reports cannot exceed the limit.
+    /// one report, and a record for each volume, so that concurrent reports cannot exceed the
+    /// limit.
     ///
     /// # Errors
     /// Returns the time until the next request is allowed if a limit is exhausted.
@@ -38,10 +39,14 @@ impl<'a> Reservations<'a> {
         };
         let CommandBody::ReportCompliance(report) = body else { return Ok(reserved) };
 
-        let report_records = reports.reserve(source).and_then(|reservation| {
-            reserved.report = Some(reservation);
-            records.reserve(RateLimitKey::ReportRecords(report.device))
-        });
+        let report_records = match reports.reserve(source) {
+            Ok(reservation) => {
+                reserved.report = Some(reservation);
+                records.reserve(RateLimitKey::ReportRecords(report.device))
+            }
+            Err(wait) => Err(wait),
+        };
+
         match report_records {
             Ok(mut reservation) => {
                 reservation.resize(report.volumes.len() as u64);
@@ -64,6 +69,7 @@ impl<'a> Reservations<'a> {
                 (not_applied, not_applied)
             }
         };
+
         if let Some(record) = self.record.filter(|_| no_record) {
             record.refund();
         }

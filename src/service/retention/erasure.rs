@@ -42,6 +42,7 @@ impl Context {
             let known = if is_known { Ok(()) } else { query::check_person_is_known(view, &named)? };
             Ok(known.map(|()| person))
         });
+
         let erase = EraseUser { person: read.await??, reason };
         erase.check()?;
         self.change(permit, request_id, CommandBody::EraseUser(erase)).await
@@ -59,7 +60,7 @@ impl Context {
     ) -> Result<BTreeMap<AuditAction, ErasureCount>, ServiceError> {
         let read = self.read_linearizable(permit, move |view| {
             let next = query::pending_changes(view, change.saturating_sub(1), 1)?.pop();
-            match next.filter(|next| next.id == change).map(|found| found.command.body) {
+            match next.filter(|next| next.id == change).map(|pending| pending.command.body) {
                 Some(CommandBody::EraseUser(erase)) => {
                     query::preview_erasure(view, &erase.person).map(Some)
                 }
@@ -75,8 +76,11 @@ impl Context {
             Ok((query::due_erasure(view, &query::feeds(view)?)?, query::erasures(view)?))
         });
         let (due, erasures) = read.await?;
-        let oldest = erasures.iter().find(|one| one.stage != ErasureStage::Finished);
-        let (due, oldest) = (due.map(|one| one.number), oldest.map(|one| one.number));
+
+        let oldest = erasures.iter().find(|erasure| erasure.stage != ErasureStage::Finished);
+        let due = due.map(|erasure| erasure.number);
+        let oldest = oldest.map(|erasure| erasure.number);
+
         let status = |erasure: Erasure| ErasureStatus {
             is_queued: oldest.is_some_and(|oldest| oldest < erasure.number),
             is_running: due.is_some_and(|due| due <= erasure.number),
@@ -94,12 +98,14 @@ impl Context {
         if !self.consensus().is_leader() {
             return Ok(false);
         }
+
         // No record is erased before it has arrived at every destination.
         let view = self.consensus().state_store();
         let feeds = query::feeds(view)?;
         if query::due_erasure(view, &feeds)?.is_none() {
             return Ok(false);
         }
+
         let body = CommandBody::ContinueErasure { feeds };
         self.propose_as(self.node_proposer(), new_request_id(), body).await.map(|_| true)
     }

@@ -20,6 +20,7 @@ fn berlin() -> GroupName {
 #[tokio::test]
 async fn each_role_is_permitted_only_its_own_operations() {
     use Role::{Administrator, AdvancedHelpDesk, Auditor, DataMigration, HelpDesk, ReportReader};
+
     let bench = Bench::ready().await;
     let actions = [
         (Operation::DiscloseKey, [HelpDesk, AdvancedHelpDesk].as_slice()),
@@ -33,14 +34,16 @@ async fn each_role_is_permitted_only_its_own_operations() {
         (Operation::AddDeviceToGroup, &[Administrator]),
         (Operation::GetStatus, &[HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator]),
     ];
-    for (n, role) in (50..).zip(Role::ALL) {
-        bench.grant(n, role.as_str(), role).await;
+
+    for (number, role) in (50..).zip(Role::ALL) {
+        bench.grant(number, role.as_str(), role).await;
         let caller = caller(operator(role.as_str()));
         for (action, roles) in actions {
-            let may = bench.permit(&caller, action).is_ok();
-            assert_eq!(may, roles.contains(&role), "{role} {action:?}");
+            let is_permitted = bench.permit(&caller, action).is_ok();
+            assert_eq!(is_permitted, roles.contains(&role), "{role} {action:?}");
         }
     }
+
     // The auditor may read the audit log, but no keys.
     let auditor = caller(operator(Auditor.as_str()));
     assert!(bench.permit(&auditor, Operation::ListRecords).is_ok());
@@ -50,6 +53,7 @@ async fn each_role_is_permitted_only_its_own_operations() {
 async fn node_permits_match_the_state_machines_authorisation() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
+
     let grant = |role| {
         let reach = DeviceScope::ALL;
         CommandBody::Grant {
@@ -61,6 +65,7 @@ async fn node_permits_match_the_state_machines_authorisation() {
     };
     let revoke = |role| CommandBody::Revoke { grantee: "zoe".parse().unwrap(), role };
     let unseal = |by| CommandBody::Unseal(Unseal { seals: 0, by });
+
     let bodies = [
         (Operation::FindKeys, CommandBody::FindKeys(FindQuery::Protector(PROTECTOR))),
         (Operation::DiscloseKey, CommandBody::Disclose(disclosure())),
@@ -85,30 +90,35 @@ async fn node_permits_match_the_state_machines_authorisation() {
             CommandBody::RemoveFromGroup { device: DEVICE, group: berlin() },
         ),
     ];
+
     let mut callers =
         vec![caller(operator("nobody")), agent(), caller(Actor::Node(NodeId::new(2)))];
-    for (n, role) in (50..).zip(Role::ALL) {
-        bench.grant(n, role.as_str(), role).await;
+    for (number, role) in (50..).zip(Role::ALL) {
+        bench.grant(number, role.as_str(), role).await;
         callers.push(caller(operator(role.as_str())));
     }
+
     bench.create_groups(["berlin"]).await;
     let limited = DeviceScope::of(["munich".parse().unwrap()]).unwrap();
     bench.grant_for(70, "mona", Role::DataMigration, limited).await;
     callers.push(caller(operator("mona")));
+
     for caller in &callers {
-        for (n, (action, body)) in (150..).zip(&bodies) {
+        for (number, (action, body)) in (150..).zip(&bodies) {
             let permitted = bench.permit(caller, *action).is_ok();
-            let (actor, body) = (caller.actor().clone(), body.clone());
+            let actor = caller.actor().clone();
+            let body = body.clone();
             let command = Command {
                 salt: Default::default(),
                 address: None,
                 actor,
                 certificate: None,
                 claims: Default::default(),
-                request_id: request(n),
+                request_id: request(number),
                 time: bench.context.now(),
                 body,
             };
+
             let outcome = bench.node.propose(command).await.unwrap().outcome;
             let refused = matches!(
                 outcome,
@@ -128,6 +138,7 @@ async fn revoked_role_is_no_longer_permitted() {
     bench.grant(50, "bob", Role::HelpDesk).await;
     let bob = caller(operator("bob"));
     assert!(bench.permit(&bob, Operation::FindKeys).is_ok());
+
     let permit = bench.permit(&alice(), Operation::RevokeRole).unwrap();
     let revoke = CommandBody::Revoke { grantee: "bob".parse().unwrap(), role: Role::HelpDesk };
     bench.context.change(&permit, request(51), revoke).await.unwrap();
@@ -137,8 +148,10 @@ async fn revoked_role_is_no_longer_permitted() {
 #[tokio::test]
 async fn permits_are_refused_without_recent_quorum_contact() {
     let bench = Bench::ready().await;
+
     *bench.staged().age.lock() = Some(QUORUM_FRESHNESS_WINDOW);
     assert!(bench.permit(&alice(), Operation::DiscloseKey).is_ok());
+
     *bench.staged().age.lock() = Some(QUORUM_FRESHNESS_WINDOW + Duration::from_millis(1));
     for (caller, action) in [
         (alice(), Operation::DiscloseKey),
@@ -149,6 +162,7 @@ async fn permits_are_refused_without_recent_quorum_contact() {
         let refused = bench.permit(&caller, action);
         assert!(matches!(refused, Err(ServiceError::NoQuorumContact { .. })), "{action:?}");
     }
+
     // An explicitly stale read is still served.
     assert!(bench.permit_stale(&alice(), Operation::GetDevice).is_ok());
 }
@@ -157,8 +171,10 @@ async fn permits_are_refused_without_recent_quorum_contact() {
 async fn node_that_is_catching_up_denies_nothing_and_states_the_age_of_its_state() {
     let bench = Bench::ready().await;
     let denied = || bench.permit(&agent(), Operation::GrantRole);
+
     *bench.staged().apply_lag.lock() = Some(QUORUM_FRESHNESS_WINDOW);
     assert!(matches!(denied(), Err(ServiceError::Denied(_))));
+
     let lag = QUORUM_FRESHNESS_WINDOW + Duration::from_millis(1);
     *bench.staged().apply_lag.lock() = Some(lag);
     assert!(matches!(denied(), Err(ServiceError::CatchingUp)));
@@ -173,7 +189,9 @@ async fn node_that_is_catching_up_does_not_deny_a_device_outside_the_callers_gro
     let mona = caller(operator("mona"));
     let target = (Some(DEVICE), None);
     let permit = || bench.context.permit(&mona, Operation::EscrowRecoveryKey, target, false);
+
     assert!(matches!(permit(), Err(ServiceError::Denied(_))));
+
     // The entries that this node lacks may add the device to the group.
     *bench.staged().apply_lag.lock() = Some(QUORUM_FRESHNESS_WINDOW + Duration::from_millis(1));
     assert!(matches!(permit(), Err(ServiceError::CatchingUp)));
@@ -182,23 +200,28 @@ async fn node_that_is_catching_up_does_not_deny_a_device_outside_the_callers_gro
 #[tokio::test]
 async fn lagging_node_rechecks_permits_after_catching_up() {
     let Ok(Actor::Oidc(zoe)) = "oidc/https://idp.example#zoe".parse() else { panic!() };
-    let shown = Fingerprint::from_bytes([7; 32]);
+    let fingerprint = Fingerprint::from_bytes([7; 32]);
     let claims = holdfast_core::domain::LoginClaims::new("", "zoe", ["admins"]);
-    let by_token = Caller::from_token(zoe, days_from_now(1), claims, Some(shown));
+    let by_token = Caller::from_token(zoe, days_from_now(1), claims, Some(fingerprint));
+
     let deny = CommandBody::Deny {
-        subject: DenialSubject::Certificate(shown),
+        subject: DenialSubject::Certificate(fingerprint),
         reason: Text::name("reason", "stolen").unwrap(),
     };
     let revoke = CommandBody::Revoke { grantee: "zoe".parse().unwrap(), role: Role::Administrator };
+
     for (zoe, missed, reason) in
         [(caller(operator("zoe")), revoke, "ROLE_MISSING"), (by_token, deny, "CERTIFICATE_DENIED")]
     {
         let bench = Bench::ready().await;
         bench.grant(49, "group/admins", Role::Administrator).await;
         bench.grant(50, "zoe", Role::Administrator).await;
+
         let permit = |action| bench.permit(&zoe, action).unwrap();
-        let (grants, denials) = (permit(Operation::ListGrants), permit(Operation::ListDenials));
+        let grants = permit(Operation::ListGrants);
+        let denials = permit(Operation::ListDenials);
         let devices = permit(Operation::ListDevices);
+
         bench.staged().missed_writes.lock().push(Command {
             salt: Default::default(),
             address: None,
@@ -209,8 +232,10 @@ async fn lagging_node_rechecks_permits_after_catching_up() {
             time: bench.context.now(),
             body: missed,
         });
+
         // An explicitly stale read is served from the local state.
         bench.context.devices(&devices, (None, 9), (None, None, None), true).await.unwrap();
+
         for refused in [
             bench
                 .context
@@ -234,10 +259,12 @@ async fn lagging_node_rechecks_permits_after_catching_up() {
 #[tokio::test]
 async fn only_init_is_permitted_before_initialisation() {
     let bench = Bench::empty(true).await;
+
     for action in [Operation::GetStatus, Operation::FindKeys, Operation::GrantRole] {
         let refused = bench.permit_stale(&alice(), action);
         assert!(matches!(refused, Err(ServiceError::NotInitialised)), "{action:?}");
     }
+
     assert!(bench.permit_stale(&alice(), Operation::InitCluster).is_ok());
     assert!(bench.permit_stale(&agent(), Operation::InitCluster).is_err());
 }
@@ -252,9 +279,11 @@ async fn refused_disclosure_is_audited_with_the_keys_device() {
             bench.context.permit(&mallory, Operation::DiscloseKey, (None, Some(key)), false);
         assert!(matches!(permit, Err(ServiceError::Denied(_))));
     };
+
     disclose(PROTECTOR);
     disclose(holdfast_core::domain::ProtectorId::from_bytes([9; 16]));
     bench.context.flush_refusals().await.unwrap();
+
     let CommandBody::Refusals(counts) = bench.last_proposal() else { panic!() };
     let devices: Vec<_> = counts.iter().map(|refusal| refusal.device).collect();
     assert_eq!(devices, [None, Some(DEVICE)]);
@@ -264,15 +293,19 @@ async fn refused_disclosure_is_audited_with_the_keys_device() {
 async fn refusals_become_one_record_with_counts() {
     let bench = Bench::ready().await;
     let mallory = caller(operator("mallory"));
+
     for _ in 0..7 {
         assert!(bench.permit(&mallory, Operation::DiscloseKey).is_err());
     }
     assert_eq!(bench.context.counters().refusals(), 7);
+
     *bench.staged().log.lock() = Log::NoLeader;
     assert!(bench.context.flush_refusals().await.is_err());
     let failed = bench.staged().proposed.lock().pop().unwrap();
+
     *bench.staged().log.lock() = Log::Commits;
     bench.context.flush_refusals().await.unwrap();
+
     let command = bench.staged().proposed.lock().last().unwrap().clone();
     assert_eq!(command.request_id, failed.request_id, "the same request is made again");
     assert_eq!(command.actor, Actor::Node(NodeId::new(1)));
@@ -280,6 +313,7 @@ async fn refusals_become_one_record_with_counts() {
     assert_eq!(counts.len(), 1);
     assert_eq!((counts[0].count, &counts[0].actor), (7, mallory.actor()));
     assert_eq!(counts[0].reason.as_str(), "ROLE_MISSING");
+
     let proposals = bench.staged().proposed.lock().len();
     bench.context.flush_refusals().await.unwrap();
     assert_eq!(bench.staged().proposed.lock().len(), proposals, "nothing is recorded twice");

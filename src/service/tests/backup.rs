@@ -21,17 +21,21 @@ async fn server_that_was_unsealed_once_writes_backups_while_sealed() {
         if was_prepared {
             bench.backup.key().await.unwrap();
         }
+
         let root = bench.root_key();
         std::fs::remove_file(bench.dir.path().join("root.key")).unwrap();
         let bench = bench.started_again().await;
         assert!(bench.sealing.sealed_because().is_some());
+
         let key = bench.backup.key().await;
         if !was_prepared {
             assert!(key.unwrap_err().to_string().contains("unsealed once"));
             continue;
         }
+
         let pieces = bench.backup.take(&key.unwrap()).await.unwrap();
         let file = pieces.collect::<Result<Vec<_>, _>>().unwrap().concat();
+
         let mut rest = file.as_slice();
         let header = BackupHeader::read(&mut rest).unwrap();
         let size = std::io::copy(&mut header.open(&root, rest).unwrap(), &mut std::io::sink());

@@ -58,8 +58,13 @@ impl Scenario {
     async fn begin() -> Self {
         let bench = Bench::ready().await;
         let root = Arc::new(bench.root_key());
-        let (versions, keys, epochs) = Default::default();
-        Self { bench, root, versions, keys, epochs }
+        Self {
+            bench,
+            root,
+            versions: BTreeMap::new(),
+            keys: BTreeMap::new(),
+            epochs: BTreeMap::new(),
+        }
     }
 
     fn keyring(&self) -> Keyring {
@@ -71,11 +76,13 @@ impl Scenario {
         let keyring = self.keyring();
         let epoch = if old_epoch { keyring.epochs.first() } else { keyring.epochs.last() };
         let epoch = epoch.unwrap();
-        let to =
+        let public_key =
             EscrowPublicKey { cluster: CLUSTER, epoch: epoch.epoch, key: epoch.public_key.clone() };
+
         let version = self.versions.entry(volume).or_default();
         *version += 1;
         let version = *version;
+
         let protector = ProtectorId::from_bytes([volume * 64 + version; 16]);
         let binding = Binding {
             cluster: CLUSTER,
@@ -85,9 +92,11 @@ impl Scenario {
             protector_kind: ProtectorKind::Luks2RecoveryKey,
             version: KeyVersion::new(version.into()),
         };
+
         let key = format!("volume {volume}, key {version}").into_bytes();
-        let sealed = seal(&to, &binding, Part::Key, &key, &mut system_rng()).unwrap();
+        let sealed = seal(&public_key, &binding, Part::Key, &key, &mut system_rng()).unwrap();
         self.keys.insert(protector, key);
+
         let escrow = Escrow {
             volume: binding.volume,
             protector,
@@ -114,14 +123,17 @@ impl Scenario {
 
     /// Builds the commands that another server would derive from the current state.
     fn concurrent_commands(&self, meanwhile: &ConcurrentChanges) -> Vec<Command> {
-        let (keyring, alice) = (self.keyring(), alice().actor().clone());
+        let keyring = self.keyring();
+        let alice = alice().actor().clone();
         let parts = keyring_parts(&keyring);
+
         let mut commands = Vec::new();
         if meanwhile.reseals {
             let newest = parts.current(CLUSTER).unwrap();
             let mut rng = system_rng();
             let opener = UnlockedKeyring::unlock(&self.root, CLUSTER, &parts, &mut rng).unwrap();
             let stored = query::sealed_keys(self.bench.node.state_store(), None, 60).unwrap();
+
             let reencrypt = |key: &SealedKey| ResealedKey {
                 at: key.at,
                 replaces: sealed_digest(&key.sealed, None),
@@ -136,10 +148,12 @@ impl Scenario {
                     .unwrap(),
                 package: None,
             };
+
             let keys = stored.iter().map(reencrypt).collect();
             let body = CommandBody::Reseal(Reseal { epoch: newest.epoch, keys });
             commands.push(self.command(alice.clone(), body));
         }
+
         if meanwhile.rotates {
             let created = parts
                 .next_epoch(Epoch::new(0), None, &self.root, CLUSTER, &mut system_rng())
@@ -152,6 +166,7 @@ impl Scenario {
             });
             commands.push(self.command(alice, body));
         }
+
         commands
     }
 
@@ -159,8 +174,9 @@ impl Scenario {
         let mut commands = self.concurrent_commands(meanwhile);
         commands.extend(meanwhile.escrows.iter().map(|(volume, old)| self.escrow(*volume, *old)));
         *self.bench.staged().concurrent_writes.lock() = commands;
+
         let service = &self.bench.root_key;
-        let done = match work {
+        let result = match work {
             KeyringOperation::Rotate => {
                 let permit = self.bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
                 let newest = self.keyring().epochs.last().map_or(Epoch::new(1), |last| last.epoch);
@@ -175,14 +191,18 @@ impl Scenario {
                 let root = Arc::new(RootKey::generate(&mut system_rng()));
                 let current = RootKey::from_slice(self.root.expose_secret()).unwrap();
                 let new = NewRootKey { current, root: Arc::clone(&root), shares: None };
-                let done = service.rekey(&permit, new).await;
-                done.map(|_| self.root = root)
+                let result = service.rekey(&permit, new).await;
+                if result.is_ok() {
+                    self.root = root;
+                }
+                result.map(drop)
             }
         };
-        match done {
+        match result {
             Ok(()) | Err(ServiceError::Rejected(Rejection::KeyringChanged)) => {}
             Err(error) => panic!("{work:?}: {error}"),
         }
+
         // Commit the commands that are left over because the operation had nothing to propose.
         let rest = std::mem::take(&mut *self.bench.staged().concurrent_writes.lock());
         for command in rest {
@@ -199,15 +219,18 @@ impl Scenario {
         let unlocked =
             UnlockedKeyring::unlock(&self.root, CLUSTER, &parts, &mut system_rng()).unwrap();
         let stored = query::sealed_keys(view, None, usize::MAX).unwrap();
-        let found = stored.iter().map(|key| {
+
+        let decrypted = stored.iter().map(|key| {
             let opened = unlocked.open(&binding_of(key, CLUSTER), Part::Key, &key.sealed).unwrap();
             (key.at.protector, opened.expose_secret().to_vec())
         });
-        assert_eq!(found.collect::<BTreeMap<_, _>>(), self.keys);
+        assert_eq!(decrypted.collect::<BTreeMap<_, _>>(), self.keys);
+
         let epochs: BTreeMap<_, _> =
             stored.iter().map(|key| (key.at.protector, key.sealed.epoch)).collect();
         assert!(self.epochs.iter().all(|(key, before)| epochs[key] >= *before));
         self.epochs = epochs;
+
         for (volume, version) in &self.versions {
             let volume = VolumeId::from_bytes([volume + 1; 16]);
             let newest = query::key_history(
@@ -226,7 +249,11 @@ impl Scenario {
 }
 
 fn steps() -> impl Strategy<Value = Vec<(KeyringOperation, ConcurrentChanges)>> {
-    let work = prop_oneof![1 => Just(KeyringOperation::Rotate), 3 => Just(KeyringOperation::Reseal), 2 => Just(KeyringOperation::Rekey)];
+    let work = prop_oneof![
+        1 => Just(KeyringOperation::Rotate),
+        3 => Just(KeyringOperation::Reseal),
+        2 => Just(KeyringOperation::Rekey),
+    ];
     let escrows = prop::collection::vec((0_u8..3, any::<bool>()), 0..4);
     let others = prop::bool::weighted(0.3);
     let meanwhile = (escrows, others, others)

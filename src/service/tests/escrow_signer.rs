@@ -53,13 +53,16 @@ async fn devices_accept_the_escrow_key_under_the_new_ca_after_renewal() {
     let bench = Bench::ready().await;
     let ca = TestCa::new("node");
     trust_too(&bench, &ca);
+
     let before = escrow_key(&bench);
     assert!(is_accepted(&before, &bench.ca) && !is_accepted(&before, &ca));
+
     let chain = issue_by(&bench, &ca, &CertificateSpec::escrow_signer());
     assert!(renew(&bench, chain.clone()).await.unwrap());
     let after = escrow_key(&bench);
     assert!(is_accepted(&after, &ca));
     assert_eq!((&after.key, &after.signature), (&before.key, &before.signature));
+
     // A repeated request succeeds and proposes nothing.
     let proposed = bench.staged().proposed.lock().len();
     assert!(!renew(&bench, chain).await.unwrap());
@@ -72,9 +75,12 @@ async fn sealed_cluster_renews_its_signer_and_later_rotates_with_it() {
     let seal = bench.permit(&alice(), Operation::SealCluster).unwrap();
     let reason = Text::name("reason", "theft").unwrap();
     bench.root_key.seal(&seal, request(30), reason).await.unwrap();
-    let (file, away) = (bench.dir.path().join("root.key"), bench.dir.path().join("away.key"));
+
+    let file = bench.dir.path().join("root.key");
+    let away = bench.dir.path().join("away.key");
     std::fs::rename(&file, &away).unwrap();
     bench.restart().await;
+
     let chain = issue_by(&bench, &bench.ca, &issued_before(1));
     assert!(renew(&bench, chain.clone()).await.unwrap());
     assert_eq!(escrow_key(&bench).signer_chain, chain);
@@ -83,6 +89,7 @@ async fn sealed_cluster_renews_its_signer_and_later_rotates_with_it() {
     let unseal = bench.permit(&alice(), Operation::UnsealCluster).unwrap();
     bench.root_key.unseal(&unseal, request(31)).await.unwrap();
     bench.restart().await;
+
     let rotate = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let [one, none] = [1, 0].map(Epoch::new);
     assert!(
@@ -98,7 +105,8 @@ async fn invalid_signer_certificate_is_refused_with_a_reason_and_not_proposed() 
     let next = |order: &CertificateSpec| issue_by(&bench, &bench.ca, order);
     let stranger = issue_by(&bench, &TestCa::new("node"), &CertificateSpec::escrow_signer());
     let node = Actor::Node(NodeId::new(1)).spiffe_uri(CLUSTER);
-    for (chain, why) in [
+
+    for (chain, expected) in [
         (stranger, "add its certificate to the file tls.node_ca"),
         (
             bench.ca.issue(&CertificateSpec::escrow_signer()).chain(),
@@ -120,10 +128,13 @@ async fn invalid_signer_certificate_is_refused_with_a_reason_and_not_proposed() 
         ),
         (vec![Bytes::from_static(b"junk")], "not a well-formed X.509 certificate"),
     ] {
-        let Err(ServiceError::Field(error)) = renew(&bench, chain).await else { panic!("{why}") };
+        let Err(ServiceError::Field(error)) = renew(&bench, chain).await else {
+            panic!("{expected}")
+        };
         assert_eq!(error.field, "signer_chain");
-        assert!(error.what.contains(why), "{why}: {error}");
+        assert!(error.what.contains(expected), "{expected}: {error}");
     }
+
     assert_eq!(bench.staged().proposed.lock().len(), proposed);
 }
 
@@ -142,6 +153,7 @@ async fn renewal_is_refused_after_a_concurrent_renewal() {
         time: bench.context.now(),
         body: CommandBody::RenewSigner(RenewSigner { replaces, chain: first.clone() }),
     });
+
     let refused = renew(&bench, second).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::KeyringChanged))));
     assert_eq!(current_chain(&bench), first);

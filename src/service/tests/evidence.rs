@@ -17,15 +17,18 @@ async fn evidence(bench: &Bench, id: u8) -> SignedEvidence {
 async fn evidence_counts_all_disclosures_and_lists_the_newest() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
+
     let text = evidence(&bench, 21).await.text;
     assert!(text.contains("No disclosure of its stored keys is recorded"), "{text}");
     assert!(text.contains("  Covered: ") && !text.contains("WARNING"), "{text}");
     assert!(text.contains("no report is recorded") && text.contains("not verified"), "{text}");
+
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     for _ in 0..=limits::MAX_EVIDENCE_DISCLOSURES {
         recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
     }
+
     let signed = evidence(&bench, 22).await;
     assert!(signed.text.contains("Audit records:    251\n  Only the newest 250"));
     assert_eq!(signed.text.matches("Disclosed to:").count(), limits::MAX_EVIDENCE_DISCLOSURES);

@@ -21,8 +21,8 @@ struct Site {
     root: RootKey,
 }
 
-fn signed(fields: FenceFields, root: &RootKey, by: &TestCertificate) -> FenceOrder {
-    FenceOrder::sign(fields, root, by.chain(), &by.private_key).unwrap()
+fn signed(fields: FenceFields, root: &RootKey, signer: &TestCertificate) -> FenceOrder {
+    FenceOrder::sign(fields, root, signer.chain(), &signer.private_key).unwrap()
 }
 
 impl Site {
@@ -59,6 +59,7 @@ impl Site {
         let trusted =
             Authorities::new(authorities.node(), authorities.agent(), self.users.authority());
         let fence = Fence::new(context.clone(), sealing.clone(), Arc::new(trusted.unwrap()));
+
         let result = fence.clone().receive(order).await;
         assert_eq!(fence.is_fenced(), result.is_ok());
         assert_eq!(node.data_dir().fence_markers().order().unwrap().is_some(), result.is_ok());
@@ -79,8 +80,10 @@ async fn root_key_without_an_accepted_administrator_fences_nothing() {
     site.bench.grant(10, "bob", Role::HelpDesk).await;
     site.bench.grant(11, "eve", Role::Administrator).await;
     let permit = site.bench.permit(&alice(), Operation::GrantRole).unwrap();
-    let (eve, why) = (DenialSubject::Identity(operator("eve")), Text::free("", "left").unwrap());
-    site.bench.context.deny(&permit, request(12), eve, why).await.unwrap();
+    let eve = DenialSubject::Identity(operator("eve"));
+    let reason = Text::free("", "left").unwrap();
+    site.bench.context.deny(&permit, request(12), eve, reason).await.unwrap();
+
     let alice = || CertificateSpec::actor(&operator("alice"));
     for signer in [
         // The thief of a backup restores it under a CA of their own.
@@ -93,6 +96,7 @@ async fn root_key_without_an_accepted_administrator_fences_nothing() {
     ] {
         assert_refused!(site, signed(site.fields(), &site.root, &signer), Administrator);
     }
+
     let signed_at = Timestamp::from_millis(now().as_millis() - 3_600_000);
     let backdated = FenceFields { signed_at, ..site.fields() };
     let expired = site.users.issue(&alice().expired());
@@ -103,14 +107,17 @@ async fn root_key_without_an_accepted_administrator_fences_nothing() {
 async fn only_the_servers_current_root_key_counts() {
     let site = Site::start().await;
     site.bench.backup.key().await.unwrap();
+
     let root = Arc::new(RootKey::generate(&mut system_rng()));
     let with_new_key = signed(site.fields(), &root, &site.user("alice"));
     assert_refused!(site, with_new_key.clone(), RootKey);
+
     let shares =
         Some(Share::split(&root, CLUSTER, (3, 2), &mut system_rng()).unwrap()[0].label().set);
     let permit = site.bench.permit(&alice(), Operation::RekeyRootKey).unwrap();
     let new = NewRootKey { current: site.bench.root_key(), root, shares };
     site.bench.root_key.rekey(&permit, new).await.unwrap();
+
     assert_refused!(site, site.order(site.fields()), RootKey);
     site.deliver(with_new_key).await.unwrap();
 }
@@ -118,6 +125,7 @@ async fn only_the_servers_current_root_key_counts() {
 #[tokio::test]
 async fn order_spares_other_servers_and_the_restored_cluster() {
     let site = Site::start().await;
+
     for fields in [
         FenceFields { node: NodeId::new(2), ..site.fields() },
         FenceFields { incarnation: Incarnation::from_bytes([9; 16]), ..site.fields() },
@@ -125,26 +133,31 @@ async fn order_spares_other_servers_and_the_restored_cluster() {
     ] {
         assert_refused!(site, site.order(fields), OtherServer);
     }
+
     let restore = FenceStep::Supersede { servers: Vec::new() };
     site.bench.context.record_fence_step(restore).await.unwrap();
-    let own = query::former_servers(site.bench.node.state_store()).unwrap().generation;
-    let of = |generation| site.order(FenceFields { generation, ..site.fields() });
-    assert_refused!(site, of(own - 1), NotSuperseded);
-    assert_refused!(site, of(own), NotSuperseded);
-    site.deliver(of(own + 1)).await.unwrap();
+    let current = query::former_servers(site.bench.node.state_store()).unwrap().generation;
+    let order_for = |generation| site.order(FenceFields { generation, ..site.fields() });
+
+    assert_refused!(site, order_for(current - 1), NotSuperseded);
+    assert_refused!(site, order_for(current), NotSuperseded);
+    site.deliver(order_for(current + 1)).await.unwrap();
 }
 
 #[tokio::test]
 async fn changed_or_oversized_order_is_refused() {
     let site = Site::start().await;
-    let (alice, bytes) = (site.user("alice"), site.order(site.fields()).to_bytes());
-    for at in (0..bytes.len()).step_by(7) {
+    let alice = site.user("alice");
+    let bytes = site.order(site.fields()).to_bytes();
+
+    for offset in (0..bytes.len()).step_by(7) {
         let mut changed = bytes.to_vec();
-        changed[at] ^= 1;
-        for order in [&changed, &bytes[..at]].into_iter().flat_map(FenceOrder::from_bytes) {
-            assert!(site.deliver(order).await.is_err(), "{at}");
+        changed[offset] ^= 1;
+        for order in [&changed, &bytes[..offset]].into_iter().flat_map(FenceOrder::from_bytes) {
+            assert!(site.deliver(order).await.is_err(), "{offset}");
         }
     }
+
     let unpadded = signed(site.fields(), &site.root, &alice).to_bytes().len() + 8;
     for length in [8192, 8193] {
         let chain = [alice.chain(), vec![vec![0; length - unpadded].into()]].concat();
@@ -161,12 +174,14 @@ async fn server_that_returns_sealed_and_alone_after_a_year_is_fenced() {
         if was_unsealed {
             site.bench.backup.key().await.unwrap();
         }
+
         std::fs::remove_file(site.bench.dir.path().join("root.key")).unwrap();
         let site = Site { bench: site.bench.started_again().await, ..site };
         let year = Duration::from_secs(366 * 24 * 3600);
         site.bench.clock.forward(year);
         *site.bench.staged().age.lock() = Some(year);
         *site.bench.staged().log.lock() = Log::Stalls;
+
         if was_unsealed {
             site.deliver(order).await.unwrap();
         } else {
@@ -178,13 +193,15 @@ async fn server_that_returns_sealed_and_alone_after_a_year_is_fenced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_undone_order_works_again_even_with_other_signatures() {
     let site = Site::start().await;
-    let all = [1, 2].map(|id| FenceFields { id: request(id), ..site.fields() });
-    for fields in all {
+    let orders = [1, 2].map(|id| FenceFields { id: request(id), ..site.fields() });
+
+    for fields in orders {
         site.deliver(site.order(fields)).await.unwrap();
         assert!(site.bench.node.data_dir().fence_markers().undo().unwrap());
     }
+
     let site = Site { bench: site.bench.started_again().await, ..site };
-    for fields in all {
+    for fields in orders {
         assert_refused!(site, site.order(fields), Undone);
     }
 }

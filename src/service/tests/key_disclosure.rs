@@ -23,7 +23,7 @@ fn text(disclosure: &Disclosure) -> &str {
     std::str::from_utf8(disclosure.recovery_key.expose_secret()).unwrap()
 }
 
-fn why<T>(result: Result<T, ServiceError>) -> ServiceError {
+fn error_of<T>(result: Result<T, ServiceError>) -> ServiceError {
     result.map(drop).unwrap_err()
 }
 
@@ -34,12 +34,15 @@ async fn disclosed_key_equals_the_escrowed_key() {
     bench.escrow(key.as_bytes()).await;
     let (recovery, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
+
     let disclosed = recovery.disclose(&permit, request(20), with_package()).await.unwrap();
+
     assert_eq!(text(&disclosed), key);
     assert_eq!(disclosed.package.as_ref().unwrap().expose_secret(), b"package");
     assert!(!disclosed.malformed && !disclosed.repeated);
     assert_eq!(spy.opened.load(Ordering::SeqCst), 2);
     assert_eq!(bench.context.counters().disclosures(), 1);
+
     let again = recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
     assert!(again.repeated && again.package.is_none());
     assert_eq!(text(&again), key);
@@ -50,6 +53,7 @@ async fn over_quota_and_unapproved_disclosures_are_refused_and_counted() {
     let bench = Bench::ready().await;
     bench.grant(120, "bob", Role::AdvancedHelpDesk).await;
     bench.escrow(luks2_key().as_bytes()).await;
+
     let mut parts = DisclosurePolicy::default().parts();
     parts.requester_hour = 1;
     let policy = DisclosurePolicy::new(parts).unwrap();
@@ -60,18 +64,23 @@ async fn over_quota_and_unapproved_disclosures_are_refused_and_counted() {
     let (recovery, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     recovery.disclose(&permit, request(31), disclosure()).await.unwrap();
-    let over = why(recovery.disclose(&permit, request(32), disclosure()).await);
+    let over = error_of(recovery.disclose(&permit, request(32), disclosure()).await);
     assert!(matches!(over, ServiceError::Rejected(Rejection::QuotaExceeded { .. })), "{over}");
 
     let Disclose { protector, version, reason, user, ticket, .. } = disclosure();
     let approval_request = RequestApproval { protector, version, reason, user, ticket };
-    let asking = bench.permit(&alice(), Operation::RequestApproval).unwrap();
+    let request_permit = bench.permit(&alice(), Operation::RequestApproval).unwrap();
     let approval_request = CommandBody::RequestApproval(approval_request);
-    let asked =
-        bench.context.propose(&asking, request(33), approval_request).await.unwrap().accepted;
-    let Accepted::ApprovalRequested { id, .. } = asked else { panic!("{asked:?}") };
-    let by_it = Disclose { approval: Some(id), ..disclosure() };
-    let pending = why(recovery.disclose(&permit, request(34), by_it.clone()).await);
+    let accepted = bench
+        .context
+        .propose(&request_permit, request(33), approval_request)
+        .await
+        .unwrap()
+        .accepted;
+    let Accepted::ApprovalRequested { id, .. } = accepted else { panic!("{accepted:?}") };
+
+    let with_approval = Disclose { approval: Some(id), ..disclosure() };
+    let pending = error_of(recovery.disclose(&permit, request(34), with_approval.clone()).await);
     assert!(matches!(pending, ServiceError::Rejected(Rejection::ApprovalUnusable(_))), "{pending}");
     assert_eq!(spy.opened.load(Ordering::SeqCst), 1);
 
@@ -79,7 +88,8 @@ async fn over_quota_and_unapproved_disclosures_are_refused_and_counted() {
     let reason = holdfast_core::domain::Text::default();
     let decide = DecideApproval { approval: id, approve: true, reason, only_if_waiting: false };
     assert!(bench.context.decide_approval(&bob, request(35), decide).await.unwrap().0.is_some());
-    recovery.disclose(&permit, request(36), by_it).await.unwrap();
+    recovery.disclose(&permit, request(36), with_approval).await.unwrap();
+
     let counters = bench.context.counters();
     let counted = (counters.over_quota(), counters.unapproved(), counters.by_approval());
     assert_eq!((counted, counters.disclosures()), ((1, 1, 1), 2));
@@ -93,15 +103,17 @@ async fn uncommitted_disclosure_decrypts_nothing() {
     let (recovery, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     tokio::time::pause();
+
     for log in [Log::NoLeader, Log::Stalls, Log::CommitsElsewhere] {
         *bench.staged().log.lock() = log;
-        let error = why(recovery.disclose(&permit, request(20), with_package()).await);
+        let error = error_of(recovery.disclose(&permit, request(20), with_package()).await);
         let expected = match log {
             Log::NoLeader => RaftError::NoLeader,
             _ => RaftError::OutcomeUnknown,
         };
-        assert!(matches!(&error, ServiceError::Raft(found) if *found == expected), "{log:?}");
+        assert!(matches!(&error, ServiceError::Raft(actual) if *actual == expected), "{log:?}");
     }
+
     assert_eq!(spy.opened.load(Ordering::SeqCst), 0);
     assert_eq!(bench.context.counters().disclosures(), 0);
 }
@@ -112,16 +124,20 @@ async fn uncommitted_disclosure_decrypts_nothing() {
 async fn forged_leader_response_does_not_decrypt_a_key() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
-    let (other, volume) = (ProtectorId::from_bytes([4; 16]), VolumeId::from_bytes([5; 16]));
+
+    let other = ProtectorId::from_bytes([4; 16]);
+    let volume = VolumeId::from_bytes([5; 16]);
     let escrow = Escrow { protector: other, volume, ..bench.sealed(b"other") };
     let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
     bench.escrow.escrow(&permit, request(11), escrow).await.unwrap();
+
     let (recovery, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let earlier = recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
     assert_eq!(spy.opened.load(Ordering::SeqCst), 1);
 
-    let (position, audit) = (earlier.position, earlier.audit);
+    let position = earlier.position;
+    let audit = earlier.audit;
     let old_record = move |applied: Applied| Applied { position, audit, ..applied };
     let first_time = move |applied| {
         let mut applied = old_record(applied);
@@ -129,24 +145,31 @@ async fn forged_leader_response_does_not_decrypt_a_key() {
         *repeated = false;
         applied
     };
+
     let another_key = move |mut applied: Applied| {
         let Ok(Accepted::Disclosed { keys, .. }) = &mut applied.outcome else { panic!() };
         (keys[0].protector, keys[0].volume) = (other, volume);
         applied
     };
+
     let further_key = move |mut applied: Applied| {
         let Ok(Accepted::Disclosed { keys, .. }) = &mut applied.outcome else { panic!() };
         keys.push(holdfast_state::KeySummary { protector: other, volume, ..keys[0].clone() });
         applied
     };
+
     let another_hash = |mut applied: Applied| {
         applied.audit.hash = [0; 32];
         applied
     };
-    let (node, now) = (bench.node.clone(), bench.context.now());
+
+    let node = bench.node.clone();
+    let now = bench.context.now();
     let another_request = move |_: Applied| {
         let body = CommandBody::Disclose(disclosure());
-        let (actor, certificate, claims) = (operator("alice"), None, Default::default());
+        let actor = operator("alice");
+        let certificate = None;
+        let claims = Default::default();
         let request_id = request(30);
         let other = Command {
             salt: Default::default(),
@@ -161,9 +184,11 @@ async fn forged_leader_response_does_not_decrypt_a_key() {
         let node = node.clone();
         async move { node.commit_directly(&other).await }.boxed()
     };
+
     fn forged(lie: impl Fn(Applied) -> Applied + Send + Sync + 'static) -> ResultTamperer {
         Arc::new(move |applied| std::future::ready(lie(applied)).boxed())
     }
+
     let lies: [(Log, u8, ResultTamperer); 6] = [
         (Log::CommitsElsewhere, 21, forged(old_record)),
         (Log::CommitsElsewhere, 20, forged(first_time)),
@@ -172,13 +197,15 @@ async fn forged_leader_response_does_not_decrypt_a_key() {
         (Log::Commits, 24, forged(another_hash)),
         (Log::Commits, 25, forged(further_key)),
     ];
-    for (log, n, lie) in lies {
+
+    for (log, number, lie) in lies {
         *bench.staged().log.lock() = log;
         *bench.staged().tamper.lock() = Some(lie);
-        let error = why(recovery.disclose(&permit, request(n), with_package()).await);
-        assert!(matches!(error, ServiceError::Integrity(_)), "{n}: {error}");
-        assert_eq!(spy.opened.load(Ordering::SeqCst), 1, "{n}");
+        let error = error_of(recovery.disclose(&permit, request(number), with_package()).await);
+        assert!(matches!(error, ServiceError::Integrity(_)), "{number}: {error}");
+        assert_eq!(spy.opened.load(Ordering::SeqCst), 1, "{number}");
     }
+
     assert_eq!(bench.context.counters().disclosures(), 1);
 }
 
@@ -188,7 +215,8 @@ async fn damaged_key_of_one_volume_is_audited_and_does_not_block_the_others() {
     bench.escrow(luks2_key().as_bytes()).await;
     let home = bench.escrow_boot_volumes().await;
     // The ciphertext is bound to another volume, so it cannot be decrypted.
-    let (protector, volume) = (ProtectorId::from_bytes([9; 16]), SWAP_VOLUME);
+    let protector = ProtectorId::from_bytes([9; 16]);
+    let volume = SWAP_VOLUME;
     let expected_version = KeyVersion::new(1);
     let escrow = Escrow { protector, volume, expected_version, ..bench.sealed(b"other") };
     let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
@@ -196,10 +224,12 @@ async fn damaged_key_of_one_volume_is_audited_and_does_not_block_the_others() {
 
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let disclosed = bench.recovery().0.disclose(&permit, request(20), disclosure()).await.unwrap();
+
     let [other] = &disclosed.other_keys[..] else { panic!("one other key is intact") };
     assert_eq!(other.recovery_key.expose_secret(), home[0].as_bytes());
     assert_eq!(other.audit.sequence, disclosed.audit.sequence + 1);
     assert_eq!(disclosed.omitted.iter().map(ToString::to_string).collect::<Vec<_>>(), ["[SWAP]"]);
+
     let last = other.audit.sequence + 2;
     let failed = query::audit_records(bench.node.state_store(), last, last, 1).unwrap().remove(0);
     assert_eq!(
@@ -216,23 +246,26 @@ async fn a_sealed_node_refuses_before_it_proposes_anything() {
     let recovery = KeyDisclosureService::new(Arc::clone(&bench.context), sealing);
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let before = bench.staged().proposed.lock().len();
-    let error = why(recovery.disclose(&permit, request(20), disclosure()).await);
+
+    let error = error_of(recovery.disclose(&permit, request(20), disclosure()).await);
+
     assert!(matches!(error, ServiceError::Sealed(_)));
     assert_eq!(bench.staged().proposed.lock().len(), before);
 }
 
 #[tokio::test]
 async fn malformed_key_is_disclosed_with_a_flag() {
-    for (sealed, shown) in
+    for (sealed, expected) in
         [(b"123-not-a-key".as_slice(), "123-not-a-key"), (&[0xff, 0xfe, 0x01], "hex:fffe01")]
     {
         let bench = Bench::ready().await;
         bench.escrow(sealed).await;
         let (recovery, _) = bench.recovery();
         let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
+
         let disclosed = recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
         assert!(disclosed.malformed);
-        assert_eq!(text(&disclosed), shown);
+        assert_eq!(text(&disclosed), expected);
     }
 }
 
@@ -240,6 +273,7 @@ async fn malformed_key_is_disclosed_with_a_flag() {
 async fn key_encrypted_to_another_cluster_is_an_integrity_failure() {
     let bench = Bench::ready().await;
     bench.escrow(b"x").await;
+
     // A different keyring with the same epoch number.
     let other = Bench::ready().await;
     let keyring = query::keyring(other.node.state_store()).unwrap();
@@ -250,8 +284,10 @@ async fn key_encrypted_to_another_cluster_is_an_integrity_failure() {
     let context = Arc::clone(&bench.context);
     let recovery = KeyDisclosureService::new(context, Arc::new(sealing));
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    let error = why(recovery.disclose(&permit, request(20), disclosure()).await);
+
+    let error = error_of(recovery.disclose(&permit, request(20), disclosure()).await);
     assert!(matches!(error, ServiceError::Integrity(_)), "{error}");
+
     // The disclosure was audited first. A second record shows that it failed.
     let head = bench.context.state_meta().unwrap().audit.sequence;
     let records = query::audit_records(bench.node.state_store(), head - 1, head, 2).unwrap();
@@ -273,6 +309,7 @@ async fn key_encrypted_to_another_cluster_is_an_integrity_failure() {
 async fn node_unseals_when_the_keyring_appears_or_reports_why_not() {
     let bench = Bench::ready().await;
     assert_eq!(bench.sealing.sealed_because(), None);
+
     let wrong = bench.dir.path().join("wrong.key");
     {
         use std::io::Write as _;
@@ -282,14 +319,17 @@ async fn node_unseals_when_the_keyring_appears_or_reports_why_not() {
         file.write_all(text.as_bytes()).unwrap();
         std::fs::set_permissions(&wrong, std::fs::Permissions::from_mode(0o400)).unwrap();
     }
+
     let sealing = Sealing::new(CLUSTER, Some(wrong), bench.dir.path().join("data"));
-    let SealChange::Sealed(why) = refresh_sealing(&bench.context, &sealing).await.unwrap() else {
+    let SealChange::Sealed(reason) = refresh_sealing(&bench.context, &sealing).await.unwrap()
+    else {
         panic!("a wrong root key unseals nothing");
     };
     assert!(
-        why.contains("wrong.key") && why.contains("not this cluster's current root key"),
-        "{why}"
+        reason.contains("wrong.key") && reason.contains("not this cluster's current root key"),
+        "{reason}"
     );
+
     assert_eq!(refresh_sealing(&bench.context, &sealing).await.unwrap(), SealChange::None);
-    assert_eq!(sealing.sealed_because(), Some(why));
+    assert_eq!(sealing.sealed_because(), Some(reason));
 }

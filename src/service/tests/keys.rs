@@ -18,6 +18,7 @@ async fn the_escrow_key_is_signed_by_the_signer_that_agents_trust() {
     let bench = Bench::ready().await;
     let permit = bench.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
     let signed = bench.escrow.escrow_key(&permit).unwrap();
+
     let verifier = StatementVerifier::new(CLUSTER, bench.ca.authority());
     verifier.escrow_key(&signed.key, &signed.signer_chain, &signed.signature, now()).unwrap();
 }
@@ -27,9 +28,11 @@ async fn escrow_receipt_verifies_and_a_retry_returns_the_same_fields() {
     let bench = Bench::ready().await;
     let escrow = bench.sealed(luks2_key().as_bytes());
     let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
+
     let receipt = bench.escrow.escrow(&permit, request(10), escrow.clone()).await.unwrap();
+
     let body = &receipt.body;
-    let facts = ReceiptFields {
+    let fields = ReceiptFields {
         device: DEVICE,
         volume: VOLUME,
         protector: PROTECTOR,
@@ -41,13 +44,15 @@ async fn escrow_receipt_verifies_and_a_retry_returns_the_same_fields() {
         audit_hash: body.audit.hash,
         escrowed_at: body.escrowed_at,
     };
+
     let verifier = StatementVerifier::new(CLUSTER, bench.ca.authority());
     let chain = &receipt.signer_chain;
-    verifier.receipt(&facts, NodeId::new(1), chain, &receipt.signature, now()).unwrap();
+    verifier.receipt(&fields, NodeId::new(1), chain, &receipt.signature, now()).unwrap();
+
     // The receipt's content is the same, but it is signed again.
     let again = bench.escrow.escrow(&permit, request(10), escrow).await.unwrap();
     assert_eq!((again.body, &again.signer_chain), (receipt.body, chain));
-    verifier.receipt(&facts, NodeId::new(1), chain, &again.signature, now()).unwrap();
+    verifier.receipt(&fields, NodeId::new(1), chain, &again.signature, now()).unwrap();
 }
 
 #[tokio::test]
@@ -57,7 +62,9 @@ async fn permit_for_one_device_is_invalid_for_another() {
     escrow.device = other_device();
     let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
     let before = bench.staged().proposed.lock().len();
+
     let refused = bench.escrow.escrow(&permit, request(10), escrow).await;
+
     assert!(matches!(refused, Err(ServiceError::Unexpected(_))));
     assert_eq!(bench.staged().proposed.lock().len(), before);
 }
@@ -69,6 +76,7 @@ async fn an_escrow_that_stalls_has_an_unknown_outcome_after_its_deadline() {
     let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
     *bench.staged().log.lock() = Log::Stalls;
     tokio::time::pause();
+
     let unknown = bench.escrow.escrow(&permit, request(10), escrow).await;
     assert!(matches!(unknown, Err(ServiceError::Raft(RaftError::OutcomeUnknown))));
 }
@@ -80,6 +88,7 @@ async fn a_report_names_the_volumes_that_have_to_rotate() {
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
+
     let report = ReportCompliance {
         volumes: vec![VolumeCompliance {
             volume: VOLUME,
@@ -102,12 +111,14 @@ async fn a_report_names_the_volumes_that_have_to_rotate() {
         ..empty_report()
     };
     let permit = bench.permit(&agent(), Operation::ReportCompliance).unwrap();
+
     // The rotation of a LUKS2 key waits for 72 hours from the first report.
     for (id, hours, is_deferred) in [(22, 71, true), (23, 1, true), (24, 0, false)] {
         let reported = bench.context.report(&permit, request(id), report.clone()).await.unwrap();
         assert_eq!(reported.deferred.iter().any(|(volume, _)| *volume == VOLUME), is_deferred);
         bench.clock.forward(std::time::Duration::from_secs(hours * 3600));
     }
+
     let reported = bench.context.report(&permit, request(21), report).await.unwrap();
     assert_eq!(reported.rotation_due, [VOLUME]);
     let [(VOLUME, Some(newest))] = reported.newest[..] else { panic!("{reported:?}") };
@@ -121,7 +132,9 @@ async fn search_finds_a_key_by_its_id_prefix() {
     let (_, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::FindKeys).unwrap();
     let find = CommandBody::FindKeys(FindQuery::Prefix(PROTECTOR.prefix()));
+
     let found = bench.context.propose(&permit, request(20), find).await.unwrap();
+
     let Accepted::Found { keys, truncated: false, .. } = found.accepted else {
         panic!("{found:?}")
     };
@@ -136,10 +149,12 @@ async fn reading_a_device_proposes_nothing() {
     bench.escrow(b"x").await;
     let before = bench.staged().proposed.lock().len();
     let permit = bench.permit(&alice(), Operation::GetDevice).unwrap();
+
     let (device, read) = bench.context.device(&permit, DEVICE, false).await.unwrap();
     assert_eq!(device.device.host_name.as_str(), "pc-1");
     assert!(read.age.is_zero() && read.applied_index > 0);
     assert_eq!(bench.staged().proposed.lock().len(), before);
+
     let absent = bench.context.device(&permit, other_device(), false).await;
     assert!(matches!(absent, Err(ServiceError::NoSuchDevice)));
 }
@@ -150,11 +165,13 @@ async fn a_listing_is_recorded_once_and_shows_an_unbroken_chain() {
     bench.escrow(b"x").await;
     let permit = bench.permit(&alice(), Operation::ListRecords).unwrap();
     let before = bench.staged().proposed.lock().len();
+
     let mut listing = bench.audit.list(&permit, Filter::default(), false).await.unwrap();
     let mut records = Vec::new();
     while let Some(page) = listing.next_page().await.unwrap() {
         records.extend(page);
     }
+
     assert_eq!(bench.staged().proposed.lock().len(), before + 1);
     assert!(matches!(bench.last_proposal(), CommandBody::AuditRead { .. }));
     let head = verify_chain(Default::default(), &records).unwrap();
@@ -166,6 +183,7 @@ async fn audit_head_is_signed_with_or_without_a_quorum() {
     let bench = Bench::ready().await;
     bench.escrow(b"x").await;
     let verifier = StatementVerifier::new(CLUSTER, bench.ca.authority());
+
     for stale in [false, true] {
         let permit = bench.permit_stale(&alice(), Operation::ListRecords).unwrap();
         let (head, checkpoint) = bench.audit.head(&permit, stale).await.unwrap();
@@ -174,8 +192,10 @@ async fn audit_head_is_signed_with_or_without_a_quorum() {
         assert_eq!((cluster, node, facts.head), (CLUSTER, NodeId::new(1), head.audit));
         assert!(facts.head.sequence > 0 && facts.index > 0);
         verifier.checkpoint(&facts, node, &signer_chain, &signature, now()).unwrap();
+
         *bench.staged().log.lock() = Log::NoLeader;
     }
+
     let empty = Bench::empty(true).await;
     let permit = bench.permit_stale(&alice(), Operation::ListRecords).unwrap();
     let (_, checkpoint) = empty.audit.head(&permit, true).await.unwrap();
@@ -196,6 +216,7 @@ async fn a_signed_head_is_never_dated_before_its_record() {
         time,
         body: CommandBody::AuditRead { details: Default::default() },
     });
+
     let permit = bench.permit_stale(&alice(), Operation::ListRecords).unwrap();
     let (_, checkpoint) = bench.audit.head(&permit, false).await.unwrap();
     assert_eq!(checkpoint.unwrap().facts.time, time, "this node's clock is behind");
@@ -208,10 +229,12 @@ async fn stale_listing_reports_its_age_and_needs_no_quorum() {
     *bench.staged().log.lock() = Log::NoLeader;
     *bench.staged().age.lock() = Some(std::time::Duration::from_secs(90));
     let before = bench.staged().proposed.lock().len();
+
     let permit = bench.permit_stale(&alice(), Operation::ListRecords).unwrap();
     let filter = Filter { action: Some(AuditAction::Escrow), ..Filter::default() };
     let mut listing = bench.audit.list(&permit, filter, true).await.unwrap();
     let page = listing.next_page().await.unwrap().unwrap();
+
     assert_eq!(page.len(), 1);
     assert_eq!(listing.head.read.age.as_secs(), 90);
     assert_eq!(bench.staged().proposed.lock().len(), before);
@@ -246,7 +269,8 @@ fn every_filter_of_a_listing_has_to_match() {
         details: Default::default(),
         previous_hash: [0; 32],
     };
-    let all = Filter {
+
+    let matching = Filter {
         first: 0,
         last: 0,
         actor: record.actor.clone(),
@@ -258,18 +282,19 @@ fn every_filter_of_a_listing_has_to_match() {
         text: record.protector.unwrap().to_string(),
         ..Filter::default()
     };
-    assert!(all.matches(&record));
+
+    assert!(matching.matches(&record));
     for wrong in [
-        Filter { actor: Some(operator("bob")), ..all.clone() },
-        Filter { action: Some(AuditAction::Find), ..all.clone() },
-        Filter { device: Some(other_device()), ..all.clone() },
+        Filter { actor: Some(operator("bob")), ..matching.clone() },
+        Filter { action: Some(AuditAction::Find), ..matching.clone() },
+        Filter { device: Some(other_device()), ..matching.clone() },
         Filter {
             protector: Some(holdfast_core::domain::ProtectorId::from_bytes([4; 16])),
-            ..all.clone()
+            ..matching.clone()
         },
-        Filter { text: "mallory".to_owned(), ..all.clone() },
-        Filter { since: all.until, ..all.clone() },
-        Filter { until: all.since, ..all.clone() },
+        Filter { text: "mallory".to_owned(), ..matching.clone() },
+        Filter { since: matching.until, ..matching.clone() },
+        Filter { until: matching.since, ..matching.clone() },
     ] {
         assert!(!wrong.matches(&record), "{wrong:?}");
     }
@@ -280,6 +305,7 @@ async fn state_machine_rejection_is_returned_to_the_caller() {
     let bench = Bench::ready().await;
     let (recovery, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
+
     let refused = recovery.disclose(&permit, request(20), disclosure()).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::UnknownKey))));
     assert_eq!(spy.opened.load(std::sync::atomic::Ordering::SeqCst), 0);

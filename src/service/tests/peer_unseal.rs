@@ -21,13 +21,13 @@ use crate::{Context, PeerUnsealOutcome, PeerUnsealing, Sealing, ServiceError, re
 const TWO: NodeId = NodeId::new(2);
 
 fn sender(bench: &Bench) -> Sender {
-    let own = bench.node.identity();
+    let identity = bench.node.identity();
     Sender {
         cluster: CLUSTER,
         id: TWO,
         incarnation: INCARNATION,
-        to: own.id,
-        to_incarnation: Some(own.incarnation),
+        to: identity.id,
+        to_incarnation: Some(identity.incarnation),
     }
 }
 
@@ -48,7 +48,8 @@ fn giver(bench: &Bench, gives: bool) -> PeerUnsealing {
 
 /// Returns the second node after a restart. It shares the first node's state.
 async fn asker(bench: &Bench) -> (PeerUnsealing, Arc<Sealing>) {
-    let (node, clock) = (bench.node.clone(), Arc::new(SystemClock));
+    let node = bench.node.clone();
+    let clock = Arc::new(SystemClock);
     let context = Arc::new(Context::new(node, clock, CLUSTER, TWO, DEADLINES));
     let sealing = Sealing::new(CLUSTER, None, "/data".into()).asking_peers(true);
     let sealing = Arc::new(sealing);
@@ -58,10 +59,11 @@ async fn asker(bench: &Bench) -> (PeerUnsealing, Arc<Sealing>) {
 
 async fn refused(bench: &Bench, gives: bool) -> ServiceError {
     let key = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng()).public_key();
-    let asked = giver(bench, gives).send_root_key(&sender(bench), &node_two(), &key).await;
+    let result = giver(bench, gives).send_root_key(&sender(bench), &node_two(), &key).await;
+
     let before = bench.context.counters().root_keys_given();
     assert_eq!(before, 0);
-    asked.unwrap_err()
+    result.unwrap_err()
 }
 
 /// Flushes the counted refusals, and returns the newest audit record.
@@ -83,28 +85,34 @@ async fn restarted_member_gets_the_root_key_after_auditing_and_decrypts_keys() {
     let key = luks2_key();
     bench.escrow(key.as_bytes()).await;
     let (asker, sealing) = asker(&bench).await;
+
     assert!(sealing.sealed_because().unwrap().contains("peer_unseal"));
     assert_eq!(
         asker.request_root_key().await.unwrap(),
         PeerUnsealOutcome::NoUnsealedPeer,
         "all are cold"
     );
+
     let private = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng());
-    let to = private.public_key();
-    let given = giver(&bench, true).send_root_key(&sender(&bench), &node_two(), &to).await.unwrap();
+    let public_key = private.public_key();
+    let given =
+        giver(&bench, true).send_root_key(&sender(&bench), &node_two(), &public_key).await.unwrap();
     asker.install_received(NodeId::new(1), &private, given).await.unwrap();
+
     assert_eq!(sealing.sealed_because(), None);
     assert_eq!(
         recorded(&bench).await,
         (AuditAction::Unseal, Some(Actor::Node(TWO)), AuditOutcome::Ok)
     );
     assert_eq!(bench.context.counters().root_keys_given(), 1);
+
     let opener = sealing.decryptor().unwrap();
     let stored = query::sealed_keys(bench.node.state_store(), None, 1).unwrap().remove(0);
     let binding = crate::keyring::rotation::binding_of(&stored, CLUSTER);
     let opened = opener.open(&binding, holdfast_core::crypto::Part::Key, &stored.sealed).unwrap();
     assert_eq!(opened.expose_secret(), key.as_bytes());
     assert_eq!(asker.request_root_key().await.unwrap(), PeerUnsealOutcome::NotNeeded);
+
     // The node now has the root key itself, for the next epoch and for the next member that
     // requests it.
     assert_eq!(sealing.root_key().await.unwrap().expose_secret(), bench.root_key().expose_secret());
@@ -113,6 +121,7 @@ async fn restarted_member_gets_the_root_key_after_auditing_and_decrypts_keys() {
 #[tokio::test]
 async fn node_without_peer_unseal_refuses_and_audits_the_request() {
     let bench = bench().await;
+
     let error = refused(&bench, false).await;
     assert!(matches!(&error, ServiceError::Denied(denied) if denied.reason == "PEER_UNSEAL_OFF"));
     let expected = (AuditAction::Refuse, Some(Actor::Node(TWO)), outcome("PEER_UNSEAL_OFF"));
@@ -122,9 +131,12 @@ async fn node_without_peer_unseal_refuses_and_audits_the_request() {
 #[tokio::test]
 async fn sender_that_does_not_match_the_membership_is_refused_and_audited() {
     let other = Incarnation::from_bytes([8; 16]);
-    let (stranger, removed) = (Bench::ready().await, bench().await);
+    let stranger = Bench::ready().await;
+    let removed = bench().await;
     removed.node.remove(TWO).await.unwrap();
-    let (renewed, for_another) = (bench().await, bench().await);
+    let renewed = bench().await;
+    let for_another = bench().await;
+
     for (bench, sender, reason) in [
         (&stranger, sender(&stranger), "NOT_A_MEMBER"),
         (&removed, sender(&removed), "NODE_REMOVED"),
@@ -137,6 +149,7 @@ async fn sender_that_does_not_match_the_membership_is_refused_and_audited() {
     ] {
         let key = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng()).public_key();
         let error = giver(bench, true).send_root_key(&sender, &node_two(), &key).await.unwrap_err();
+
         assert!(matches!(&error, ServiceError::Denied(denied) if denied.reason == reason));
         let expected = (AuditAction::Refuse, Some(Actor::Node(TWO)), outcome(reason));
         assert_eq!(recorded(bench).await, expected);
@@ -154,6 +167,7 @@ async fn sealed_cluster_neither_sends_nor_requests_the_root_key() {
     let bench = bench().await;
     let (asker, sealing) = asker(&bench).await;
     seal(&bench).await;
+
     let error = refused(&bench, true).await;
     assert!(matches!(error, ServiceError::Rejected(Rejection::Sealed)), "{error}");
     assert_eq!(recorded(&bench).await.2, outcome("CLUSTER_SEALED"));
@@ -176,6 +190,7 @@ async fn concurrent_seal_stops_the_root_key_transfer() {
         body: CommandBody::Seal { reason: Text::name("reason", "x").unwrap() },
     };
     bench.staged().concurrent_writes.lock().push(command);
+
     let error = refused(&bench, true).await;
     assert!(matches!(error, ServiceError::Rejected(Rejection::Sealed)), "{error}");
 }
@@ -189,8 +204,12 @@ async fn root_key_is_not_sent_without_a_committed_audit_record() {
     ] {
         let bench = bench().await;
         *bench.staged().log.lock() = log;
+
         let error = with_paused_clock(refused(&bench, true)).await;
-        assert!(matches!(&error, ServiceError::Raft(found) if *found == raft), "{log:?}: {error}");
+        assert!(
+            matches!(&error, ServiceError::Raft(actual) if *actual == raft),
+            "{log:?}: {error}"
+        );
     }
 }
 
@@ -200,8 +219,9 @@ async fn forged_leader_response_does_not_release_the_root_key() {
     let StateMeta { position, audit, .. } = StateMeta::load(bench.node.state_store()).unwrap();
     let position = position.unwrap();
     *bench.staged().log.lock() = Log::CommitsElsewhere;
-    let lie = move |it| std::future::ready(Applied { position, audit, ..it }).boxed();
+    let lie = move |applied| std::future::ready(Applied { position, audit, ..applied }).boxed();
     *bench.staged().tamper.lock() = Some(Arc::new(lie));
+
     let error = refused(&bench, true).await;
     assert!(matches!(error, ServiceError::Integrity(_)), "{error}");
 }
@@ -217,13 +237,15 @@ async fn transfer_proposed_twice_is_audited_once_and_succeeds() {
         async move {
             let unseal = node.staged().proposed.lock().last().unwrap().clone();
             let body = CommandBody::AuditRead { details: Default::default() };
-            let (actor, request_id) = (alice().actor().clone(), RequestId::from_bytes([77; 16]));
+            let actor = alice().actor().clone();
+            let request_id = RequestId::from_bytes([77; 16]);
             node.commit_directly(&Command { actor, request_id, body, ..unseal.clone() }).await;
             node.commit_directly(&unseal).await
         }
         .boxed()
     });
     *bench.staged().tamper.lock() = Some(lie);
+
     let key = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng()).public_key();
     giver(&bench, true).send_root_key(&sender(&bench), &node_two(), &key).await.unwrap();
 }
@@ -234,6 +256,7 @@ async fn sealed_node_sends_nothing_and_audits_nothing() {
     std::fs::remove_file(bench.dir.path().join("root.key")).unwrap();
     bench.restart().await;
     let before = bench.staged().proposed.lock().len();
+
     assert!(matches!(refused(&bench, true).await, ServiceError::Sealed(_)));
     assert_eq!(bench.staged().proposed.lock().len(), before);
 }
@@ -242,14 +265,16 @@ async fn sealed_node_sends_nothing_and_audits_nothing() {
 async fn wrong_root_key_from_a_peer_does_not_unseal() {
     let bench = bench().await;
     let (asker, sealing) = asker(&bench).await;
+
     let private = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng());
     let other = RootKey::generate(&mut system_rng());
     let handover = RootKeyTransfer { cluster: CLUSTER, from: NodeId::new(1), to: TWO, seals: 0 };
     let sealed = handover.seal(&other, &private.public_key(), &mut system_rng()).unwrap();
     let position = Position { term: 1, index: 1 };
     let forged = GivenRootKey { sealed, seals: 0, position };
+
     let refused = asker.install_received(NodeId::new(1), &private, forged).await.unwrap_err();
-    let ServiceError::Sealed(why) = refused else { panic!("{refused}") };
-    assert!(why.contains("replaced by `holdfast root-key rekey`"), "{why}");
+    let ServiceError::Sealed(reason) = refused else { panic!("{refused}") };
+    assert!(reason.contains("replaced by `holdfast root-key rekey`"), "{reason}");
     assert!(sealing.sealed_because().is_some());
 }

@@ -53,6 +53,7 @@ async fn excess_escrows_are_rate_limited_per_device_and_counted() {
         }
         escrow(&bench, DEVICE, after).await.unwrap();
     }
+
     let before = bench.staged().proposed.lock().len();
     for _ in 0..3 {
         let error = escrow(&bench, DEVICE, DEFAULT_RECORDS_PER_DEVICE).await.unwrap_err();
@@ -60,7 +61,9 @@ async fn excess_escrows_are_rate_limited_per_device_and_counted() {
         assert!(wait.as_secs() <= 24 * 3600 / DEFAULT_RECORDS_PER_DEVICE, "{wait:?}");
     }
     assert_eq!(bench.staged().proposed.lock().len(), before);
+
     escrow(&bench, other_device(), 0).await.unwrap();
+
     bench.context.flush_refusals().await.unwrap();
     let CommandBody::Refusals(counts) = bench.last_proposal() else { panic!() };
     let actual = (counts[0].action.as_str(), counts[0].reason.as_str(), counts[0].count);
@@ -71,6 +74,7 @@ async fn excess_escrows_are_rate_limited_per_device_and_counted() {
 #[tokio::test]
 async fn only_rejected_reports_are_charged_as_records() {
     let bench = Bench::ready().await;
+
     for _ in 1..DEFAULT_RECORDS_PER_DEVICE {
         report(&bench, request(50)).await.unwrap();
         *bench.staged().log.lock() = Log::NoLeader;
@@ -78,12 +82,14 @@ async fn only_rejected_reports_are_charged_as_records() {
         assert!(matches!(error, ServiceError::Raft(_)), "{error:?}");
         *bench.staged().log.lock() = Log::Commits;
     }
+
     escrow(&bench, DEVICE, 0).await.unwrap();
     // Each report reuses another request's id, so its rejection is audited.
     for _ in 1..DEFAULT_RECORDS_PER_DEVICE {
         let error = report(&bench, RequestId::from_bytes(id_after(DEVICE, 0))).await.unwrap_err();
         assert!(matches!(error, ServiceError::Rejected(Rejection::RequestIdReused)), "{error:?}");
     }
+
     let error = report(&bench, request(50)).await.unwrap_err();
     assert!(matches!(error, ServiceError::TooManyRecords { .. }), "{error:?}");
 }
@@ -93,6 +99,7 @@ async fn cancelled_and_timed_out_calls_are_still_charged() {
     let bench = Bench::ready().await;
     tokio::time::pause();
     *bench.staged().log.lock() = Log::Stalls;
+
     let call = async |n| {
         if n % 2 == 0 {
             let error = report(&bench, request(50)).await.unwrap_err();
@@ -102,6 +109,7 @@ async fn cancelled_and_timed_out_calls_are_still_charged() {
             tokio::time::timeout(cancel_after, report(&bench, request(50))).await.unwrap_err();
         }
     };
+
     // One after the other, the timeouts would take so long that the budget refills.
     futures::future::join_all((0..DEFAULT_RECORDS_PER_DEVICE).map(call)).await;
     let error = report(&bench, request(50)).await.unwrap_err();
@@ -115,10 +123,12 @@ async fn report_flood_cannot_evict_other_requests_from_deduplication() {
     for n in 0..DEFAULT_RECORDS_PER_DEVICE {
         report(&bench, RequestId::from_bytes(id_after(other_device(), n))).await.unwrap();
     }
+
     let before = bench.staged().proposed.lock().len();
     let error = report(&bench, request(50)).await.unwrap_err();
     let ServiceError::TooManyRecords { wait } = error else { panic!("{error:?}") };
     assert_eq!(bench.staged().proposed.lock().len(), before);
+
     // The device's keys are still accepted, and so is its next report after the wait.
     escrow(&bench, DEVICE, 0).await.unwrap();
     assert!(wait < Duration::from_secs(30), "{wait:?}");
@@ -131,6 +141,7 @@ async fn repeated_escrows_cannot_evict_other_requests_from_deduplication() {
     let bench = Bench::ready().await;
     tokio::time::pause();
     escrow(&bench, DEVICE, 0).await.unwrap();
+
     let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
     let again = async |n| {
         let id = id_after(DEVICE, 0);
@@ -139,10 +150,12 @@ async fn repeated_escrows_cannot_evict_other_requests_from_deduplication() {
         let request = RequestId::from_bytes(id_after(other_device(), n));
         bench.escrow.escrow(&permit, request, escrow).await
     };
+
     // Repeats use up the report budget first, and then the record budget.
     for n in 1..2 * DEFAULT_RECORDS_PER_DEVICE {
         again(n).await.unwrap();
     }
+
     let error = again(2 * DEFAULT_RECORDS_PER_DEVICE).await.unwrap_err();
     assert!(matches!(error, ServiceError::TooManyRecords { .. }), "{error:?}");
 }
@@ -157,18 +170,21 @@ async fn audit_records_of_refusals_are_rate_limited_per_caller() {
         Operation::SealCluster,
     ];
     let nobody = caller(operator("zoe"));
+
     let mut records = 0;
     for _ in 0..DEFAULT_RECORDS_PER_DEVICE {
-        for who in [&agent(), &nobody] {
+        for refused_caller in [&agent(), &nobody] {
             for action in refused {
-                bench.permit(who, action).unwrap_err();
+                bench.permit(refused_caller, action).unwrap_err();
             }
         }
+
         bench.context.flush_refusals().await.unwrap();
         let CommandBody::Refusals(counts) = bench.last_proposal() else { panic!() };
         assert_eq!(counts.iter().map(|count| count.count).sum::<u64>(), 8, "each is counted");
         records += u64::try_from(counts.len()).unwrap();
     }
+
     // Per caller: the records that its budget allows, plus in each batch one uncharged record and
     // one for all merged refusals.
     assert!(records <= 2 * (DEFAULT_RECORDS_PER_DEVICE * 3), "{records}");
@@ -208,6 +224,7 @@ async fn each_audit_record_of_sequential_or_concurrent_reports_is_charged() {
         report_volumes(&bench, DEVICE, set, 0).await.unwrap();
     }
     assert_eq!(audited() - before, 256);
+
     let error = report(&bench, request(50)).await.unwrap_err();
     let ServiceError::TooManyRecords { wait } = error else { panic!("{error:?}") };
     assert_eq!(wait.as_secs() / (24 * 3600 / DEFAULT_RECORDS_PER_DEVICE), 56);
@@ -242,9 +259,11 @@ async fn flood_is_delayed_and_then_refused_and_audited() {
     for _ in 0..8 {
         call(DEVICE).unwrap().unwrap();
     }
+
     for _ in 0..3 {
         assert!(call(DEVICE).is_none(), "the call waits");
     }
+
     assert!(matches!(call(DEVICE), Some(Err(ServiceError::TooManyRecords { .. }))));
     call(other_device()).unwrap().unwrap();
 

@@ -49,11 +49,13 @@ async fn rekey_without_the_current_root_key_is_refused_and_audited() {
     let key = luks2_key();
     bench.escrow(key.as_bytes()).await;
     let before = bench.staged().proposed.lock().len();
+
     let guessed = RootKey::generate(&mut system_rng());
     let refused = rekey_with(&bench, guessed, &new_root(), true).await;
     let Err(ServiceError::Share(share_error)) = refused else { panic!("{refused:?}") };
     assert_eq!(share_error.kind, ShareErrorKind::OtherRootKey);
     assert_eq!(bench.staged().proposed.lock().len(), before);
+
     bench.context.flush_refusals().await.unwrap();
     let recorded = format!("{:?}", bench.staged().proposed.lock().last().unwrap());
     assert!(recorded.contains("OTHER_ROOT_KEY"), "{recorded}");
@@ -72,13 +74,16 @@ async fn new_root_key_unlocks_the_keyring_and_the_old_one_does_not() {
     let mut bench = Bench::ready().await;
     let key = luks2_key();
     bench.escrow(key.as_bytes()).await;
+
     let new = new_root();
     assert!(rekey(&bench, &new, true).await.unwrap());
     discloses(&bench, 20, &key).await;
+
     // The file still holds the old root key, which is useless after a restart.
     bench.restart().await;
-    let why = bench.sealing.sealed_because().unwrap();
-    assert!(why.contains("2 of its 3 shares") && why.contains("root.key"), "{why}");
+    let reason = bench.sealing.sealed_because().unwrap();
+    assert!(reason.contains("2 of its 3 shares") && reason.contains("root.key"), "{reason}");
+
     let give = bench.permit(&alice(), Operation::GiveShare).unwrap();
     let mut shares = new.shares.into_iter();
     for (n, unsealed) in [(21, false), (22, true)] {
@@ -87,6 +92,7 @@ async fn new_root_key_unlocks_the_keyring_and_the_old_one_does_not() {
         assert_eq!(given.unsealed, unsealed);
     }
     discloses(&bench, 23, &key).await;
+
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let rotated = bench
         .root_key
@@ -108,12 +114,15 @@ async fn repeated_rekey_changes_nothing() {
 async fn rekey_already_in_flight_elsewhere_succeeds_and_installs_the_key() {
     for is_same in [true, false] {
         let bench = Bench::ready().await;
-        let (new, other) = (new_root(), new_root());
+        let new = new_root();
+        let other = new_root();
         let first = rewrapped(&bench, if is_same { &new } else { &other });
-        *bench.staged().concurrent_writes.lock() = vec![command(&bench, 30, first)];
-        let done = rekey(&bench, &new, true).await;
+        *bench.staged().concurrent_writes.lock() =
+            vec![command(&bench, 30, alice().actor(), first)];
+
+        let result = rekey(&bench, &new, true).await;
         if is_same {
-            assert!(!done.unwrap(), "the first request did it");
+            assert!(!result.unwrap(), "the first request did it");
             let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
             bench
                 .root_key
@@ -121,8 +130,8 @@ async fn rekey_already_in_flight_elsewhere_succeeds_and_installs_the_key() {
                 .await
                 .unwrap();
         } else {
-            let refused = matches!(done, Err(ServiceError::Rejected(Rejection::KeyringChanged)));
-            assert!(refused, "{done:?}");
+            let refused = matches!(result, Err(ServiceError::Rejected(Rejection::KeyringChanged)));
+            assert!(refused, "{result:?}");
         }
     }
 }
@@ -131,7 +140,8 @@ async fn rekey_already_in_flight_elsewhere_succeeds_and_installs_the_key() {
 async fn rekey_done_elsewhere_installs_the_key_but_does_not_unseal() {
     let mut bench = Bench::ready().await;
     let new = new_root();
-    commit_elsewhere(&bench, 30, rewrapped(&bench, &new)).await;
+    commit_elsewhere(&bench, 30, alice().actor(), rewrapped(&bench, &new)).await;
+
     assert!(!rekey(&bench, &new, true).await.unwrap());
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     bench
@@ -139,6 +149,7 @@ async fn rekey_done_elsewhere_installs_the_key_but_does_not_unseal() {
         .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
         .await
         .unwrap();
+
     bench.restart().await;
     assert!(!rekey(&bench, &new, true).await.unwrap());
     assert!(bench.sealing.sealed_because().is_some(), "that takes shares, which leave a record");
@@ -148,12 +159,13 @@ fn keyring(bench: &Bench) -> Keyring {
     query::keyring(bench.node.state_store()).unwrap().unwrap()
 }
 
-fn command(bench: &Bench, n: u8, (actor, body): (Actor, CommandBody)) -> Command {
-    let (request_id, time) = (request(n), bench.context.now());
+fn command(bench: &Bench, n: u8, actor: &Actor, body: CommandBody) -> Command {
+    let request_id = request(n);
+    let time = bench.context.now();
     Command {
         salt: Default::default(),
         address: None,
-        actor,
+        actor: actor.clone(),
         certificate: None,
         claims: Default::default(),
         request_id,
@@ -163,18 +175,19 @@ fn command(bench: &Bench, n: u8, (actor, body): (Actor, CommandBody)) -> Command
 }
 
 /// Commits a command as if it came through another node, from that node or from a device.
-async fn commit_elsewhere(bench: &Bench, n: u8, what: (Actor, CommandBody)) {
-    let command = command(bench, n, what);
+async fn commit_elsewhere(bench: &Bench, n: u8, actor: &Actor, body: CommandBody) {
+    let command = command(bench, n, actor, body);
     bench.node.propose(command).await.unwrap().outcome.unwrap();
     refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
 }
 
 /// Returns a command that rewraps the keyring with a new root key.
-fn rewrapped(bench: &Bench, new: &GeneratedRootKey) -> (Actor, CommandBody) {
+fn rewrapped(bench: &Bench, new: &GeneratedRootKey) -> CommandBody {
     let keyring = keyring(bench);
     let new_parts = keyring_parts(&keyring);
     let new_parts =
         new_parts.rewrap(&bench.root_key(), &new.root, CLUSTER, &mut system_rng()).unwrap();
+
     let rekey = Rekey {
         replaces: keyring.root_check,
         root_check: new_parts.root_check,
@@ -183,38 +196,43 @@ fn rewrapped(bench: &Bench, new: &GeneratedRootKey) -> (Actor, CommandBody) {
         agent_cas: Vec::new(),
         shares: Some(new.shares[0].label().set),
     };
-    (alice().actor().clone(), CommandBody::Rekey(rekey))
+    CommandBody::Rekey(rekey)
 }
 
 #[tokio::test]
 async fn missing_epoch_causes_no_audit_record_and_no_self_test_failure() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
+
     let new = new_root();
-    commit_elsewhere(&bench, 30, rewrapped(&bench, &new)).await;
+    commit_elsewhere(&bench, 30, alice().actor(), rewrapped(&bench, &new)).await;
     assert_eq!(bench.sealing.lacks_keys_because(), None, "it opens all that there is");
+
     let keyring = keyring(&bench);
     let none = Epoch::new(0);
     let created =
         keyring_parts(&keyring).next_epoch(none, None, &new.root, CLUSTER, &mut system_rng());
     let created = created.unwrap();
-    let to =
+    let public_key =
         EscrowPublicKey { cluster: CLUSTER, epoch: created.epoch, key: created.public_key.clone() };
+
     let epoch = epoch_record(created);
     let rotate = CommandBody::Rotate(Rotate {
         root_check: keyring.root_check,
         epoch,
         allow_downgrade: false,
     });
-    commit_elsewhere(&bench, 31, (alice().actor().clone(), rotate)).await;
-    let why = bench.sealing.lacks_keys_because().unwrap();
-    assert!(why.contains("epoch 2") && why.contains("2 of its 3 shares"), "{why}");
+    commit_elsewhere(&bench, 31, alice().actor(), rotate).await;
+    let reason = bench.sealing.lacks_keys_because().unwrap();
+    assert!(reason.contains("epoch 2") && reason.contains("2 of its 3 shares"), "{reason}");
 
     let stored = query::sealed_keys(bench.node.state_store(), None, 9).unwrap().remove(0);
     let opener = bench.sealing.decryptor().unwrap();
     let key = opener.open(&binding_of(&stored, CLUSTER), Part::Key, &stored.sealed).unwrap();
     let binding = Binding { version: KeyVersion::new(2), ..binding_of(&stored, CLUSTER) };
-    let sealed = seal(&to, &binding, Part::Key, key.expose_secret(), &mut system_rng()).unwrap();
+    let sealed =
+        seal(&public_key, &binding, Part::Key, key.expose_secret(), &mut system_rng()).unwrap();
+
     let next = Escrow {
         volume: binding.volume,
         protector: binding.protector,
@@ -223,13 +241,15 @@ async fn missing_epoch_causes_no_audit_record_and_no_self_test_failure() {
         package: None,
         ..bench.sealed(b"x")
     };
-    commit_elsewhere(&bench, 32, (agent().actor().clone(), CommandBody::Escrow(next))).await;
+    commit_elsewhere(&bench, 32, agent().actor(), CommandBody::Escrow(next)).await;
+
     let proposed = bench.staged().proposed.lock().len();
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let refused = recovery.disclose(&permit, request(33), disclosure()).await;
     assert!(matches!(refused, Err(ServiceError::Sealed(_))), "another node may have it");
     assert_eq!(bench.staged().proposed.lock().len(), proposed);
+
     let test = bench.context.self_test(&bench.sealing).await.unwrap().unwrap();
     assert!(test.passed() && test.tested == 0 && test.replaced_failed.is_empty(), "{test:?}");
 }
@@ -240,16 +260,19 @@ async fn node_with_the_old_root_key_keeps_working_and_accepts_new_shares() {
     let key = luks2_key();
     bench.escrow(key.as_bytes()).await;
     let new = new_root();
+
     // Another node performed the rekey. This node keeps the keyring that it has unlocked.
-    commit_elsewhere(&bench, 30, rewrapped(&bench, &new)).await;
+    commit_elsewhere(&bench, 30, alice().actor(), rewrapped(&bench, &new)).await;
     assert!(bench.sealing.unlock_problem().unwrap().contains("2 of its 3 shares"));
     let fault = check_root_key_source(&bench.context, &bench.sealing, false).await.unwrap();
     assert_eq!(fault, bench.sealing.unlock_problem());
     discloses(&bench, 20, &key).await;
+
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let refused =
         bench.root_key.rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default()).await;
     assert!(matches!(refused, Err(ServiceError::Sealed(_))), "another server may do it");
+
     let give = bench.permit(&alice(), Operation::GiveShare).unwrap();
     let mut shares = new.shares.into_iter();
     for n in [21, 22] {
@@ -271,6 +294,7 @@ async fn new_root_key_file_unseals_the_node_after_a_restart() {
     let bench = Bench::ready().await;
     let new = new_root();
     assert!(rekey(&bench, &new, false).await.unwrap());
+
     put_into_file(&bench, &new);
     let mut bench = bench;
     bench.restart().await;
@@ -291,6 +315,7 @@ async fn root_key_stays_in_memory_until_the_key_file_has_it() {
     let new = new_root();
     assert!(rekey(&bench, &new, false).await.unwrap());
     refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
+
     let check = |thorough| check_root_key_source(&bench.context, &bench.sealing, thorough);
     assert!(check(false).await.unwrap().is_some());
     assert!(
@@ -300,9 +325,11 @@ async fn root_key_stays_in_memory_until_the_key_file_has_it() {
     assert!(
         bench.sealing.root_key().await.unwrap().check(CLUSTER, &keyring(&bench).root_check).is_ok()
     );
+
     put_into_file(&bench, &new);
     assert_eq!(check(false).await.unwrap(), None);
     assert_eq!(bench.sealing.unlock_problem(), None);
+
     std::fs::remove_file(bench.dir.path().join("root.key")).unwrap();
     // The periodic check detects the missing file before the next start.
     assert!(check(true).await.unwrap().is_some());
@@ -314,15 +341,18 @@ async fn root_key_stays_in_memory_until_the_key_file_has_it() {
 #[tokio::test]
 async fn newer_key_file_replaces_the_root_key_in_memory() {
     let bench = Bench::ready().await;
-    let (kept, next) = (new_root(), new_root());
+    let kept = new_root();
+    let next = new_root();
     assert!(rekey(&bench, &kept, false).await.unwrap());
     put_into_file(&bench, &kept);
-    let (actor, mut body) = rewrapped(&bench, &next);
+
+    let mut body = rewrapped(&bench, &next);
     if let CommandBody::Rekey(rekey) = &mut body {
         rekey.shares = None;
     }
     put_into_file(&bench, &next);
-    commit_elsewhere(&bench, 30, (actor, body)).await;
+    commit_elsewhere(&bench, 30, alice().actor(), body).await;
+
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     assert!(
         bench
@@ -341,6 +371,7 @@ async fn a_node_without_the_old_root_key_changes_nothing() {
     std::fs::remove_file(bench.dir.path().join("root.key")).unwrap();
     bench.restart().await;
     let before = bench.staged().proposed.lock().len();
+
     let refused = rekey_with(&bench, current, &new_root(), true).await;
     assert!(matches!(refused, Err(ServiceError::Sealed(_))), "{refused:?}");
     assert_eq!(bench.staged().proposed.lock().len(), before);

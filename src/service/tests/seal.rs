@@ -42,9 +42,11 @@ impl SplitKeyCluster {
         let bench = Bench::empty(false).await;
         let root = Arc::new(RootKey::generate(&mut system_rng()));
         let texts = texts(&root, CLUSTER);
+
         let permit = bench.permit_stale(&alice(), Operation::InitCluster).unwrap();
         let init = init(&bench, &root, &texts[0]);
         bench.cluster.init(&permit, request(1), init).await.unwrap();
+
         for (n, role) in (100..).zip(Role::ALL) {
             bench.grant(n, "alice", role).await;
         }
@@ -98,6 +100,7 @@ fn share_error_message(result: Result<UnsealProgress, ServiceError>) -> String {
 async fn init_with_shares_unseals_the_node_and_reports_the_share_set() {
     let split = SplitKeyCluster::initialised().await;
     assert_eq!(split.bench.sealing.sealed_because(), None);
+
     let permit = split.bench.permit_stale(&alice(), Operation::GetSealStatus).unwrap();
     let status = split.bench.root_key.status(&permit, true).await.unwrap();
     assert_eq!(status.shares, Some(share(&split.texts[0]).label().set));
@@ -109,10 +112,12 @@ async fn rekey_from_shares_to_a_file_that_the_node_lacks_is_a_fault() {
     let SplitKeyCluster { bench, root, .. } = SplitKeyCluster::initialised().await;
     let fault = || crate::check_root_key_source(&bench.context, &bench.sealing, false);
     assert_eq!(fault().await.unwrap(), None);
+
     let current = RootKey::from_slice(root.expose_secret()).unwrap();
     let root = Arc::new(RootKey::generate(&mut system_rng()));
     let permit = bench.permit(&alice(), Operation::RekeyRootKey).unwrap();
     bench.root_key.rekey(&permit, crate::NewRootKey { current, root, shares: None }).await.unwrap();
+
     assert!(fault().await.unwrap().unwrap().contains("no auto_unseal_key_file"));
 }
 
@@ -122,12 +127,14 @@ async fn init_retry_succeeds_only_with_the_clusters_root_key() {
     let permit = split.bench.permit_stale(&alice(), Operation::InitCluster).unwrap();
     let again = init(&split.bench, &split.root, &split.texts[0]);
     split.bench.cluster.init(&permit, request(1), again).await.unwrap();
+
     // A node that has restarted since is unsealed only by key shares, never by an unaudited call.
     let mut split = split;
     split.bench.restart().await;
     let again = init(&split.bench, &split.root, &split.texts[0]);
     split.bench.cluster.init(&permit, request(1), again).await.unwrap();
     assert!(split.bench.sealing.sealed_because().is_some());
+
     let other = Arc::new(RootKey::generate(&mut system_rng()));
     for init in [init(&split.bench, &other, &split.texts[0]), split.bench.init_request(1)] {
         let refused = split.bench.cluster.init(&permit, request(2), init).await;
@@ -144,9 +151,11 @@ async fn init_retry_succeeds_if_the_first_attempt_commits_during_it() {
     for _ in 0..2 {
         let bench = Bench::empty(false).await;
         bench.staged().concurrent_writes.lock().extend(first_attempt.take());
+
         let permit = bench.permit_stale(&alice(), Operation::InitCluster).unwrap();
         let epoch = bench.cluster.init(&permit, request(1), init(&bench, &root, text)).await;
         assert_eq!(epoch.unwrap(), Epoch::new(1));
+
         let proposed = std::mem::take(&mut *bench.staged().proposed.lock());
         first_attempt =
             proposed.into_iter().find(|command| matches!(command.body, CommandBody::Bootstrap(_)));
@@ -160,6 +169,7 @@ async fn a_node_with_a_root_key_file_takes_no_other_root_key() {
     let root = Arc::new(RootKey::generate(&mut system_rng()));
     let permit = bench.permit_stale(&alice(), Operation::InitCluster).unwrap();
     let init = init(&bench, &root, &texts(&root, CLUSTER)[0]);
+
     let refused = bench.cluster.init(&permit, request(1), init).await.unwrap_err();
     assert!(matches!(&refused, ServiceError::Field(error) if error.field == "root_key"));
     assert!(!bench.node.initialized(), "nothing was made");
@@ -169,16 +179,19 @@ async fn a_node_with_a_root_key_file_takes_no_other_root_key() {
 async fn three_shares_of_five_unseal_a_node_after_its_record_is_committed() {
     let split = SplitKeyCluster::restarted().await;
     split.bench.escrow(luks2_key().as_bytes()).await;
-    let why = split.bench.sealing.sealed_because().unwrap();
-    assert!(why.contains("3 of its 5 shares") && why.contains("root-key unseal"), "{why}");
+    let reason = split.bench.sealing.sealed_because().unwrap();
+    assert!(reason.contains("3 of its 5 shares") && reason.contains("root-key unseal"), "{reason}");
+
     assert_eq!(split.give(20, 4).await.unwrap().given, 1);
     let second = split.give(21, 1).await.unwrap();
     assert_eq!((second.given, second.threshold, second.unsealed), (2, 3, false));
+
     let done = split.give(22, 5).await.unwrap();
     assert!(done.unsealed && split.bench.sealing.sealed_because().is_none());
     let expected = (AuditAction::Unseal, "server 1 by shares 1, 4, 5".to_owned());
     assert_eq!(split.last_action(), expected);
     assert_eq!(split.given().await, 0, "they are wiped");
+
     let (recovery, _) = split.bench.recovery();
     let permit = split.bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     recovery.disclose(&permit, request(30), disclosure()).await.unwrap();
@@ -188,17 +201,22 @@ async fn three_shares_of_five_unseal_a_node_after_its_record_is_committed() {
 async fn invalid_share_is_explained_and_earlier_shares_are_kept() {
     let split = SplitKeyCluster::restarted().await;
     split.give(20, 2).await.unwrap();
+
     let repeated = share_error_message(split.give(21, 2).await);
     assert!(repeated.contains("share 2 was given already") && repeated.contains("1 of the 3"));
+
     let foreign = &texts(&split.root, ClusterId::from_bytes([9; 16]))[0];
     let foreign = share_error_message(split.give_text(22, foreign).await);
     assert!(foreign.contains("share 1 is from cluster 09090909"), "{foreign}");
+
     let older = &texts(&split.root, CLUSTER)[2];
     let set = share(older).label().set.id();
     let older = share_error_message(split.give_text(23, older).await);
     assert!(older.contains(&format!("share 3 is from set {set}")), "{older}");
+
     assert_eq!(split.given().await, 1);
     assert_eq!(split.give(24, 1).await.unwrap().given, 2);
+
     // The attempts are audited with the user who made them.
     split.bench.context.flush_refusals().await.unwrap();
     let CommandBody::Refusals(counts) = split.bench.last_proposal() else { panic!("no refusals") };
@@ -213,6 +231,7 @@ async fn an_unsealed_node_refuses_a_wrong_share_too_and_leaves_a_record() {
     let split = SplitKeyCluster::initialised().await;
     let foreign = &texts(&split.root, ClusterId::from_bytes([9; 16]))[0];
     let older = &texts(&split.root, CLUSTER)[2];
+
     for (n, text, expected) in
         [(20, foreign, ShareErrorKind::OtherCluster), (21, older, ShareErrorKind::OtherSet)]
     {
@@ -220,10 +239,12 @@ async fn an_unsealed_node_refuses_a_wrong_share_too_and_leaves_a_record() {
         assert!(
             matches!(&refused, ServiceError::Share(share_error) if share_error.kind == expected)
         );
+
         split.bench.context.flush_refusals().await.unwrap();
         let CommandBody::Refusals(counts) = split.bench.last_proposal() else { panic!("none") };
         assert_eq!(counts[0].reason.as_str(), expected.as_str());
     }
+
     let right = split.give(22, 1).await.unwrap();
     assert!(right.unsealed && split.bench.sealing.sealed_because().is_none());
 }
@@ -241,11 +262,13 @@ async fn forged_share_is_detected_and_nothing_is_proposed() {
     let mut forged = hex::decode(split.texts[2][18..].replace('-', "")).unwrap();
     forged[30] ^= 1;
     let forged = with_checksum(&forged);
+
     split.give(20, 1).await.unwrap();
     split.give(21, 2).await.unwrap();
     let before = split.bench.staged().proposed.lock().len();
-    let why = share_error_message(split.give_text(22, &forged).await);
-    assert!(why.contains("forged"), "{why}");
+
+    let message = share_error_message(split.give_text(22, &forged).await);
+    assert!(message.contains("forged"), "{message}");
     assert_eq!(split.bench.staged().proposed.lock().len(), before);
     assert_eq!(split.given().await, 0);
     assert!(split.bench.sealing.sealed_because().is_some());
@@ -265,6 +288,7 @@ async fn without_a_quorum_nothing_is_unsealed_and_the_shares_are_not_lost() {
     let split = SplitKeyCluster::restarted().await;
     split.give(20, 1).await.unwrap();
     split.give(21, 2).await.unwrap();
+
     for log in [Log::ReadsOnly, Log::NoLeader] {
         *split.bench.staged().log.lock() = log;
         let error = split.give(22, 3).await.unwrap_err();
@@ -272,6 +296,7 @@ async fn without_a_quorum_nothing_is_unsealed_and_the_shares_are_not_lost() {
         assert!(split.bench.sealing.sealed_because().is_some(), "not before it is recorded");
         assert_eq!(split.given().await, 3);
     }
+
     *split.bench.staged().log.lock() = Log::Commits;
     // The holder enters the share again, which is a new request.
     assert!(split.give(23, 3).await.unwrap().unsealed);
@@ -283,8 +308,10 @@ async fn shares_expire_when_no_further_share_arrives() {
     split.give(20, 1).await.unwrap();
     tokio::time::advance(KEY_SHARE_TTL / 2).await;
     split.give(21, 2).await.unwrap();
+
     tokio::time::advance(KEY_SHARE_TTL).await;
     assert_eq!(split.given().await, 2);
+
     tokio::time::advance(std::time::Duration::from_millis(1)).await;
     refresh_sealing(&split.bench.context, &split.bench.sealing).await.unwrap();
     assert_eq!(split.given().await, 0);
@@ -295,20 +322,24 @@ async fn shares_expire_when_no_further_share_arrives() {
 async fn seal_discards_the_keys_and_the_submitted_shares() {
     let split = SplitKeyCluster::initialised().await;
     split.bench.escrow(luks2_key().as_bytes()).await;
+
     split.seal(20).await;
-    let why = split.bench.sealing.sealed_because().unwrap();
-    assert!(why.contains("an operator sealed the cluster"), "{why}");
+    let reason = split.bench.sealing.sealed_because().unwrap();
+    assert!(reason.contains("an operator sealed the cluster"), "{reason}");
     assert!(split.bench.sealing.root_key().await.is_err(), "the root key is forgotten");
+
     let sealing = Arc::clone(&split.bench.sealing);
     let context = Arc::clone(&split.bench.context);
     let recovery = crate::KeyDisclosureService::new(context, sealing);
     let permit = split.bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let refused = recovery.disclose(&permit, request(21), disclosure()).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));
+
     split.give(22, 1).await.unwrap();
     split.give(23, 2).await.unwrap();
     split.seal(24).await;
     assert_eq!(split.given().await, 0);
+
     for (n, number) in [(25, 1), (26, 2), (27, 3)] {
         split.give(n, number).await.unwrap();
     }
@@ -322,25 +353,30 @@ async fn seal_survives_restarts_with_a_key_file_until_an_operator_unseals() {
     let permit = bench.permit(&alice(), Operation::SealCluster).unwrap();
     let reason = Text::name("reason", "incident").unwrap();
     bench.root_key.seal(&permit, request(20), reason).await.unwrap();
+
     bench.restart().await;
     refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
-    let why = bench.sealing.sealed_because().unwrap();
-    assert!(why.contains("an operator sealed the cluster"), "{why}");
+    let reason = bench.sealing.sealed_because().unwrap();
+    assert!(reason.contains("an operator sealed the cluster"), "{reason}");
+
     // The key file is not read for any other operation either.
     let before = bench.staged().proposed.lock().len();
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let refused =
         bench.root_key.rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default()).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));
+
     let permit = bench.permit(&alice(), Operation::ResealKeys).unwrap();
     let refused = bench.root_key.reseal(&permit, None).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));
+
     let permit = bench.permit(&alice(), Operation::RekeyRootKey).unwrap();
     let root = Arc::new(RootKey::generate(&mut system_rng()));
     let new = crate::NewRootKey { current: bench.root_key(), root, shares: None };
     let refused = bench.root_key.rekey(&permit, new).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));
     assert_eq!(bench.staged().proposed.lock().len(), before);
+
     let permit = bench.permit(&alice(), Operation::UnsealCluster).unwrap();
     assert!(bench.root_key.unseal(&permit, request(21)).await.unwrap().changed);
     assert_eq!(bench.sealing.sealed_because(), None);
@@ -357,13 +393,18 @@ async fn node_that_missed_a_seal_reads_no_root_key_without_a_quorum() {
     with_paused_clock(bench.root_key.seal(&permit, request(20), reason)).await.unwrap_err();
     let missed = bench.staged().proposed.lock().pop().unwrap();
     bench.staged().missed_writes.lock().push(missed);
+
     *bench.staged().log.lock() = Log::NoLeader;
     bench.restart().await;
-    let why = bench.sealing.sealed_because().unwrap();
-    assert!(why.contains("before a majority of the servers confirms"), "{why}");
+    let sealed_because = bench.sealing.sealed_because().unwrap();
+    assert!(
+        sealed_because.contains("before a majority of the servers confirms"),
+        "{sealed_because}"
+    );
+
     *bench.staged().log.lock() = Log::Commits;
     let change = refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
-    assert!(matches!(&change, SealChange::Sealed(why) if why.contains("an operator sealed")));
+    assert!(matches!(&change, SealChange::Sealed(reason) if reason.contains("an operator sealed")));
 }
 
 #[tokio::test]
@@ -372,8 +413,10 @@ async fn node_started_without_a_quorum_unseals_once_it_has_one() {
     *bench.staged().log.lock() = Log::NoLeader;
     bench.restart().await;
     assert!(bench.sealing.sealed_because().unwrap().contains("before a majority"));
+
     let again = refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
     assert_eq!(again, SealChange::None, "it is said once");
+
     *bench.staged().log.lock() = Log::Commits;
     let change = refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
     assert_eq!((change, bench.sealing.sealed_because()), (SealChange::Unsealed, None));
@@ -385,8 +428,9 @@ async fn cluster_with_a_key_file_rejects_shares_with_an_explanation() {
     let root = RootKey::generate(&mut system_rng());
     let permit = bench.permit(&alice(), Operation::GiveShare).unwrap();
     let given = share(&texts(&root, CLUSTER)[0]);
-    let why = share_error_message(bench.root_key.give_share(&permit, request(20), given).await);
-    assert!(why.contains("not split") && why.contains("auto_unseal_key_file"), "{why}");
+
+    let message = share_error_message(bench.root_key.give_share(&permit, request(20), given).await);
+    assert!(message.contains("not split") && message.contains("auto_unseal_key_file"), "{message}");
 }
 
 #[tokio::test]

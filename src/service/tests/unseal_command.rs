@@ -64,13 +64,17 @@ impl Fixture {
 async fn node_reports_each_failure_and_unseals_once_the_command_prints_the_root_key() {
     let node = Fixture::new().await;
     assert_eq!(node.refresh().await, SealChange::None, "an ordinary start logs no warning");
+
     for cause in ["cat: printed", "not this cluster's current root key"] {
         assert!(
-            matches!(node.run(false).await, CommandOutcome::Failed(why) if why.contains(cause))
+            matches!(node.run(false).await, CommandOutcome::Failed(error) if error.contains(cause))
         );
-        assert!(matches!(node.refresh().await, SealChange::Sealed(why) if why.contains(cause)));
+        assert!(
+            matches!(node.refresh().await, SealChange::Sealed(reason) if reason.contains(cause))
+        );
         node.print(&RootKey::generate(&mut system_rng()));
     }
+
     node.print(&node.bench.root_key());
     assert_eq!(node.run(false).await, CommandOutcome::Provided);
     assert_eq!((node.sealing.sealed_because(), node.sealing.unlock_problem()), (None, None));
@@ -91,6 +95,7 @@ async fn node_reports_each_failure_and_unseals_once_the_command_prints_the_root_
     assert!(matches!(node.run(true).await, CommandOutcome::Failed(_)));
     assert!(node.sealing.root_key_source_problem().unwrap().contains("cat: printed"));
     assert_eq!(node.sealing.lacks_keys_because(), None);
+
     node.print(&node.bench.root_key());
     assert_eq!(node.run(false).await, CommandOutcome::Provided);
     assert_eq!(node.sealing.unlock_problem(), None);
@@ -101,6 +106,7 @@ async fn command_does_not_unseal_a_sealed_cluster_even_if_it_was_started_before(
     let node = Fixture::new().await;
     node.print(&node.bench.root_key());
     replace_private(&node.bench.dir.path().join("hold"), b"").unwrap();
+
     let seal_meanwhile = async {
         while !node.remove("ran") {
             tokio::task::yield_now().await;
@@ -108,6 +114,7 @@ async fn command_does_not_unseal_a_sealed_cluster_even_if_it_was_started_before(
         node.seal(20).await;
         node.remove("hold");
     };
+
     assert_eq!(tokio::join!(node.run(false), seal_meanwhile).0, CommandOutcome::NotNeeded);
     assert_eq!(node.run(true).await, CommandOutcome::NotNeeded);
     assert!(!node.remove("ran") && node.sealing.root_key().await.is_err());
@@ -126,13 +133,16 @@ async fn after_a_rekey_the_command_is_run_until_it_prints_the_new_root_key() {
     let node = Fixture::new().await;
     node.print(&node.bench.root_key());
     assert_eq!(node.run(false).await, CommandOutcome::Provided);
+
     let root = Arc::new(RootKey::generate(&mut system_rng()));
     let new = NewRootKey { current: node.bench.root_key(), root: Arc::clone(&root), shares: None };
     let permit = node.bench.permit(&alice(), Operation::RekeyRootKey).unwrap();
     node.bench.root_key.rekey(&permit, new).await.unwrap();
+
     assert!(matches!(node.run(false).await, CommandOutcome::Failed(_)));
     node.refresh().await;
     assert!(node.sealing.unlock_problem().unwrap().contains("root-key rekey"));
+
     node.print(&root);
     assert_eq!(node.run(false).await, CommandOutcome::Provided);
     assert_eq!(node.sealing.unlock_problem(), None);

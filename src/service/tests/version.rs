@@ -21,10 +21,13 @@ async fn finish(bench: &Bench, n: u8) -> Result<(bool, StateVersion), ServiceErr
 async fn leader_refuses_to_raise_the_version_beyond_its_own() {
     let bench = Bench::ready().await;
     let permit = bench.permit(&alice(), Operation::FinishUpgrade).unwrap();
+
     let raise = bench.context.change(&permit, request(200), CommandBody::RaiseVersion(NEXT));
     let refused = raise.await.map(drop).unwrap_err();
+
     let old = Refusal::OldMember(NodeId::new(1));
-    let named = matches!(&refused, ServiceError::Raft(RaftError::Refused(why)) if *why == old);
+    let named =
+        matches!(&refused, ServiceError::Raft(RaftError::Refused(refusal)) if *refusal == old);
     assert!(named, "{refused:?}");
 }
 
@@ -45,6 +48,7 @@ async fn new_program_waits_for_the_administrator_who_can_repeat_the_command() {
         }
     };
     tokio::time::timeout(Duration::from_secs(60), elected).await.unwrap();
+
     assert_eq!(finish(&bench, 200).await.unwrap(), (true, NEXT));
     assert_eq!(finish(&bench, 200).await.unwrap(), (true, NEXT), "a retry");
     assert_eq!(finish(&bench, 201).await.unwrap(), (false, NEXT));

@@ -30,7 +30,8 @@ impl Coverage {
 
         if self.meta.restored.is_some() {
             note(
-                "WARNING: the cluster was restored from a backup or from disk copies. Disclosures,\n\
+                "WARNING: the cluster was restored from a backup or from disk copies. \
+                 Disclosures,\n\
                  answers for network unlock, reports, keys and marks of a period that is not\n\
                  covered are unknown. So is anything that the former servers did afterwards.",
             );
@@ -44,6 +45,7 @@ impl Coverage {
         if self.meta.keys_deleted > 0 {
             note("This cluster has deleted keys. Only the audit log has their disclosures.");
         }
+
         note(
             "These are the records of this cluster only. They do not show the use of a key's copy\n\
              in a backup, or in another system, such as the one from which it was imported.",
@@ -72,12 +74,14 @@ impl Coverage {
             if covered_from < lost.from {
                 lines.push(field("Covered", span(covered_from, lost.from)));
             }
+
             // Dates are cut to whole seconds, which must not shorten the period.
             let until = Timestamp::from_millis(lost.until.as_millis().saturating_add(999));
             let period = span(lost.from.max(self.start), until);
             lines.push(field("NOT COVERED", format!("{period} (restore or rollback)")));
             covered_from = covered_from.max(until);
         }
+
         if covered_from <= now {
             lines.push(field("Covered", span(covered_from, now)));
         }

@@ -63,40 +63,51 @@ impl EscrowService {
     pub(super) async fn amend(
         &self,
         permit: &Permit,
-        all: &mut [Amendment],
+        amendments: &mut [Amendment],
         mode: ImportMode,
     ) -> Result<(), ServiceError> {
-        for part in all.chunks_mut(MAX_ENTRY_AMENDMENTS) {
+        for part in amendments.chunks_mut(MAX_ENTRY_AMENDMENTS) {
             self.read_differences(part, Resolution::Kept).await?;
-            let fillable = part.iter().filter(|one| one.open.iter().any(|it| it.is_fillable));
-            let keys: Vec<_> = fillable.map(|one| one.values.clone()).collect();
+
+            let fillable = part
+                .iter()
+                .filter(|amendment| amendment.open.iter().any(|difference| difference.is_fillable));
+            let keys: Vec<_> = fillable.map(|amendment| amendment.values.clone()).collect();
             if mode != ImportMode::DryRun && !keys.is_empty() {
                 self.propose_amendments(permit, keys, false).await?;
                 self.read_differences(part, Resolution::Filled).await?;
             }
+
             if mode == ImportMode::Correct {
                 self.correct(permit, part).await?;
                 self.read_differences(part, Resolution::Corrected).await?;
             }
         }
-        for one in all {
-            for difference in one.open.drain(..) {
+
+        for amendment in amendments {
+            for difference in amendment.open.drain(..) {
                 let resolution = match mode == ImportMode::DryRun && difference.is_fillable {
                     true => Resolution::Filled,
-                    false => one.pending_change.map_or(Resolution::Kept, Resolution::Pending),
+                    false => amendment.pending_change.map_or(Resolution::Kept, Resolution::Pending),
                 };
-                one.resolved.push((difference, resolution));
+                amendment.resolved.push((difference, resolution));
             }
         }
+
         Ok(())
     }
 
     /// Proposes the corrections of restricted devices apart from the others, so that only they wait
     /// for a second administrator.
-    async fn correct(&self, permit: &Permit, all: &mut [Amendment]) -> Result<(), ServiceError> {
-        let open: Vec<_> = all.iter_mut().filter(|one| !one.open.is_empty()).collect();
-        let devices = |one: &Amendment| [one.values.holder, one.values.device];
-        let concerned: BTreeSet<_> = open.iter().flat_map(|one| devices(one)).collect();
+    async fn correct(
+        &self,
+        permit: &Permit,
+        amendments: &mut [Amendment],
+    ) -> Result<(), ServiceError> {
+        let open: Vec<_> =
+            amendments.iter_mut().filter(|amendment| !amendment.open.is_empty()).collect();
+        let devices = |amendment: &Amendment| [amendment.values.holder, amendment.values.device];
+        let concerned: BTreeSet<_> = open.iter().flat_map(|amendment| devices(amendment)).collect();
         let restricted = self.context.scan(move |view| {
             let mut restricted = BTreeSet::new();
             for id in concerned {
@@ -107,24 +118,30 @@ impl EscrowService {
             Ok(restricted)
         });
         let restricted = restricted.await?;
-        let (guarded, free): (Vec<_>, Vec<_>) =
-            open.into_iter().partition(|one| devices(one).iter().any(|id| restricted.contains(id)));
+
+        let (guarded, free): (Vec<_>, Vec<_>) = open
+            .into_iter()
+            .partition(|amendment| devices(amendment).iter().any(|id| restricted.contains(id)));
         for group in [free, guarded] {
             if group.is_empty() {
                 continue;
             }
+
             // A ciphertext in a pending change would miss the re-encryption of the stored keys.
             let keys: Vec<_> = group
                 .iter()
-                .map(|one| ImportAmendment { package: None, ..one.values.clone() })
+                .map(|amendment| ImportAmendment { package: None, ..amendment.values.clone() })
                 .collect();
             match self.propose_amendments(permit, keys, true).await {
                 Err(ServiceError::ChangePending(held)) => {
-                    group.into_iter().for_each(|one| one.pending_change = Some(held.id));
+                    group
+                        .into_iter()
+                        .for_each(|amendment| amendment.pending_change = Some(held.id));
                 }
                 result => result?,
             }
         }
+
         Ok(())
     }
 
@@ -144,20 +161,22 @@ impl EscrowService {
     /// Reads the remaining differences. Those that have disappeared get the resolution `gone`.
     async fn read_differences(
         &self,
-        all: &mut [Amendment],
+        amendments: &mut [Amendment],
         gone: Resolution,
     ) -> Result<(), ServiceError> {
-        let values: Vec<_> = all.iter().map(|one| one.values.clone()).collect();
+        let values: Vec<_> = amendments.iter().map(|amendment| amendment.values.clone()).collect();
         let read = self.context.scan(move |view| {
-            values.iter().map(|one| query::import_differences(view, one)).collect()
+            values.iter().map(|amendment| query::import_differences(view, amendment)).collect()
         });
         let read: Vec<_> = read.await?;
-        for (one, (holder, open)) in all.iter_mut().zip(read) {
-            one.open.retain(|before| open.iter().all(|now| now.field != before.field));
-            let before = std::mem::replace(&mut one.open, open);
-            one.resolved.extend(before.into_iter().map(|difference| (difference, gone)));
-            one.values.holder = holder;
+
+        for (amendment, (holder, open)) in amendments.iter_mut().zip(read) {
+            amendment.open.retain(|before| open.iter().all(|now| now.field != before.field));
+            let before = std::mem::replace(&mut amendment.open, open);
+            amendment.resolved.extend(before.into_iter().map(|difference| (difference, gone)));
+            amendment.values.holder = holder;
         }
+
         Ok(())
     }
 }

@@ -57,15 +57,18 @@ pub async fn run_unseal_command(
     if unsealable(context)?.filter(is_needed).is_none() || context.read(false).await.is_err() {
         return Ok(CommandOutcome::NotNeeded);
     }
+
     let Some((_, before)) = unsealable(context)? else { return Ok(CommandOutcome::NotNeeded) };
     let printed = source.command.run().await;
     let Some((keyring, mark)) = unsealable(context)?.filter(|(_, mark)| *mark == before) else {
         return Ok(CommandOutcome::NotNeeded);
     };
+
     let result = printed
         .map_err(|error| error.to_string())
         .and_then(|root| sealing.accept_from_command(root, &keyring, mark));
     *source.last_run.lock() = Some(result.clone().map(|()| keyring.root_check));
+
     // If the cluster has been sealed since, this discards the root key again.
     apply_seal(context, sealing)?;
     Ok(result.map_or_else(CommandOutcome::Failed, |()| CommandOutcome::Provided))
@@ -90,6 +93,7 @@ impl Sealing {
     ) -> Result<(), String> {
         let unusable = |error| format!("the output of auto_unseal_command is unusable: {error}");
         root.check(self.cluster, &keyring.root_check).map_err(unusable)?;
+
         if !self.has_unlocked(keyring) {
             let parts = keyring_parts(keyring);
             let unlocked = UnlockedKeyring::unlock(&root, self.cluster, &parts, &mut system_rng());

@@ -3,14 +3,18 @@
 use std::fmt;
 
 /// The reason shown for a node that is sealed because an operator sealed the cluster.
-const BY_OPERATOR: &str = "an operator sealed the cluster; unseal it with `holdfast root-key unseal`, with --auto unless the root key is split";
+const BY_OPERATOR: &str = "an operator sealed the cluster; unseal it with `holdfast root-key \
+     unseal`, with --auto unless the root key is split";
 
 /// The reason shown for a sealed node while it asks the other servers whether the cluster was
 /// sealed.
-const CONFIRMING: &str = "the other servers are asked whether an operator has sealed the cluster, before the root key is read";
+const CONFIRMING: &str = "the other servers are asked whether an operator has sealed the cluster, \
+     before the root key is read";
 /// The reason shown for a node that stays sealed because no quorum confirms that the cluster is not
 /// sealed.
-pub(super) const UNCONFIRMED: &str = "the root key is not read before a majority of the servers confirms that no operator has sealed the cluster: start them, and this server continues automatically";
+pub(super) const UNCONFIRMED: &str = "the root key is not read before a majority of the servers \
+     confirms that no operator has sealed the cluster: start them, and this server continues \
+     automatically";
 
 /// The reason why a node cannot decrypt keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +43,7 @@ impl fmt::Display for SealedReason {
             Self::Operator => BY_OPERATOR,
             Self::Confirming => CONFIRMING,
             Self::Command => "auto_unseal_command has not provided the root key yet",
-            Self::Unconfirmed(why) | Self::Other(why) => why,
+            Self::Unconfirmed(message) | Self::Other(message) => message,
         })
     }
 }

@@ -25,6 +25,7 @@ pub async fn refresh_sealing(
     sealing: &Sealing,
 ) -> Result<SealChange, ServiceError> {
     let seal_change = apply_seal(context, sealing)?;
+
     let keyring = query::keyring(context.consensus().state_store())?;
     let waits = match &keyring {
         _ if context.state_meta()?.sealed => return Ok(seal_change),
@@ -34,6 +35,7 @@ pub async fn refresh_sealing(
         // confirmed them.
         None => context.consensus().initialized(),
     };
+
     if waits {
         sealing.await_quorum();
         if let Err(error) = context.read(false).await {
@@ -41,6 +43,7 @@ pub async fn refresh_sealing(
             return Ok(sealing.stay_unconfirmed(keyring.as_ref()));
         }
     }
+
     unlock_confirmed(context, sealing).await
 }
 
@@ -62,6 +65,7 @@ pub async fn check_root_key_source(
     if sealing.has_unlocked(&keyring) {
         sealing.verify_key_file(&keyring, thorough).await;
     }
+
     let has_source = sealing.unseals_automatically() && keyring.shares.is_none();
     Ok(if has_source { sealing.source_fault() } else { sealing.unlock_problem() })
 }
@@ -76,10 +80,12 @@ async fn unlock_confirmed(
     // which discards what this one unlocked.
     let mark = SealMark::from(&context.state_meta()?);
     let keyring = query::keyring(context.consensus().state_store())?;
+
     let change = match (sealing.apply_seal_mark(mark), keyring) {
         (SealChange::None, Some(keyring)) if !mark.sealed && !sealing.has_unlocked(&keyring) => {
             let parts = keyring_parts(&keyring);
             let root = sealing.root_key_for(&parts).await;
+
             // The file may take seconds. After a change in that time, the next refresh starts
             // again.
             let newest = query::keyring(context.consensus().state_store())?;
@@ -89,6 +95,7 @@ async fn unlock_confirmed(
         }
         (seal_change, _) => seal_change,
     };
+
     context
         .consensus()
         .set_unsealed(sealing.lacks_keys_because().is_none(), sealing.unlock_problem());
