@@ -46,12 +46,14 @@ impl<'a> Request<'a> {
         values: Params,
     ) -> Result<Self, Failure> {
         let action = Action::named(name).ok_or_else(unknown_action)?;
+
         // A report can have several rows for one device.
         let devices: BTreeSet<_> = values.all("device").into_iter().collect();
         if action.back == DEVICES && !(1..=PAGE_ROWS as usize).contains(&devices.len()) {
-            let what = format!("go back and select 1 to {PAGE_ROWS} devices");
-            return Err(FieldError::new("device", what).into());
+            let problem = format!("go back and select 1 to {PAGE_ROWS} devices");
+            return Err(FieldError::new("device", problem).into());
         }
+
         let devices = devices.into_iter().filter(|_| action.back == DEVICES).collect();
         Ok(Self { portal, person, action, values, devices })
     }
@@ -73,32 +75,40 @@ impl<'a> Request<'a> {
     async fn page(&self, errors: &[(String, Failure)]) -> HandlerResult {
         let Self { portal, person, action, .. } = *self;
         let mut page = Page::new(portal.frame(person)?, action.title, action.effect);
+
         let mut form = Form::post(&page.frame.path, &page.frame.token, action.title);
         // The menu marks the list that the action belongs to.
         action.back.clone_into(&mut page.frame.path);
         form = form.with(action.fields, &self.values).with(&[Field::hidden("back")], &self.values);
-        form = portal.with_groups(person, &mut page, form, (action, &self.values)).await?;
-        let (request_id, device) = (String::new(), "");
+        form = portal.with_groups(person, &mut page, form, action, &self.values).await?;
+
+        let request_id = String::new();
+        let device = "";
         let call = Call { portal, person, form: &self.values, request_id, device };
         call.offer_people(action.operation, &mut form).await?;
         if action.operation == Operation::MergeDevice && !self.values.get("into").is_empty() {
             offer_merge_targets(&call, &mut form, page.frame.now_ms).await?;
         }
+
         form.inputs.extend(self.devices.iter().map(|id| Input::new(Field::hidden("device"), id)));
-        (form.dangerous, form.cancel) = (action.dangerous, Some(Link::new("Back", self.back())));
+        form.dangerous = action.dangerous;
+        form.cancel = Some(Link::new("Back", self.back()));
+
         let messages: BTreeSet<_> = errors.iter().map(|(_, failure)| form.blame(failure)).collect();
         for message in messages {
             page.notice(Tone::Bad, super::layout::cell::sentence(&message));
         }
+
         self.describe_devices(&mut page, errors).await?;
         self.describe_subject(&mut page).await?;
         if action.operation == Operation::DecideExemption {
             let is_conflict =
-                errors.iter().any(|(_, one)| one.has_reason(ErrorReason::ExemptionDecided));
+                errors.iter().any(|(_, failure)| failure.has_reason(ErrorReason::ExemptionDecided));
             form.inputs.push(
                 portal.describe_exemption(person, &mut page, &self.values, is_conflict).await?,
             );
         }
+
         page.form(form);
         let status = errors.first().map_or(StatusCode::OK, |(_, failure)| failure.status);
         Ok((status, page).into_response())
@@ -115,17 +125,18 @@ impl<'a> Request<'a> {
             Operation::MarkDeviceLost | Operation::PlaceHold | Operation::RemoveUser
         );
         let named = Some(self.values.text("device_id")).filter(|id| !id.is_empty());
+
         let mut rows = Vec::new();
         for device_id in self.devices.iter().cloned().chain(named) {
             // The names only inform the user, and the action itself is checked by a quorum.
             let request = v1::GetDeviceRequest { device_id: device_id.clone(), stale: true };
             let device = match self.portal.call(self.person, request).await {
-                Ok(found) => {
-                    let links = found.links.as_ref().filter(|_| is_restriction);
+                Ok(response) => {
+                    let links = response.links.as_ref().filter(|_| is_restriction);
                     if let Some(warning) = links.and_then(earlier_records_warning) {
                         page.notice(Tone::Warning, warning);
                     }
-                    DeviceView::from(found.device.unwrap_or_default())
+                    DeviceView::from(response.device.unwrap_or_default())
                 }
                 Err(status) if status.code() == tonic::Code::NotFound => {
                     rows.push(Row::new([
@@ -138,6 +149,7 @@ impl<'a> Request<'a> {
                 }
                 Err(status) => return Err(status.into()),
             };
+
             let row = Row::new([
                 Cell::device(&device.host_name, &device.device_id),
                 Cell::text(device.users.join(", ")),
@@ -146,14 +158,16 @@ impl<'a> Request<'a> {
             ]);
             rows.push(Row { is_lost: device.lost.is_some(), ..row });
         }
-        let done = self.values.all("device").into_iter().collect::<BTreeSet<_>>().len();
-        if !errors.is_empty() && done > self.devices.len() && !self.devices.is_empty() {
-            let done = done - self.devices.len();
+
+        let selected = self.values.all("device").into_iter().collect::<BTreeSet<_>>().len();
+        if !errors.is_empty() && selected > self.devices.len() && !self.devices.is_empty() {
+            let done = selected - self.devices.len();
             page.notice(
                 Tone::Good,
                 format!("The action succeeded for {done} of the selected devices. These remain:"),
             );
         }
+
         if !rows.is_empty() {
             page.table(Table::new(
                 "Devices",
@@ -171,32 +185,37 @@ impl<'a> Request<'a> {
         let change = changes.into_iter().find(|change| change.change_id.to_string() == number);
         let change = change.ok_or_else(|| gone("This change is no longer pending."))?;
         super::controls::changes::describe(page, &change);
+
         if change.is_erasure {
             let request = v1::PreviewErasureRequest { change_id: change.change_id };
             let counts = self.portal.call(self.person, request).await?.counts;
-            let row = |one: v1::ErasureCount| {
+            let row = |count: v1::ErasureCount| {
                 let [callers, subjects, kept] =
-                    [one.callers, one.subjects, one.kept].map(Cell::number);
+                    [count.callers, count.subjects, count.kept].map(Cell::number);
                 Row::new([
-                    Cell::text(super::layout::cell::sentence(&one.action)),
+                    Cell::text(super::layout::cell::sentence(&count.action)),
                     callers,
                     subjects,
                     kept,
                 ])
             };
-            let note = "An erasure cannot be undone. A name is kept under a legal hold, and where the person recently used a role.";
+
+            let note = "An erasure cannot be undone. A name is kept under a legal hold, and where \
+                 the person recently used a role.";
             page.heading("Effect on the audit log", None);
             page.text(note);
             let columns = ["Audit records", "Caller erased", "Subject erased", "Name kept"];
             page.table(Table::new("Audit records", columns, counts.into_iter().map(row)));
         }
+
         Ok(())
     }
 
     /// Adds what the action's number or name refers to. It is read from the servers, so that a
     /// link cannot present one change as another.
     async fn describe_subject(&self, page: &mut Page) -> Result<(), Failure> {
-        let (portal, person) = (self.portal, self.person);
+        let portal = self.portal;
+        let person = self.person;
         let number = self.values.get("number");
         match self.action.operation {
             Operation::ApproveChange | Operation::CancelChange => {
@@ -223,15 +242,18 @@ impl<'a> Request<'a> {
         Ok(())
     }
 
-    /// Takes the action once, or once for each selected device. Returns each device with its result.
+    /// Takes the action once, or once for each selected device. Returns each device with its
+    /// result.
     async fn perform(&self) -> Vec<(String, Result<Outcome, Failure>)> {
         let Self { portal, person, action, .. } = *self;
         let request_id = person.request_id(self.values.get("request_id"));
         let call =
             |request_id, device| Call { portal, person, form: &self.values, request_id, device };
+
         if self.devices.is_empty() {
             return vec![(String::new(), (action.perform)(&call(request_id, "")).await)];
         }
+
         let mut results = Vec::new();
         for device in &self.devices {
             let result = (action.perform)(&call(request_id_for(&request_id, device), device)).await;
@@ -241,32 +263,39 @@ impl<'a> Request<'a> {
                 break;
             }
         }
+
         results
     }
 }
 
 /// Turns the name of the record that remains after a merge into a choice.
 async fn offer_merge_targets(call: &Call<'_>, form: &mut Form, now_ms: u64) -> Result<(), Failure> {
-    let found = match call.merge_candidates(call.form.get("device")).await {
+    let candidates = match call.merge_candidates(call.form.get("device")).await {
         // The field keeps its text, and the submission reports what is wrong with it.
         Err(failure) if failure.invalid_field().is_some() => return Ok(()),
-        found => found?,
+        candidates => candidates?,
     };
-    let option = |one: v1::Device| {
+
+    let option = |device: v1::Device| {
         let [first, last] =
-            [one.first_seen_ms, one.last_contact_ms].map(|ms| Cell::ago(ms, now_ms).text);
-        let v1::Device { device_id, host_name, serial_number, groups, .. } = one;
+            [device.first_seen_ms, device.last_contact_ms].map(|ms| Cell::ago(ms, now_ms).text);
+        let v1::Device { device_id, host_name, serial_number, groups, .. } = device;
         let groups = if groups.is_empty() { "none".to_owned() } else { groups.join(", ") };
         let label = format!(
-            "{host_name} {serial_number} ({device_id:.8}), first seen {first}, last contact {last}, \
-             groups: {groups}"
+            "{host_name} {serial_number} ({device_id:.8}), first seen {first}, \
+             last contact {last}, groups: {groups}"
         );
         (device_id, label)
     };
-    if !found.is_empty() {
+
+    if !candidates.is_empty() {
         let none = (String::new(), "Choose one".to_owned());
-        form.restrict("into", std::iter::once(none).chain(found.into_iter().map(option)).collect());
+        form.restrict(
+            "into",
+            std::iter::once(none).chain(candidates.into_iter().map(option)).collect(),
+        );
     }
+
     Ok(())
 }
 
@@ -282,8 +311,8 @@ fn unknown_action() -> Failure {
     Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", "There is no such action.")
 }
 
-fn gone(what: &str) -> Failure {
-    let message = format!("{what} It was decided or has expired since the page was opened.");
+fn gone(problem: &str) -> Failure {
+    let message = format!("{problem} It was decided or has expired since the page was opened.");
     Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", message)
 }
 
@@ -321,13 +350,16 @@ pub(super) async fn form(
     if let Some(bulk) = BulkAction::new(&portal, &person, &name, &values)? {
         return bulk.confirm().await;
     }
+
     let mut request = Request::new(&portal, &person, &name, values)?;
     portal.require(&person, request.action.operation)?;
+
     for field in request.action.fields {
         if request.values.get(field.name).is_empty() {
             request.values = request.values.with(field.name, field.initial);
         }
     }
+
     if request.action.operation == Operation::SetDisclosurePolicy {
         let status = portal.disclosure_status(&person).await?;
         let policy = status.policy.unwrap_or_default();
@@ -339,6 +371,7 @@ pub(super) async fn form(
             .with("approval_minutes", policy.approval_ms / 60_000)
             .with("dual_control_groups", policy.dual_control_groups.join(", "));
     }
+
     request.page(&[]).await
 }
 
@@ -352,12 +385,16 @@ pub(super) async fn submit(
     if let Some(bulk) = BulkAction::new(&portal, &person, &name, &values)? {
         return bulk.step().await;
     }
+
     let mut request = Request::new(&portal, &person, &name, values)?;
     portal.require(&person, request.action.operation)?;
-    let (mut changed, mut pending, mut errors) = (false, None, Vec::new());
+
+    let mut changed = false;
+    let mut pending = None;
+    let mut errors = Vec::new();
     for (device, result) in request.perform().await {
         match result {
-            Ok(Outcome::Changed(own)) => changed |= own,
+            Ok(Outcome::Changed(has_changed)) => changed |= has_changed,
             Ok(Outcome::Replaced) => return Ok(redirect(&request.back(), "replaced")),
             Ok(Outcome::SetupFile { file, is_pending }) => {
                 return Ok(setup_file(&file, is_pending));
@@ -372,6 +409,7 @@ pub(super) async fn submit(
             Err(failure) => return Err(failure),
         }
     }
+
     if errors.is_empty() {
         return Ok(match (pending, changed) {
             (Some(replaces), _) => redirect_pending("/inbox", replaces),
@@ -379,14 +417,18 @@ pub(super) async fn submit(
             (None, false) => redirect(&request.back(), "unchanged"),
         });
     }
+
     for (_, failure) in
         errors.iter_mut().filter(|(_, failure)| failure.has_reason(ErrorReason::PolicyChanged))
     {
         // The page shows the other administrator's values, so a second submission is deliberate.
         let revision = portal.disclosure_status(&person).await?.revision;
         request.values = request.values.with("revision", revision);
-        "Another administrator changed the limits while you were editing, so nothing was saved. Compare your values with those in force now, and submit the form again.".clone_into(&mut failure.message);
+        "Another administrator changed the limits while you were editing, so nothing was saved. \
+         Compare your values with those in force now, and submit the form again."
+            .clone_into(&mut failure.message);
     }
+
     request.devices.retain(|device| errors.iter().any(|(failed, _)| failed == device));
     request.page(&errors).await
 }

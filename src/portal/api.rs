@@ -23,14 +23,15 @@ const MAX_RECENT_DISCLOSURES: usize = 3;
 macro_rules! listings {
     ($($name:ident: $request:ident.$field:ident -> $item:ident,)+) => {
         $(pub(super) async fn $name(&self, person: &PortalUser) -> Result<Vec<v1::$item>, Failure> {
-            let (mut all, mut page_token) = (Vec::new(), String::new());
+            let mut items = Vec::new();
+            let mut page_token = String::new();
             loop {
                 let request = v1::$request { page_size: LISTING_PAGE_SIZE, page_token };
                 let page = self.call(person, request).await?;
-                all.extend(page.$field);
+                items.extend(page.$field);
                 page_token = page.next_page_token;
                 if page_token.is_empty() {
-                    return Ok(all);
+                    return Ok(items);
                 }
             }
         })+
@@ -76,12 +77,12 @@ impl Portal {
     ) -> Result<Vec<v1::Credential>, Failure> {
         let mut request =
             v1::ListCredentialsRequest { page_size: LISTING_PAGE_SIZE, ..Default::default() };
-        let mut all = Vec::new();
+        let mut credentials = Vec::new();
         loop {
             let page = self.call(person, request.clone()).await?;
-            all.extend(page.credentials);
+            credentials.extend(page.credentials);
             if page.next_page_token.is_empty() {
-                return Ok(all);
+                return Ok(credentials);
             }
             request.page_token = page.next_page_token;
         }
@@ -103,10 +104,11 @@ impl Portal {
         &self,
         person: &PortalUser,
     ) -> Result<Vec<ApprovalView>, Failure> {
-        let (all, now) = (self.approvals(person).await?, self.backend.cluster_time().as_millis());
-        Ok(all
+        let approvals = self.approvals(person).await?;
+        let now = self.backend.cluster_time().as_millis();
+        Ok(approvals
             .into_iter()
-            .map(|one| ApprovalView::new(one, now))
+            .map(|approval| ApprovalView::new(approval, now))
             .filter(ApprovalView::open)
             .collect())
     }
@@ -135,7 +137,8 @@ impl Portal {
         person: &PortalUser,
         name: &SearchTerm,
     ) -> Result<v1::ResolveDeviceResponse, Failure> {
-        let (name, purpose) = (name.to_string(), v1::NamePurpose::Change.into());
+        let name = name.to_string();
+        let purpose = v1::NamePurpose::Change.into();
         Ok(self.call(person, v1::ResolveDeviceRequest { name, purpose }).await?)
     }
 
@@ -152,6 +155,7 @@ impl Portal {
             whole.device_ids.extend(part.device_ids);
             whole.next_page_token = part.next_page_token;
         }
+
         Ok(whole)
     }
 
@@ -162,8 +166,9 @@ impl Portal {
         request: v1::RunReportRequest,
     ) -> Result<Vec<Uuid>, Failure> {
         let request = v1::RunReportRequest { page_size: 0, ids_only: true, ..request };
-        let found = self.report(person, request).await?.device_ids;
-        let ids: Result<Vec<_>, _> = found.iter().map(|id| Uuid::from_slice(id)).collect();
+        let raw_ids = self.report(person, request).await?.device_ids;
+
+        let ids: Result<Vec<_>, _> = raw_ids.iter().map(|id| Uuid::from_slice(id)).collect();
         let mut ids = ids.map_err(|_| Failure::incomplete("a valid device id"))?;
         ids.sort_unstable();
         Ok(ids)
@@ -191,7 +196,8 @@ impl Portal {
     ) -> Result<Vec<v1::AuditRecord>, Failure> {
         times_ms.sort_unstable();
         times_ms.dedup();
-        let mut found = Vec::new();
+
+        let mut records = Vec::new();
         for since_ms in times_ms.into_iter().rev().take(MAX_RECENT_DISCLOSURES) {
             let request = v1::ListRecordsRequest {
                 device_id: device_id.to_owned(),
@@ -200,11 +206,13 @@ impl Portal {
                 until_ms: since_ms.saturating_add(1),
                 ..Default::default()
             };
+
             let mut parts = self.open_stream(person, request).await?;
             while let Some(part) = parts.try_next().await? {
-                found.extend(part.records);
+                records.extend(part.records);
             }
         }
-        Ok(found)
+
+        Ok(records)
     }
 }

@@ -65,8 +65,10 @@ struct Window {
     last: u64,
     /// False for the page of newer records, which is read upwards.
     newest_first: bool,
-    /// The sequence numbers of the oldest and the newest stored record.
-    stored: (u64, u64),
+    /// The sequence number of the oldest stored record.
+    oldest_stored: u64,
+    /// The sequence number of the newest stored record.
+    newest_stored: u64,
 }
 
 impl Window {
@@ -79,15 +81,17 @@ impl Window {
         let sequence = |head: &Option<v1::AuditHead>| head.as_ref().map_or(0, |head| head.sequence);
         let oldest = sequence(&head.archived).saturating_add(1);
         let newest = sequence(&head.head).max(oldest);
+
         let is_search = filters.iter().any(|field| !params.get(field.name).is_empty());
         let span = if is_search { MAX_SEARCHED_RECORDS } else { MAX_BROWSED_RECORDS };
-        let stored = (oldest, newest);
+
         Ok(match (params.number::<u64>("before")?, params.number::<u64>("after")?) {
             (_, after) if (oldest..newest).contains(&after) => Self {
                 first: after + 1,
                 last: newest.min(after.saturating_add(span)),
                 newest_first: false,
-                stored,
+                oldest_stored: oldest,
+                newest_stored: newest,
             },
             (before, _) => {
                 let last = before.checked_sub(1).map_or(newest, |last| last.clamp(oldest, newest));
@@ -95,7 +99,8 @@ impl Window {
                     first: oldest.max(last.saturating_sub(span - 1)),
                     last,
                     newest_first: true,
-                    stored,
+                    oldest_stored: oldest,
+                    newest_stored: newest,
                 }
             }
         })
@@ -106,31 +111,37 @@ impl Window {
     fn table(
         mut self,
         columns: &[&str],
-        mut found: Vec<(u64, Row)>,
-        (path, params): (&str, &Params),
+        mut matches: Vec<(u64, Row)>,
+        path: &str,
+        params: &Params,
     ) -> Table {
-        if found.len() > PAGE_ROWS as usize {
-            found.truncate(PAGE_ROWS as usize);
+        if matches.len() > PAGE_ROWS as usize {
+            matches.truncate(PAGE_ROWS as usize);
             let end = if self.newest_first { &mut self.first } else { &mut self.last };
-            *end = found.last().map_or(*end, |(sequence, _)| *sequence);
+            *end = matches.last().map_or(*end, |(sequence, _)| *sequence);
         }
-        found.sort_by_key(|(sequence, _)| std::cmp::Reverse(*sequence));
-        let rows = found.into_iter().map(|(_, row)| row);
+
+        matches.sort_by_key(|(sequence, _)| std::cmp::Reverse(*sequence));
+        let rows = matches.into_iter().map(|(_, row)| row);
         let mut table = Table::new("Audit records", columns.iter().copied(), rows);
-        let (first, last, newest) =
-            (grouped(self.first), grouped(self.last), grouped(self.stored.1));
+
+        let first = grouped(self.first);
+        let last = grouped(self.last);
+        let newest = grouped(self.newest_stored);
         table.position = format!("{} in records {first}–{last} of {newest}", table.rows.len());
         table.class = "wide stacked";
+
         let params = params.without(&["before", "after"]);
-        if self.last < self.stored.1 {
+        if self.last < self.newest_stored {
             table.links.push(Link::new("Newer", params.with("after", self.last).url(path)));
         }
-        if self.first > self.stored.0 {
+        if self.first > self.oldest_stored {
             table.links.push(Link::new("Older", params.with("before", self.first).url(path)));
             table = table.or_else(
                 "Nothing matches in this part of the log. Continue with the older records.",
             );
         }
+
         let files: &[_] = match path {
             "/audit" => &[("Download CSV", "fields"), ("CSV with MBAM's columns", "csv")],
             _ => &[("Download CSV", "csv")],
@@ -138,6 +149,7 @@ impl Window {
         for (label, format) in files {
             table.links.push(Link::new(*label, params.with("format", format).url(path)));
         }
+
         table
     }
 }
@@ -152,14 +164,20 @@ impl Portal {
     ) -> Result<(Page, v1::GetHeadResponse), Failure> {
         let request = v1::GetHeadRequest { stale: false };
         let head = self.call(person, request).await?;
+
         let mut page = Page::new(self.frame(person)?, title, intro);
         if !head.checkpoint_conflict.is_empty() {
-            page.notice(Tone::Bad, "The audit log contradicts a checkpoint that a server signed earlier. Treat this as a security incident.");
+            page.notice(
+                Tone::Bad,
+                "The audit log contradicts a checkpoint that a server signed \
+                 earlier. Treat this as a security incident.",
+            );
         }
         if let Some(notice) = head.archived.as_ref().and_then(|last| archived_notice(last.sequence))
         {
             page.text(format!("Note: {notice}."));
         }
+
         Ok((page, head))
     }
 }
@@ -167,6 +185,7 @@ impl Portal {
 /// Ends a page with its filter and its table, or with the error in the filter.
 fn finish(mut page: Page, mut filter: Form, table: Result<Table, Failure>) -> HandlerResult {
     page.buttons([Link::new("Verify and export", "/audit/verify")]);
+
     match table {
         Ok(table) => {
             page.form(filter);
@@ -187,9 +206,12 @@ fn recovery_request(params: &Params) -> Result<v1::RunRecoveryAuditRequest, Fiel
         helpdesk_user: params.text("helpdesk_user"),
         end_user: params.text("end_user"),
         computer: params.text("computer"),
-        result: params.named("result", ("RECOVERY_RESULT", v1::RecoveryResult::from_str_name))?,
-        key_type: params
-            .named("key_type", ("RECOVERY_KEY_TYPE", v1::RecoveryKeyType::from_str_name))?,
+        result: params.named("result", "RECOVERY_RESULT", v1::RecoveryResult::from_str_name)?,
+        key_type: params.named(
+            "key_type",
+            "RECOVERY_KEY_TYPE",
+            v1::RecoveryKeyType::from_str_name,
+        )?,
         since_ms: params.time_ms("since")?,
         until_ms: params.time_ms("until")?,
         csv: params.get("format") == "csv",
@@ -212,37 +234,42 @@ pub(super) async fn requests(
             Body::from_stream(lines.map_err(std::io::Error::other)),
         ));
     }
+
     if params.get("format") == "fields" {
         let parts =
             run(v1::RunRecoveryAuditRequest { records: true, ..recovery_request(&params)? })
                 .await?;
         return Ok(export::csv(portal.clone(), "key-requests", parts.map_ok(|part| part.records)));
     }
+
     let intro =
         "MBAM's Recovery Audit: searches for keys and disclosures, including refused attempts.";
     let (page, head) = portal.audit_page(&person, "Key requests", intro).await?;
-    let found = async {
+
+    let search = async {
         let window = Window::new(&params, &REQUEST_FILTERS, &head)?;
         let Window { first: first_sequence, last: last_sequence, newest_first, .. } = window;
-        let asked = recovery_request(&params)?;
+        let filter = recovery_request(&params)?;
         let mut parts = run(v1::RunRecoveryAuditRequest {
             records: true,
             first_sequence,
             last_sequence,
             newest_first,
-            ..asked
+            ..filter
         })
         .await?;
+
         let mut records = Vec::new();
         while records.len() <= PAGE_ROWS as usize
             && let Some(part) = parts.try_next().await?
         {
             records.extend(part.records);
         }
+
         Ok::<_, Failure>((window, records))
     };
-    let found = found.await;
-    let table = found.and_then(|(window, records)| {
+
+    let table = search.await.and_then(|(window, records)| {
         let rows = records.iter().map(|record| Ok((record.sequence, rows::request(record)?)));
         let rows = rows.collect::<Result<_, Failure>>()?;
         let columns = [
@@ -255,8 +282,9 @@ pub(super) async fn requests(
             "Reason",
             "Ticket",
         ];
-        Ok(window.table(&columns, rows, ("/audit", &params)))
+        Ok(window.table(&columns, rows, "/audit", &params))
     });
+
     finish(page, Form::filter("/audit", &REQUEST_FILTERS, &params), table)
 }
 
@@ -282,10 +310,12 @@ pub(super) async fn log(
     if !params.get("device_id").is_empty() {
         page.text("Only the records of one device are shown.");
     }
+
     if params.get("format") == "csv" {
         let parts = portal.open_stream(&person, log_request(&params)?).await?;
         return Ok(export::csv(portal.clone(), "audit-log", parts.map_ok(|part| part.records)));
     }
+
     let table = async {
         let window = Window::new(&params, &LOG_FILTERS, &head)?;
         let request = v1::ListRecordsRequest {
@@ -295,15 +325,19 @@ pub(super) async fn log(
             limit: PAGE_ROWS + 1,
             ..log_request(&params)?
         };
-        let (mut parts, mut rows) = (portal.open_stream(&person, request).await?, Vec::new());
+
+        let mut parts = portal.open_stream(&person, request).await?;
+        let mut rows = Vec::new();
         while let Some(part) = parts.try_next().await? {
             for record in &part.records {
                 rows.push((record.sequence, rows::record(&portal, record)?));
             }
         }
-        Ok::<_, Failure>(window.table(&LOG_COLUMNS, rows, ("/audit/log", &params)))
+
+        Ok::<_, Failure>(window.table(&LOG_COLUMNS, rows, "/audit/log", &params))
     };
     let table = table.await;
+
     let mut actions =
         AuditAction::ALL.map(|action| (action.to_string(), wording::action(action.as_str())));
     actions.sort_by(|(_, first), (_, second)| first.cmp(second));
@@ -325,6 +359,7 @@ mod tests {
             let window = Window::new(&params, &LOG_FILTERS, &head).unwrap();
             (window.first, window.last, window.newest_first)
         };
+
         assert_eq!(range(Params::default()), (980_001, 1_000_000, true));
         assert_eq!(range([("text", "bob")].into()), (500_001, 1_000_000, true));
         assert_eq!(range([("before", "500")].into()), (101, 499, true));

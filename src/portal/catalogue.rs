@@ -73,13 +73,16 @@ impl Frame {
             }
             Some("pending") => "The change is not in force yet. It is listed below.",
             Some("pending-replaced") => {
-                "The change is not in force yet. It replaces an earlier change that was still pending."
+                "The change is not in force yet. It replaces an earlier change that was still \
+                 pending."
             }
             Some("replaced") => {
                 "The change is in force. It replaces an earlier change that was still pending."
             }
             Some("token-exists") => {
-                "This form has already created a set-up file, so no second one was created. If the file is not among your downloads, revoke its token here and create a new file."
+                "This form has already created a set-up file, so no second one was created. If \
+                 the file is not among your downloads, revoke its token here and create a new \
+                 file."
             }
             Some("unchanged") => "Nothing was changed, because this was already the case.",
             Some("policy") => "The policy is in force. Devices receive it with their next report.",
@@ -171,13 +174,15 @@ actions! {
             "Rotate keys" / "Rotate the recovery keys", [],
             "With its next report, the device creates new recovery keys, escrows them and removes \
              the old ones. The old keys unlock the device until then. A lost device cannot report.",
-            "The rotation is ordered. It happens with the next report, which a lost device cannot send.";
+            "The rotation is ordered. It happens with the next report, which a lost device cannot \
+             send.";
         ENROL_TPM "enrol-tpm" OrderRotation enrol_tpm,
             "Enrol TPM again" / "Enrol the TPM again", [],
             "The device replaces its stale TPM enrolment, so that the TPM unlocks the disk in the \
              boot state that the device has last reported. Order this only if you know why that \
              state has changed: tampering has the same effect as a firmware update.",
-            "The enrolment is ordered. It happens with the next report, which a lost device cannot send.";
+            "The enrolment is ordered. It happens with the next report, which a lost device cannot \
+             send.";
         GROUP_ADD "group-add" AddDeviceToGroup add_to_group,
             "Add to group" / "Add to a group", [GROUP],
             "The group's policy applies at once, and a help desk that is limited to the group can \
@@ -240,7 +245,9 @@ actions! {
             "The legal hold is lifted.";
         MERGE "merge" MergeDevice merge dangerous,
             "Merge" / "Merge into another record",
-            [Field::text("into", "Record that remains").hint("Its computer name or serial number.").required()],
+            [Field::text("into", "Record that remains")
+                .hint("Its computer name or serial number.")
+                .required()],
             "Use this when two records describe one machine, for example after a mainboard change. \
              Both records then have the restrictions of both. The help desk of the remaining \
              record's groups gains access to imported keys. In two-person mode, undoing a merge \
@@ -323,9 +330,13 @@ actions! {
         GRANT "grant" GrantRole grant_role dangerous,
             "Grant a role" / "Grant the role",
             [Field::select("kind", "Grant to", GRANTEE_KINDS),
-             Field::text("grantee", "Name").hint("The account name or full name of a person, the name of a group as the provider spells it, or the name in a certificate.").required(),
+             Field::text("grantee", "Name")
+                 .hint("The account name or full name of a person, the name of a group as the \
+                        provider spells it, or the name in a certificate.")
+                 .required(),
              Field::select("role", "Role", ROLES),
-             Field::new(Control::Groups, "groups", "Only for these groups").hint("Choose none for all devices.")],
+             Field::new(Control::Groups, "groups", "Only for these groups")
+                 .hint("Choose none for all devices.")],
             "The role replaces an earlier grant of the same role. In two-person mode, a second \
              administrator has to approve.",
             "The role is granted.";
@@ -339,13 +350,16 @@ actions! {
             "Link" / "Link the credentials of one person",
             [Field::text("person", "Certificate or login").required(),
              Field::select("relation", "Its holder", RELATIONS),
-             Field::text("other", "Other login or certificate").hint("The account name or full name of a login that was used once, or the name in a certificate.")],
+             Field::text("other", "Other login or certificate")
+                 .hint("The account name or full name of a login that was used once, or the name \
+                        in a certificate.")],
             "Linked credentials count as one person in approvals, and share their roles, their \
              quota and any denial. In two-person mode, a second administrator has to approve.",
             "The credentials are linked.";
         DENY "deny" DenyCertificate deny_certificate dangerous,
             "Deny access" / "Deny access",
-            [Field::select("kind", "Deny", DENIED_KINDS), Field::text("subject", "Name").required(), REASON],
+            [Field::select("kind", "Deny", DENIED_KINDS),
+             Field::text("subject", "Name").required(), REASON],
             "All servers refuse access within a second. A person is refused with all linked \
              credentials, but not with a certificate or login that is not linked.",
             "Access is denied.";
@@ -375,8 +389,11 @@ actions! {
              number("requester_per_hour", "Keys per person and hour").hint("1 to 1,000."),
              number("requester_per_day", "Keys per person and day").hint("1 to 10,000."),
              number("cluster_per_hour", "Keys per hour in total").hint("1 to 10,000."),
-             number("approval_minutes", "Minutes for which an approval is valid").hint("1 to 1,440."),
-             Field::new(Control::Groups, "dual_control_groups", "Groups under dual control").hint("Their keys always need a second person's approval. This requires two-person mode.")],
+             number("approval_minutes", "Minutes for which an approval is valid")
+                 .hint("1 to 1,440."),
+             Field::new(Control::Groups, "dual_control_groups", "Groups under dual control")
+                 .hint("Their keys always need a second person's approval. This requires \
+                        two-person mode.")],
             "Beyond a quota, a key needs an approval. In two-person mode, a second administrator \
              has to approve a change of the limits.",
             "The limits are in force.";

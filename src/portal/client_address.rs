@@ -37,21 +37,26 @@ pub(super) fn client_address(
     proxies: &[IpAddr],
 ) -> SocketAddr {
     let mut client_address = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+
     // Split before decoding. A proxy appends to the client's line, so an invalid byte from the
     // client must not discard the proxy's entry.
     let lines = headers.get_all("x-forwarded-for").iter();
-    let all: Vec<_> = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).collect();
-    for forwarded in all.into_iter().rev() {
+    let entries: Vec<_> =
+        lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).collect();
+
+    for forwarded in entries.into_iter().rev() {
         if !proxies.contains(&client_address.ip()) {
             break;
         }
+
         let Ok(forwarded) = str::from_utf8(forwarded.trim_ascii()) else { break };
         // Some proxies include the port.
         let address =
-            forwarded.parse().or_else(|_| forwarded.parse().map(|at: SocketAddr| at.ip()));
+            forwarded.parse().or_else(|_| forwarded.parse().map(|socket: SocketAddr| socket.ip()));
         let Ok(address) = address else { break };
         client_address.set_ip(address.to_canonical());
     }
+
     client_address
 }
 
@@ -61,18 +66,27 @@ pub(super) fn client_address(
 /// twice the limit within one clock minute. A fixed window also discards all addresses every
 /// minute, which matters because unauthenticated clients choose them.
 #[derive(Debug, Default)]
-pub(super) struct AddressRateLimiter(Mutex<(u64, BTreeMap<IpAddr, u32>)>);
+pub(super) struct AddressRateLimiter(Mutex<MinuteCounts>);
+
+/// The requests of one clock minute.
+#[derive(Debug, Default)]
+struct MinuteCounts {
+    /// The number of minutes since the epoch.
+    minute: u64,
+    calls: BTreeMap<IpAddr, u32>,
+}
 
 impl AddressRateLimiter {
     /// Counts a request from this address. Returns false if the address has exceeded its limit for
     /// the current minute.
     pub(super) fn count(&self, address: IpAddr, now: Timestamp) -> bool {
         let minute = now.as_millis() / 60_000;
-        let (counted, calls) = &mut *self.0.lock();
-        if *counted != minute {
-            (*counted, *calls) = (minute, BTreeMap::new());
+        let mut counts = self.0.lock();
+        if counts.minute != minute {
+            *counts = MinuteCounts { minute, calls: BTreeMap::new() };
         }
-        let count = calls.entry(address).or_default();
+
+        let count = counts.calls.entry(address).or_default();
         *count = count.saturating_add(1);
         *count <= MAX_REQUESTS_PER_MINUTE
     }
@@ -89,6 +103,7 @@ pub(super) async fn rate_limit(
     if calls.count(origin(peer.remote()), SystemClock.now()) {
         return Ok(next.run(request).await);
     }
+
     counters.rate_limited.fetch_add(1, Ordering::Relaxed);
     let message = "Too many requests from your address. Wait a minute.";
     let failure = Failure::new(StatusCode::TOO_MANY_REQUESTS, "OVERLOADED", message);
@@ -117,6 +132,7 @@ mod tests {
             let remote = SocketAddr::new(remote.parse().unwrap(), 7);
             client_address(&[header].into_iter().collect(), remote, &proxies).ip().to_string()
         };
+
         assert_eq!(forwarded("192.0.2.9", "203.0.113.7"), "192.0.2.9");
         assert_eq!(forwarded("10.0.0.5", "198.51.100.1, 203.0.113.7"), "203.0.113.7");
         assert_eq!(forwarded("10.0.0.5", "203.0.113.7, 10.0.0.6"), "203.0.113.7");
@@ -136,6 +152,7 @@ mod tests {
             }
             client_address(&headers, SocketAddr::new(proxy, 7), &[proxy]).ip().to_string()
         };
+
         assert_eq!(forwarded(&[b"\xff, 203.0.113.7"]), "203.0.113.7");
         assert_eq!(forwarded(&[b"198.51.100.1", b"\xff, 203.0.113.7"]), "203.0.113.7");
         assert_eq!(forwarded(&[b"198.51.100.1", b"\xff"]), "10.0.0.5");
@@ -143,8 +160,10 @@ mod tests {
 
     #[test]
     fn rate_limited_address_waits_for_the_next_minute() {
-        let (calls, address) = (AddressRateLimiter::default(), IpAddr::from([203, 0, 113, 7]));
+        let calls = AddressRateLimiter::default();
+        let address = IpAddr::from([203, 0, 113, 7]);
         let at = |second: u64| Timestamp::from_millis(second * 1000);
+
         assert!((0..MAX_REQUESTS_PER_MINUTE).all(|_| calls.count(address, at(1))));
         assert!(!calls.count(address, at(59)));
         assert!(calls.count(IpAddr::from([203, 0, 113, 8]), at(59)));

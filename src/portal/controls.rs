@@ -34,12 +34,14 @@ impl Portal {
     ) -> Result<v1::GetDisclosureStatusResponse, Failure> {
         let status = self.disclosure_status(person).await?;
         self.add_names(frame, [(&status.set_by, status.set_at_ms)])?;
-        if let Some(one) = &status.mass_recovery {
+        if let Some(recovery) = &status.mass_recovery {
             self.add_names(
                 frame,
-                [&one.started_by, &one.approved_by].map(|by| (by, one.started_at_ms)),
+                [&recovery.started_by, &recovery.approved_by]
+                    .map(|by| (by, recovery.started_at_ms)),
             )?;
         }
+
         Ok(status)
     }
 }
@@ -58,10 +60,12 @@ pub(super) fn limit_facts(
         ("Minutes for which an approval is valid", Cell::number(policy.approval_ms / 60_000)),
         ("Groups under dual control", Cell::text(groups.unwrap_or_else(|| "None".to_owned()))),
     ];
+
     if !status.set_by.is_empty() {
         facts.push(("Set by", frame.person(&status.set_by)));
         facts.push(("Set", frame.ago(status.set_at_ms)));
     }
+
     facts
 }
 
@@ -78,6 +82,7 @@ pub(super) fn mass_recovery_facts(
     if !recovery.approved_by.is_empty() {
         facts.push(("Approved by", frame.person(&recovery.approved_by)));
     }
+
     facts
 }
 
@@ -92,14 +97,16 @@ fn show_mode(page: &mut Page, status: &v1::GetDisclosureStatusResponse) {
         false => (
             "Standard mode",
             Action::TWO_PERSON_MODE,
-            "Changes apply at once, and only destruction waits. This mode protects against mistakes \
-             and records what happens, but does not stop an administrator.",
+            "Changes apply at once, and only destruction waits. This mode protects against \
+             mistakes and records what happens, but does not stop an administrator.",
         ),
     };
+
     page.heading(title, page.frame.action(switch, []));
     page.text(text);
     if status.two_person_mode && !status.has_two_administrators {
-        let text = "Fewer than two administrators have a certificate, so no change can be approved without a login. See “Replace a missing administrator” in the manual.";
+        let text = "Fewer than two administrators have a certificate, so no change can be \
+             approved without a login. See “Replace a missing administrator” in the manual.";
         page.notice(Tone::Bad, text);
     }
 }
@@ -109,21 +116,29 @@ pub(super) async fn limits(State(portal): State<Arc<Portal>>, person: PortalUser
     let intro = "How many keys can be disclosed, and when a second person has to approve.";
     let mut page = Page::new(portal.frame(&person)?, "Disclosure limits", intro);
     let status = portal.named_disclosure_status(&person, &mut page.frame).await?;
-    let (frame, now_ms) = (page.frame.clone(), status.time_ms);
+    let frame = page.frame.clone();
+    let now_ms = status.time_ms;
+
     show_mode(&mut page, &status);
     page.heading("Quotas and dual control", frame.action(Action::QUOTAS, []));
     page.facts(limit_facts(&status, &frame));
-    let is_current = |one: &v1::MassRecovery| now_ms < one.until_ms;
+
+    let is_current = |recovery: &v1::MassRecovery| now_ms < recovery.until_ms;
     let Some(recovery) = status.mass_recovery.filter(is_current) else {
         page.heading("Mass recovery", frame.action(Action::MASS_RECOVERY, []));
-        page.text("The quotas apply. If many computers are locked at once, a mass recovery lifts them for up to 24 hours.");
+        page.text(
+            "The quotas apply. If many computers are locked at once, a mass recovery lifts \
+             them for up to 24 hours.",
+        );
         return Ok(page.into_response());
     };
+
     let number = recovery.number.to_string();
     let end = frame.action(Action::MASS_RECOVERY_END, [("number", &number)]);
     page.heading("Mass recovery", end);
     let status = [("Status", Cell::badge("The quotas are lifted", Tone::Warning))];
     page.facts(status.into_iter().chain(mass_recovery_facts(&recovery, &frame)));
+
     Ok(page.into_response())
 }
 
@@ -133,6 +148,7 @@ fn show_custody(page: &mut Page, status: &StatusView) {
     for notice in &status.notices {
         page.notice(Tone::Warning, format!("Notice: {}.", notice.summary));
     }
+
     let rows = status.members.iter().map(|member| {
         let server = Cell::text(format!("Server {}", member.label()));
         Row::new([server, Cell::text(sentence(member.root_key_source))])
@@ -148,12 +164,14 @@ pub(super) async fn cluster(
     // Other roles receive only the health of the servers from the API, which Home shows.
     portal.require(&person, Operation::ListSettings)?;
     let (raw, status) = portal.cluster_status(&person).await?;
+
     let intro = "The root key and the cluster's members are managed on the command line.";
     let mut page = Page::new(portal.frame(&person)?, "Servers", intro);
     if status.exit() == Exit::Ok {
         page.notice(Tone::Good, "All servers are healthy.");
     }
     page.faults(FaultCard { faults: status.faults.clone(), shows_details: true });
+
     let rows = status.members.iter().map(|member| {
         let health = match status.faults_of(member.node_id).next() {
             None if !member.reachable => Cell::badge("Unknown", Tone::Neutral),
@@ -165,10 +183,12 @@ pub(super) async fn cluster(
         Row::new([server, health, Cell::text(sentence(member.role)), Cell::text(&member.version)])
     });
     page.table(Table::new("Members", ["Server", "Health", "Role", "Version"], rows));
+
     if status.faults.iter().any(|fault| fault.kind == FaultKind::UpgradeUnfinished.as_str()) {
         page.heading("Upgrade", page.frame.action(Action::FINISH_UPGRADE, []));
         page.text("Until the upgrade is finished, each server can go back to the older program.");
     }
+
     show_custody(&mut page, &status);
     show_certificates(&mut page, &raw);
     Ok(page.into_response())
@@ -178,11 +198,17 @@ fn show_certificates(page: &mut Page, raw: &v1::GetStatusResponse) {
     let address = server_addresses(&raw.members).remove(&raw.node_id).unwrap_or_default();
     let server = wording::server(raw.node_id, &address);
     page.heading(&format!("Certificates, as server {server} has them"), None);
-    let in_browser = |one: &v1::CertificateExpiry| one.kind() == v1::CertificateKind::UserInBrowser;
+
+    let in_browser = |certificate: &v1::CertificateExpiry| {
+        certificate.kind() == v1::CertificateKind::UserInBrowser
+    };
     if raw.certificates.iter().any(in_browser) {
-        let remedy = "A certificate in a browser cannot be renewed there. On the machine with the CAs, create a new certificate with the same name, and give the user the new .p12 file and its password. Their roles stay the same.";
+        let remedy = "A certificate in a browser cannot be renewed there. On the machine with the \
+             CAs, create a new certificate with the same name, and give the user the new .p12 \
+             file and its password. Their roles stay the same.";
         page.notice(Tone::Warning, remedy);
     }
+
     let row = |certificate: &v1::CertificateExpiry| {
         let status = match certificate {
             _ if certificate.not_after_ms <= page.frame.now_ms => {

@@ -74,6 +74,7 @@ impl DevicePage {
         let reports = *state == DeviceState::Active && lost.is_none();
         let has_key = self.device.volumes.iter().any(|volume| !volume.protector_id.is_empty());
         let may_exempt = self.action(Action::EXEMPT, "", "").is_some();
+
         let fitting = [
             (Action::ROTATE, reports && has_key),
             (Action::ENROL_TPM, reports && self.device.has_stale_tpm()),
@@ -82,6 +83,7 @@ impl DevicePage {
             (if lost.is_some() { Action::FOUND } else { Action::LOST }, true),
             (Action::RETIRE, matches!(state, DeviceState::Active | DeviceState::Unmanaged)),
         ];
+
         let links = fitting.into_iter().filter(|(_, fits)| *fits);
         let links = links.filter_map(|(action, _)| self.action(action, "", ""));
         self.evidence().into_iter().chain(links).collect()
@@ -163,15 +165,17 @@ impl DevicePage {
         kinds.extend(user.assigned.then(|| frame.t("assigned")));
         kinds.extend(user.assigned_key_ids.iter().map(|id| self.key_label(id)));
         kinds.extend(user.self_service.then(|| frame.t("self-service")));
+
         (user.user.as_ref().map(user_text).unwrap_or_default(), kinds.join(", "))
     }
 
     /// Returns who received a key at this time, for whom, and the ticket.
     fn disclosure_detail(&self, key: &KeyView) -> String {
-        let is_it = |record: &&v1::AuditRecord| {
+        let is_its_record = |record: &&v1::AuditRecord| {
             record.time_ms == key.disclosed_at_ms && record.protector_id == key.protector_id
         };
-        let Some(record) = self.disclosed.iter().find(is_it) else { return String::new() };
+        let Some(record) = self.disclosed.iter().find(is_its_record) else { return String::new() };
+
         let user = record.user.as_ref().map(user_text).unwrap_or_default();
         let requester = Cell::person(&record.actor_name, &record.actor).exact();
         let parts = [requester, user, record.ticket.clone()];
@@ -190,6 +194,7 @@ impl DevicePage {
                 frame.t("Several machines used this device ID"),
             ),
         ];
+
         let marks = [
             (&device.lost, Tone::Bad, frame.t("Marked as lost")),
             (&device.hold, Tone::Warning, frame.t("Placed under a legal hold")),
@@ -200,6 +205,7 @@ impl DevicePage {
             let detail = format!("{} · {}", frame.name(&mark.by), mark.reason);
             events.push(Event { detail, ..event(mark.at_ms, tone, text) });
         }
+
         for key in &self.keys {
             let id = key.protector_id.get(..8).unwrap_or_default().to_uppercase();
             let disclosed =
@@ -215,6 +221,7 @@ impl DevicePage {
                 event(key.escrowed_at_ms, Tone::Good, stored),
             ]);
         }
+
         events.push(event(device.first_seen_ms, Tone::Neutral, frame.t("First seen")));
         events.retain(|event| event.at_ms != 0);
         events.sort_by_key(|event| Reverse(event.at_ms));
@@ -229,7 +236,8 @@ impl Portal {
         person: &PortalUser,
         device_id: &str,
     ) -> Result<Vec<KeyView>, Failure> {
-        let (mut keys, mut page_token) = (Vec::new(), String::new());
+        let mut keys = Vec::new();
+        let mut page_token = String::new();
         loop {
             let request = v1::ListKeysRequest {
                 device_id: device_id.to_owned(),
@@ -252,23 +260,25 @@ pub(super) async fn page(
     Path(device_id): Path<String>,
 ) -> HandlerResult {
     let request = v1::GetDeviceRequest { device_id: device_id.clone(), stale: false };
-    let found = portal.call(&person, request).await?;
+    let details = portal.call(&person, request).await?;
     let mut page = DevicePage {
         frame: portal.frame(&person)?,
-        device: found.device.unwrap_or_default().into(),
-        links: found.links.unwrap_or_default().into(),
-        deletion: found.deletion.map(Into::into),
-        network_unlock: found.network_unlock.map(Into::into),
+        device: details.device.unwrap_or_default().into(),
+        links: details.links.unwrap_or_default().into(),
+        deletion: details.deletion.map(Into::into),
+        network_unlock: details.network_unlock.map(Into::into),
         keys: portal.all_keys(&person, &device_id).await?,
-        primary_user_change: found.primary_user_change.map(Into::into),
+        primary_user_change: details.primary_user_change.map(Into::into),
         users: Vec::new(),
         disclosed: Vec::new(),
         policy: EffectivePolicy::default(),
     };
+
     let marks = [&page.device.lost, &page.device.hold, &page.device.retired];
     let people = marks.into_iter().flatten().map(|mark| (&mark.by, mark.at_ms));
     portal.add_names(&mut page.frame, people)?;
     page.policy = portal.effective_policy(&person, &page.device.groups).await?;
+
     let request = v1::ListDeviceUsersRequest { device_id: device_id.clone() };
     page.users = portal.call(&person, request).await?.users;
     page.users.retain(|user| !user.removed);
@@ -276,5 +286,6 @@ pub(super) async fn page(
         let times = page.keys.iter().map(|key| key.disclosed_at_ms).filter(|ms| *ms != 0).collect();
         page.disclosed = portal.disclosed(&person, &device_id, times).await?;
     }
+
     Ok(response::page(&page))
 }

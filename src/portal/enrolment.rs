@@ -46,11 +46,13 @@ fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
         _ if token.used >= token.count => TokenStatus::UsedUp,
         _ => TokenStatus::Active,
     };
+
     let admits = format!("Group {}", token.group);
     let link = Params::from([("group", token.group.as_str())]).url("/devices");
     let mut used = Cell::number(token.used.into());
     used.text = format!("{} of {}", used.text, grouped(token.count.into()));
     let revoke = frame.action(Action::TOKEN_REVOKE, [("token_id", &token.token_id)]);
+
     Row::new([
         Cell::text(admits).to(if frame.reads_devices { link } else { String::new() }),
         Cell::status(status),
@@ -91,11 +93,13 @@ pub(super) async fn enrolment(
 ) -> HandlerResult {
     let mut tokens = portal.enrolment_tokens(&person).await?;
     tokens.sort_by_key(|token| Reverse(token.issued_at_ms));
+
     let intro = "A device enrols with a set-up file, which holds one of these tokens.";
     let mut page = Page::new(portal.frame(&person)?, "Enrolment", intro);
     page.buttons(page.frame.action(Action::TOKEN, []));
-    let people = tokens.iter().map(|one| (&one.issued_by, one.issued_at_ms));
+    let people = tokens.iter().map(|token| (&token.issued_by, token.issued_at_ms));
     portal.add_names(&mut page.frame, people)?;
+
     let table = Table::new(
         "Tokens",
         TOKEN_COLUMNS,

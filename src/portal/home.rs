@@ -127,43 +127,47 @@ impl HomePage {
 impl Portal {
     /// Counts the devices that need attention.
     async fn attention(&self, person: &PortalUser) -> Result<Vec<Count>, Failure> {
-        let of = |report: Report| v1::RunReportRequest {
+        let request_for = |report: Report| v1::RunReportRequest {
             report: report.name().to_owned(),
             page_size: 1,
             ..Default::default()
         };
         let devices = || v1::RunReportRequest {
             state: v1::DeviceState::Active.into(),
-            ..of(Report::Devices)
+            ..request_for(Report::Devices)
         };
         let path = |report: Report| format!("/reports/{}", report.name());
         let silent = format!(
             "/devices?status=active&silent={MAX_SILENT_DAYS}&sort=last-contact&reverse=yes"
         );
-        let dead = v1::RunReportRequest { reason: Some(ReasonCodes::KEY_LOST), ..devices() };
+        let dead_keys = v1::RunReportRequest { reason: Some(ReasonCodes::KEY_LOST), ..devices() };
+
         let mut counts = Vec::new();
         for (label, request, href, tone) in [
             (
                 "Encrypted without a working key",
-                of(Report::NoKeyHere),
+                request_for(Report::NoKeyHere),
                 path(Report::NoKeyHere),
                 Tone::Bad,
             ),
             (
                 "Will not boot unattended",
-                v1::RunReportRequest { stranded_only: true, ..of(Report::KeyHealth) },
+                v1::RunReportRequest { stranded_only: true, ..request_for(Report::KeyHealth) },
                 format!("{}?stranded=yes", path(Report::KeyHealth)),
                 Tone::Bad,
             ),
             (
                 "Lost or stolen",
-                v1::RunReportRequest { state: v1::DeviceState::Lost.into(), ..of(Report::Devices) },
+                v1::RunReportRequest {
+                    state: v1::DeviceState::Lost.into(),
+                    ..request_for(Report::Devices)
+                },
                 "/devices?status=lost".to_owned(),
                 Tone::Warning,
             ),
             (
                 "Key disclosed and not yet rotated",
-                of(Report::NotRotated),
+                request_for(Report::NotRotated),
                 path(Report::NotRotated),
                 Tone::Warning,
             ),
@@ -175,7 +179,7 @@ impl Portal {
             ),
             (
                 "Several machines share one ID",
-                of(Report::IdConflicts),
+                request_for(Report::IdConflicts),
                 path(Report::IdConflicts),
                 Tone::Warning,
             ),
@@ -184,12 +188,16 @@ impl Portal {
             let count = Count::new(label, report.total_devices, href, tone);
             counts.push(Count { is_upper_bound: report.total_is_upper_bound, ..count });
         }
-        // These devices are among those of the first tile, so a tile of their own would count twice.
-        if let (Some(keyless), dead @ 1..) =
-            (counts.first_mut(), self.report(person, dead).await?.total_devices)
+
+        // These devices are among those of the first tile, so a tile of their own would count
+        // twice.
+        let dead = self.report(person, dead_keys).await?.total_devices;
+        if dead > 0
+            && let Some(keyless) = counts.first_mut()
         {
             keyless.note = format!("including {} whose key has stopped working", grouped(dead));
         }
+
         counts.retain(|count| count.number > 0);
         Ok(counts)
     }
@@ -197,43 +205,53 @@ impl Portal {
     async fn compliance(
         &self,
         person: &PortalUser,
-        all: Counts,
+        counts: Counts,
         now_ms: u64,
     ) -> Result<ComplianceCard, Failure> {
-        let of =
-            |label, status: Compliance, counted| Count::of_status(label, status, all.of(counted));
+        let count = |label, status: Compliance, counted| {
+            Count::of_status(label, status, counts.of(counted))
+        };
         let mut statuses = vec![
-            of("Compliant", Compliance::Compliant, ComplianceStatus::Compliant),
-            of("Non-compliant", Compliance::NonCompliant, ComplianceStatus::NonCompliant),
-            of("No recovery key", Compliance::NoRecoveryKey, ComplianceStatus::NoRecoveryKey),
-            of(
+            count("Compliant", Compliance::Compliant, ComplianceStatus::Compliant),
+            count("Non-compliant", Compliance::NonCompliant, ComplianceStatus::NonCompliant),
+            count("No recovery key", Compliance::NoRecoveryKey, ComplianceStatus::NoRecoveryKey),
+            count(
                 "Policy not enforced",
                 Compliance::PolicyNotEnforced,
                 ComplianceStatus::PolicyNotEnforced,
             ),
-            of(
+            count(
                 "Temporarily exempt",
                 Compliance::TemporarilyExempt,
                 ComplianceStatus::TemporarilyExempt,
             ),
-            of("Exempt", Compliance::Exempt, ComplianceStatus::Exempt),
-            of("Unknown", Compliance::Unknown, ComplianceStatus::Unknown),
-            Count::of_status("Unmanaged", DeviceState::Unmanaged, all.unmanaged),
-            Count::of_status("Retired", DeviceState::Retired, all.retired),
+            count("Exempt", Compliance::Exempt, ComplianceStatus::Exempt),
+            count("Unknown", Compliance::Unknown, ComplianceStatus::Unknown),
+            Count::of_status("Unmanaged", DeviceState::Unmanaged, counts.unmanaged),
+            Count::of_status("Retired", DeviceState::Retired, counts.retired),
         ];
         statuses.retain(|count| count.number > 0);
+
         let rounded = |percent: f64| (percent * 10.0).round() / 10.0;
-        let percent = rounded(all.percent(all.of(ComplianceStatus::Compliant)));
+        let percent = rounded(counts.percent(counts.of(ComplianceStatus::Compliant)));
         let mut chart = None;
         if self.reads_all_devices(person)? {
             let report = Report::OverTime.name().to_owned();
             let days =
                 self.report(person, v1::RunReportRequest { report, ..Default::default() }).await?;
             let points = days.trend.iter().map(|day| (day.day_ms, rounded(day.percent_compliant)));
-            chart = Some(Chart::new(points, (now_ms, percent)));
+            chart = Some(Chart::new(points, now_ms, percent));
         }
-        let (managed, percent) = (all.managed(), format!("{percent:.1}"));
-        Ok(ComplianceCard { managed, has_unmanaged: all.unmanaged > 0, percent, statuses, chart })
+
+        let managed = counts.managed();
+        let percent = format!("{percent:.1}");
+        Ok(ComplianceCard {
+            managed,
+            has_unmanaged: counts.unmanaged > 0,
+            percent,
+            statuses,
+            chart,
+        })
     }
 }
 
@@ -248,25 +266,29 @@ fn health(
         None => Cell::badge(format!("{healthy} of {healthy} healthy"), Tone::Good),
         Some(worst) => Cell::badge("Need attention", tone(worst.severity)),
     };
+
     let backups = raw.backups.clone().unwrap_or_default();
     let backup = match backups.newest_ms {
         _ if backups.location.is_empty() => Cell::badge("Not scheduled", Tone::Warning),
         0 => Cell::badge("None stored", Tone::Warning),
-        at if backups.overdue => Cell::badge(Cell::ago(at, now_ms).text, Tone::Warning),
-        at => Cell::badge(Cell::ago(at, now_ms).text, Tone::Good),
+        at_ms if backups.overdue => Cell::badge(Cell::ago(at_ms, now_ms).text, Tone::Warning),
+        at_ms => Cell::badge(Cell::ago(at_ms, now_ms).text, Tone::Good),
     };
-    let certificates = match raw.certificates.iter().filter(|one| one.renewal_due).count() {
-        0 => Cell::badge("None due", Tone::Good),
-        due => Cell::badge(format!("{due} to renew"), Tone::Warning),
-    };
-    let all = [
+
+    let certificates =
+        match raw.certificates.iter().filter(|certificate| certificate.renewal_due).count() {
+            0 => Cell::badge("None due", Tone::Good),
+            due => Cell::badge(format!("{due} to renew"), Tone::Warning),
+        };
+
+    let facts = [
         ("Servers", servers),
         ("Last scheduled backup", backup),
         ("Expiring certificates", certificates),
     ];
     let mode = if raw.two_person_mode { "Two-person" } else { "Standard" };
     let mode = ("Mode", Cell::badge(mode, Tone::Neutral).to("/limits"));
-    all.into_iter().map(|(label, cell)| (label, cell.to("/cluster"))).chain([mode]).collect()
+    facts.into_iter().map(|(label, cell)| (label, cell.to("/cluster"))).chain([mode]).collect()
 }
 
 pub(super) async fn show(
@@ -277,9 +299,12 @@ pub(super) async fn show(
     let (raw, status) = portal.cluster_status(&person).await?;
     let frame = portal.frame(&person)?;
     let sees_servers = frame.may(Operation::ListSettings);
-    let (mut attention, mut compliance) = (Vec::new(), None);
+
+    let mut attention = Vec::new();
+    let mut compliance = None;
     let mut keys = None;
-    let (mut checklist, mut destruction) = (None, None);
+    let mut checklist = None;
+    let mut destruction = None;
     // Without a majority, the state of the servers is all that can be shown.
     let is_unavailable = status.exit() == Exit::Unavailable;
     if !is_unavailable {
@@ -294,12 +319,15 @@ pub(super) async fn show(
             keys = (counts.with_key > 0 || !sources.is_empty())
                 .then_some(KeysCard { with_key: counts.with_key, sources });
         }
+
         if frame.may(Operation::ListDeletions) {
             destruction = portal.destruction_summary(&person, &frame).await?;
         }
+
         let has_device = compliance.as_ref().is_some_and(|card| card.managed > 0);
         checklist = portal.checklist(&person, &frame, &raw, via_proxy, has_device).await?;
     }
+
     let health = if sees_servers { health(&raw, &status, frame.now_ms) } else { Vec::new() };
     let faults = sees_servers.then_some(FaultCard { faults: status.faults, shows_details: false });
     Ok(page(&HomePage {

@@ -48,7 +48,8 @@ pub(super) struct Page {
 
 impl Page {
     pub(super) fn new(frame: Frame, title: impl Into<String>, intro: impl Into<String>) -> Self {
-        let (title, intro) = (title.into(), intro.into());
+        let title = title.into();
+        let intro = intro.into();
         Self { frame, title, intro, buttons: Vec::new(), blocks: Vec::new() }
     }
 
@@ -92,11 +93,13 @@ impl Page {
         if !table.rows.is_empty() {
             self.form(Form::filter(&path, &[Field::text("q", "Contains")], params));
         }
+
         table.arrange(&path, params);
         if params.get("format") == "csv" {
             let name = path.rsplit('/').next().unwrap_or_default();
             return Ok(csv_download(name, table.csv().into()));
         }
+
         table.cut(&path, params)?;
         self.table(table);
         Ok(self.into_response())

@@ -71,7 +71,8 @@ pub const MAX_SETTINGS_FORM_BYTES: usize = 1024 * 1024;
 
 /// The portal's configuration and shared state.
 pub struct Portal {
-    /// The portal's only URL, such as `https://keys.example.org`; empty if it answers under any name.
+    /// The portal's only URL, such as `https://keys.example.org`; empty if it answers under any
+    /// name.
     pub url: String,
     /// A notice that portal users see first, such as the help desk's opening hours; may be empty.
     pub notice: String,
@@ -128,6 +129,7 @@ pub struct Provider {
 pub fn router(portal: Portal) -> Router {
     let portal = Arc::new(portal);
     let retry = from_fn_with_state(Arc::clone(&portal), failover::offer_retry);
+
     let pages = if portal.self_service_only {
         let self_service =
             Router::new().route("/", get(own::list)).merge(common()).route_layer(retry);
@@ -137,9 +139,11 @@ pub fn router(portal: Portal) -> Router {
         let editor: MethodRouter<Arc<Portal>> =
             get(policy::editor::open).post(policy::editor::submit).layer(retry.clone());
         let editor = editor.layer(DefaultBodyLimit::max(MAX_POLICY_FORM_BYTES));
+
         let subject: MethodRouter<Arc<Portal>> =
             get(settings::show).post(settings::submit).layer(retry.clone());
         let subject = subject.layer(DefaultBodyLimit::max(MAX_SETTINGS_FORM_BYTES));
+
         let menu = from_fn_with_state(Arc::clone(&portal), middleware::with_menu);
         staff()
             .merge(console())
@@ -151,6 +155,7 @@ pub fn router(portal: Portal) -> Router {
             .layer(menu)
             .merge(rest::routes().route_layer(retry))
     };
+
     with_middleware(pages, portal)
 }
 

@@ -179,14 +179,16 @@ mod tests {
 
     #[test]
     fn no_rejection_shows_a_command_or_an_identity_in_a_browser() {
-        let shown =
-            |one: &Rejection| for_browser(one.reason()).map_or(one.to_string(), str::to_owned);
+        let shown = |rejection: &Rejection| {
+            for_browser(rejection.reason()).map_or(rejection.to_string(), str::to_owned)
+        };
         let mut unsuitable = Rejection::one_of_each();
-        unsuitable.retain(|one| {
+        unsuitable.retain(|rejection| {
             let internal = ["`", "holdfast", " --", "docs/", "the manual", "node/1", "07070707"];
-            !NOT_IN_BROWSER.contains(&one.reason())
-                && internal.iter().any(|part| shown(one).contains(part))
+            !NOT_IN_BROWSER.contains(&rejection.reason())
+                && internal.iter().any(|part| shown(rejection).contains(part))
         });
+
         assert_eq!(unsuitable, []);
     }
 

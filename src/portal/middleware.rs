@@ -22,7 +22,8 @@ use super::response::{Failure, LOGO_PATH, NextAction, SCRIPT_PATH, STYLE_PATH};
 
 /// The Content Security Policy: no external resources, no inline scripts or styles, and no framing.
 const CSP: HeaderValue = HeaderValue::from_static(
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+     form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
 );
 /// Content type of the errors that axum's extractors produce.
 const ROUTER_ERROR_TYPE: &str = "text/plain; charset=utf-8";
@@ -47,18 +48,20 @@ pub(super) async fn wrap_request(
     next: Next,
 ) -> Response {
     let json = super::access::person::is_api(request.uri());
-    let (token, new) = match cookie(request.headers(), Cookie::Form) {
+    let (token, is_new_token) = match cookie(request.headers(), Cookie::Form) {
         Some(token) => (token, false),
         None => (holdfast_core::runtime::random_uuid().simple().to_string(), true),
     };
     request.extensions_mut().insert(CsrfToken(token.clone()));
+
     if let Some(peer) = request.extensions().get::<PeerCertificates>() {
-        let place = client_address(request.headers(), peer.remote(), &portal.proxies);
+        let address = client_address(request.headers(), peer.remote(), &portal.proxies);
         let via_proxy = portal.proxies.contains(&peer.remote().ip().to_canonical());
-        let peer = peer.clone().with_remote(place);
+        let peer = peer.clone().with_remote(address);
         request.extensions_mut().insert(ViaProxy(via_proxy));
         request.extensions_mut().insert(peer);
     }
+
     let is_exempt = PATHS_OF_ANY_HOST.contains(&request.uri().path());
     let answered = match reject_request(&portal, request.headers()).filter(|_| !is_exempt) {
         Some(failure) => Err(failure),
@@ -69,17 +72,20 @@ pub(super) async fn wrap_request(
                 Failure::new(StatusCode::GATEWAY_TIMEOUT, "OUTCOME_UNKNOWN", message)
             }),
     };
+
     let mut response = match answered {
         Ok(response) => shown(response, json),
         Err(failure) => failure.show(json, Frame::default()),
     };
+
     let headers = response.headers_mut();
     headers.extend(SECURITY_HEADERS);
     // A page may show a key or the logged-in user, so it must not be cached.
     headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
-    if new && !json {
+    if is_new_token && !json {
         headers.append(SET_COOKIE, Cookie::Form.set(&token));
     }
+
     response
 }
 
@@ -89,16 +95,18 @@ pub(super) async fn with_menu(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let AuthenticatedUserSlot(known) = AuthenticatedUserSlot::default();
-    request.extensions_mut().insert(AuthenticatedUserSlot(Arc::clone(&known)));
+    let AuthenticatedUserSlot(slot) = AuthenticatedUserSlot::default();
+    request.extensions_mut().insert(AuthenticatedUserSlot(Arc::clone(&slot)));
+
     let mut response = next.run(request).await;
-    if let Some(person) = known.get()
+    if let Some(person) = slot.get()
         && let Some(failure) = response.extensions_mut().get_mut::<Failure>()
         && let Ok(frame) = portal.frame(person)
     {
         failure.address_user(person.caller.actor());
         response.extensions_mut().insert(frame);
     }
+
     response
 }
 
@@ -111,20 +119,24 @@ fn shown(mut response: Response, json: bool) -> Response {
         }
         return shown;
     }
+
     let status = response.status();
     // Only the router's own errors are replaced. A handler's response has a body of its own.
-    let is_own = response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind != ROUTER_ERROR_TYPE);
-    if is_own || (!status.is_client_error() && !status.is_server_error()) {
+    let is_from_handler =
+        response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind != ROUTER_ERROR_TYPE);
+    if is_from_handler || (!status.is_client_error() && !status.is_server_error()) {
         return response;
     }
-    let what = status.canonical_reason().unwrap_or("it failed");
-    let reason = what.to_uppercase().replace([' ', '-'], "_");
+
+    let problem = status.canonical_reason().unwrap_or("it failed");
+    let reason = problem.to_uppercase().replace([' ', '-'], "_");
     let explanation = match json {
         true => "the internal port lists the operations at /api/v1/openapi.json",
         false => "there is no such page or form here",
     };
-    let mut rendered = Failure::new(status, &reason, format!("{what}: {explanation}"))
+    let mut rendered = Failure::new(status, &reason, format!("{problem}: {explanation}"))
         .show(json, Frame::default());
+
     // Keep the `Allow` header, which lists the supported methods.
     let kept = response.headers().iter().filter(|(name, _)| *name == http::header::ALLOW);
     rendered.headers_mut().extend(kept.map(|(name, value)| (name.clone(), value.clone())));
@@ -140,6 +152,7 @@ fn reject_request(portal: &Portal, headers: &HeaderMap) -> Option<Failure> {
         let message = "prefetching is not supported";
         return Some(Failure::new(StatusCode::SERVICE_UNAVAILABLE, "PREFETCH", message));
     }
+
     is_other_host(&portal.url, headers).then(|| {
         let message = format!("this portal has one address: {}", portal.url);
         let failure = Failure::new(StatusCode::MISDIRECTED_REQUEST, "OTHER_HOST", message);

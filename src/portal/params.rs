@@ -17,7 +17,7 @@ impl Params {
 
     /// Returns the first value with this name, without surrounding space; empty if there is none.
     pub(super) fn get(&self, name: &str) -> &str {
-        self.0.iter().find(|(own, _)| own == name).map_or("", |(_, value)| value.trim())
+        self.0.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value.trim())
     }
 
     /// Returns the first value with this name as an owned string.
@@ -27,17 +27,17 @@ impl Params {
 
     /// Returns all values with this name.
     pub(super) fn all(&self, name: &str) -> Vec<String> {
-        self.0.iter().filter(|(own, _)| own == name).map(|(_, value)| value.clone()).collect()
+        self.0.iter().filter(|(key, _)| key == name).map(|(_, value)| value.clone()).collect()
     }
 
     /// Returns whether one of the values with this name is `value`.
     pub(super) fn has(&self, name: &str, value: &str) -> bool {
-        self.0.iter().any(|(own, its)| own == name && its == value)
+        self.0.iter().any(|(key, other)| key == name && other == value)
     }
 
     /// Returns the items of all values with this name. Commas or spaces separate the items.
     pub(super) fn list(&self, name: &str) -> Vec<String> {
-        let values = self.0.iter().filter(|(own, _)| own == name);
+        let values = self.0.iter().filter(|(key, _)| key == name);
         let items =
             values.flat_map(|(_, value)| value.split([',', ' '])).filter(|item| !item.is_empty());
         items.map(str::to_owned).collect()
@@ -54,12 +54,24 @@ impl Params {
         }
     }
 
+    /// Parses a whole number. An empty value is `None`.
+    pub(super) fn optional_number<N>(&self, name: &'static str) -> Result<Option<N>, FieldError>
+    where
+        N: std::str::FromStr + Default,
+    {
+        if self.get(name).is_empty() {
+            return Ok(None);
+        }
+        self.number(name).map(Some)
+    }
+
     /// Parses a date or a timestamp to milliseconds since the Unix epoch. An empty value is 0.
     pub(super) fn time_ms(&self, name: &'static str) -> Result<u64, FieldError> {
         if self.get(name).is_empty() {
             return Ok(0);
         }
-        let time = parse_time(self.get(name)).map_err(|what| FieldError::new(name, what))?;
+
+        let time = parse_time(self.get(name)).map_err(|problem| FieldError::new(name, problem))?;
         Ok(u64::try_from(time.as_millisecond()).unwrap_or(0).max(1))
     }
 
@@ -68,11 +80,13 @@ impl Params {
     pub(super) fn named<E: Into<i32>>(
         &self,
         name: &'static str,
-        (prefix, parse): (&str, fn(&str) -> Option<E>),
+        prefix: &str,
+        parse: fn(&str) -> Option<E>,
     ) -> Result<i32, FieldError> {
         if self.get(name).is_empty() {
             return Ok(0);
         }
+
         let value = self.get(name).to_ascii_uppercase().replace('-', "_");
         let unknown = || FieldError::new(name, "must be one of the named values");
         parse(&format!("{prefix}_{value}")).map(Into::into).ok_or_else(unknown)
@@ -87,7 +101,7 @@ impl Params {
 
     /// Returns a copy without the values with these names.
     pub(super) fn without(&self, names: &[&str]) -> Self {
-        Self(self.0.iter().filter(|(own, _)| !names.contains(&own.as_str())).cloned().collect())
+        Self(self.0.iter().filter(|(key, _)| !names.contains(&key.as_str())).cloned().collect())
     }
 
     /// Returns the URL of `path` with the values that are not empty. The confirmation of an earlier

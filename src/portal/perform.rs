@@ -44,43 +44,49 @@ impl From<bool> for Outcome {
 /// Returns the id of the request that a form makes for one of its devices, so that a form that is
 /// sent again repeats the same requests.
 pub(super) fn request_id_for(form_id: &str, device: &str) -> String {
-    let [form, own] =
+    let [form, device] =
         [form_id, device].map(|id| uuid::Uuid::try_parse(id).unwrap_or_default().as_u128());
-    uuid::Builder::from_random_bytes((form ^ own).to_be_bytes()).into_uuid().to_string()
+    uuid::Builder::from_random_bytes((form ^ device).to_be_bytes()).into_uuid().to_string()
 }
 
 /// Sends a request with the call's request id and the given fields, and returns the response.
 macro_rules! send {
     ($call:ident, $request:ident { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
-        let message = v1::$request { request_id: $call.request_id.clone(), $($field $(: $value)?),* };
+        let message =
+            v1::$request { request_id: $call.request_id.clone(), $($field $(: $value)?),* };
         $call.portal.call($call.person, message).await?
     }};
 }
 
 impl Call<'_> {
     pub(super) async fn rotate_keys(&self) -> Result<bool, Failure> {
-        let (device_id, volume_id) = (self.device_id(), String::new());
+        let device_id = self.device_id();
+        let volume_id = String::new();
         Ok(send!(self, OrderRotationRequest { device_id, volume_id, enrol_tpm: false }).changed)
     }
 
     pub(super) async fn dismiss_findings(&self) -> Result<bool, Failure> {
-        let (device_id, volume_id, reason) =
-            (self.device_id(), String::new(), self.form.text("reason"));
+        let device_id = self.device_id();
+        let volume_id = String::new();
+        let reason = self.form.text("reason");
         Ok(send!(self, DismissFindingsRequest { device_id, volume_id, reason }).changed)
     }
 
     pub(super) async fn enrol_tpm(&self) -> Result<bool, Failure> {
-        let (device_id, volume_id) = (self.device_id(), String::new());
+        let device_id = self.device_id();
+        let volume_id = String::new();
         Ok(send!(self, OrderRotationRequest { device_id, volume_id, enrol_tpm: true }).changed)
     }
 
     pub(super) async fn add_to_group(&self) -> Result<bool, Failure> {
-        let (device_id, group) = (self.device_id(), self.form.text("group"));
+        let device_id = self.device_id();
+        let group = self.form.text("group");
         Ok(send!(self, AddDeviceToGroupRequest { device_id, group }).changed)
     }
 
     pub(super) async fn remove_from_group(&self) -> Result<bool, Failure> {
-        let (device_id, group) = (self.device_id(), self.form.text("group"));
+        let device_id = self.device_id();
+        let group = self.form.text("group");
         Ok(send!(self, RemoveDeviceFromGroupRequest { device_id, group }).changed)
     }
 
@@ -97,39 +103,46 @@ impl Call<'_> {
     }
 
     pub(super) async fn request_exemption(&self) -> Result<bool, Failure> {
-        let (device_id, reason) = (self.device_id(), self.form.text("reason"));
-        let (user, volume_id) = (None, String::new());
+        let device_id = self.device_id();
+        let reason = self.form.text("reason");
+        let user = None;
+        let volume_id = String::new();
         Ok(send!(self, RequestExemptionRequest { user, device_id, volume_id, reason }).changed)
     }
 
     pub(super) async fn mark_lost(&self) -> Result<bool, Failure> {
-        let (device_id, reason) = (self.device_id(), self.form.text("reason"));
+        let device_id = self.device_id();
+        let reason = self.form.text("reason");
         Ok(send!(self, MarkDeviceLostRequest { device_id, reason }).changed)
     }
 
     pub(super) async fn mark_found(&self) -> Result<bool, Failure> {
-        let (device_id, reason) = (self.device_id(), self.form.text("reason"));
+        let device_id = self.device_id();
+        let reason = self.form.text("reason");
         Ok(send!(self, MarkDeviceFoundRequest { device_id, reason }).changed)
     }
 
     pub(super) async fn retire(&self) -> Result<bool, Failure> {
-        let (device_id, reason) = (self.device_id(), self.form.text("reason"));
+        let device_id = self.device_id();
+        let reason = self.form.text("reason");
         Ok(send!(self, RetireDeviceRequest { device_id, reason }).changed)
     }
 
     pub(super) async fn place_hold(&self) -> Result<bool, Failure> {
-        let (device_id, reason) = (self.device_id(), self.form.text("reason"));
+        let device_id = self.device_id();
+        let reason = self.form.text("reason");
         Ok(send!(self, PlaceHoldRequest { device_id, reason }).changed)
     }
 
     pub(super) async fn lift_hold(&self) -> Result<bool, Failure> {
-        let (device_id, reason) = (self.device_id(), self.form.text("reason"));
+        let device_id = self.device_id();
+        let reason = self.form.text("reason");
         Ok(send!(self, LiftHoldRequest { device_id, reason }).changed)
     }
 
     pub(super) async fn merge(&self) -> Result<bool, Failure> {
-        let (old_device_id, new_device_id) =
-            (self.device_id(), self.merge_target(self.device).await?);
+        let old_device_id = self.device_id();
+        let new_device_id = self.merge_target(self.device).await?;
         Ok(send!(self, MergeDeviceRequest { old_device_id, new_device_id, automatic: false })
             .changed)
     }
@@ -143,13 +156,15 @@ impl Call<'_> {
     }
 
     pub(super) async fn assign_user(&self) -> Result<bool, Failure> {
-        let (device_id, user) = (self.device_id(), self.user()?);
+        let device_id = self.device_id();
+        let user = self.user()?;
         let key_id = self.form.text("key_id");
         Ok(send!(self, AssignUserRequest { device_id, user, key_id }).changed)
     }
 
     pub(super) async fn remove_user(&self) -> Result<bool, Failure> {
-        let (device_id, user) = (self.device_id(), self.user()?);
+        let device_id = self.device_id();
+        let user = self.user()?;
         Ok(send!(self, RemoveUserRequest { device_id, user }).changed)
     }
 
@@ -175,6 +190,7 @@ impl Call<'_> {
             dual_control_groups: form.list("dual_control_groups"),
         });
         let revision = form.number("revision")?;
+
         Ok(send!(self, SetDisclosurePolicyRequest { revision, policy }).changed)
     }
 
@@ -237,9 +253,9 @@ impl Call<'_> {
     /// Returns the devices besides `old` that the field `into` names.
     pub(super) async fn merge_candidates(&self, old: &str) -> Result<Vec<v1::Device>, Failure> {
         let name = SearchTerm::new("into", self.form.get("into"))?;
-        let mut found = self.portal.resolve_device(self.person, &name).await?.matches;
-        found.retain(|device| device.device_id != old);
-        Ok(found)
+        let mut candidates = self.portal.resolve_device(self.person, &name).await?.matches;
+        candidates.retain(|device| device.device_id != old);
+        Ok(candidates)
     }
 
     /// Returns the id of the device that was chosen in the field `into`. A name only leads to the
@@ -249,6 +265,7 @@ impl Call<'_> {
         if uuid::Uuid::try_parse(&search).is_ok() {
             return Ok(search);
         }
+
         let problem = match self.merge_candidates(old).await?.as_slice() {
             [] => "no other device has this name or serial number",
             _ => "any device can report this name, so check the matches and choose one",
@@ -262,10 +279,12 @@ impl Call<'_> {
         device_id: String,
         approve: bool,
     ) -> Result<bool, Failure> {
-        let (volume_id, reason) = (self.form.text("volume_id"), self.form.text("reason"));
+        let volume_id = self.form.text("volume_id");
+        let reason = self.form.text("reason");
         let days = self.form.number("days")?;
         // A form that does not state what it has seen replaces no decision.
         let seen_sequence = self.form.number::<u64>("seen")?.max(1);
+
         Ok(send!(
             self,
             DecideExemptionRequest {
@@ -285,7 +304,8 @@ impl Call<'_> {
     /// so the servers refuse a second submission. The secret exists only in the first response.
     /// While the token is pending, a second submission replaces it instead.
     pub(super) async fn issue_token(&self) -> Result<Outcome, Failure> {
-        let (name, count) = (self.form.text("group"), self.form.number("count")?);
+        let name = self.form.text("group");
+        let count = self.form.number("count")?;
         let token = EnrolmentToken::generate(&mut system_rng()).with_id(self.request_id.parse()?);
         let request = v1::IssueTokenRequest {
             request_id: holdfast_core::runtime::random_uuid().to_string(),
@@ -294,6 +314,7 @@ impl Call<'_> {
             ttl_ms: self.form.number::<u64>("days")?.saturating_mul(DAY_MS),
             group: Some(v1::TokenGroup { name, count }),
         };
+
         let (servers, is_pending) =
             match self.portal.call(self.person, request).await.map_err(Failure::from) {
                 Ok(issued) => (issued.servers, false),
@@ -302,6 +323,7 @@ impl Call<'_> {
                     _ => return Err(failure),
                 },
             };
+
         let file = Box::new(SetupFile::new(token, &self.portal.authorities.node(), &servers)?);
         Ok(Outcome::SetupFile { file, is_pending })
     }

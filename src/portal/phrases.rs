@@ -24,6 +24,7 @@ mod tests {
     #[test]
     fn every_text_that_a_page_translates_is_in_the_table() {
         toml::from_str::<toml::Table>(TABLE).unwrap();
+
         let mut paths = vec![std::path::PathBuf::from(env!("CARGO_MANIFEST_DIR"))];
         let mut used: Vec<_> =
             holdfast_core::domain::REASONS.map(|reason| reason.title.to_owned()).into();
@@ -32,18 +33,22 @@ mod tests {
                 paths.extend(std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
                 continue;
             }
+
             let source = std::fs::read_to_string(path).unwrap();
             for call in ["t", "fill"].map(|name| format!("frame.{name}(\"")) {
                 let texts = source.split(&call).skip(1).map(|rest| rest.split('"').next().unwrap());
                 used.extend(texts.map(|text| text.replace("\\\\", "\\")));
             }
         }
+
         used.retain(|text| !PHRASES.contains_key(text));
         assert_eq!(used, [""; 0]);
+
         for (english, translations) in PHRASES.iter() {
             let values = |text: &str| text.matches("{}").count();
             assert!(translations.iter().all(|text| values(text) == values(english)), "{english}");
         }
+
         assert_eq!([translate("de", "Devices"), translate("en", "Devices")], ["Geräte", "Devices"]);
     }
 }

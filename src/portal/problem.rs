@@ -41,11 +41,13 @@ pub(crate) fn render(
         reason: reason.to_owned(),
         field: invalid.map(|error| error.field.to_string()),
     };
+
     let mut response = Json(problem).into_response();
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
     if status == StatusCode::UNAUTHORIZED {
         headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
+
     response
 }

@@ -108,11 +108,13 @@ impl Detail {
             let action = metadata.remove("action")?;
             return Some(Self::Forbidden { action, requirement: metadata.remove("requirement") });
         }
+
         let info = status.get_details_error_info();
-        if info.is_some_and(|info| info.metadata.get("replaced").is_some_and(|all| !all.is_empty()))
+        if info.is_some_and(|info| info.metadata.get("replaced").is_some_and(|ids| !ids.is_empty()))
         {
             return Some(Self::Replaced);
         }
+
         let violation = status.get_details_bad_request()?.field_violations.into_iter().next()?;
         Some(Self::Field(FieldError::new(violation.field, violation.description)))
     }
@@ -156,14 +158,15 @@ fn login_url(back_to: &str) -> String {
 
 impl Failure {
     pub(super) fn new(status: StatusCode, reason: &str, message: impl Into<String>) -> Self {
-        let (reason, message) = (reason.to_owned(), message.into());
+        let reason = reason.to_owned();
+        let message = message.into();
         Self { status, reason, message, retry_after_s: None, next: NextAction::Home, detail: None }
     }
 
     /// Creates the error for a response of the API that lacks a value. The page is not shown,
     /// because a placeholder such as 0 could be taken for the value.
-    pub(super) fn incomplete(what: impl std::fmt::Display) -> Self {
-        ClientError::BadResponse(format!("the report lacks {what}")).into()
+    pub(super) fn incomplete(missing: impl std::fmt::Display) -> Self {
+        ClientError::BadResponse(format!("the report lacks {missing}")).into()
     }
 
     /// Returns true if the API has refused the call for this reason.
@@ -242,13 +245,16 @@ impl Failure {
         let Some(Detail::Forbidden { action, requirement }) = self.detail.as_deref() else {
             return;
         };
+
         let who_grants = match actor {
             _ if !self.has_reason(ErrorReason::RoleMissing) => "",
             Actor::Oidc(_) => {
-                ". An administrator can grant it to you, or to one of your groups. After a change of your groups, log out and in again."
+                ". An administrator can grant it to you, or to one of your groups. After a change \
+                 of your groups, log out and in again."
             }
             _ => ". An administrator can grant it to you.",
         };
+
         let requirement = requirement.as_ref().map(|text| format!(": {text}")).unwrap_or_default();
         self.message = format!("You may not {action}{requirement}{who_grants}");
     }
@@ -278,20 +284,23 @@ impl Failure {
         if let (NextAction::RedirectToLogin(path), false) = (&self.next, json) {
             return Redirect::to(&login_url(path)).into_response();
         }
+
         let mut response = if json {
             super::problem::render(self.status, &self.reason, &self.message, self.invalid_field())
         } else {
             self.html(frame)
         };
+
         if let (NextAction::RefreshLogin(path), false) = (&self.next, json)
-            && let Ok(at) = HeaderValue::try_from(format!("0;url={}", login_url(path)))
+            && let Ok(refresh) = HeaderValue::try_from(format!("0;url={}", login_url(path)))
         {
-            response.headers_mut().insert("refresh", at);
+            response.headers_mut().insert("refresh", refresh);
         }
         *response.status_mut() = self.status;
         if let Some(seconds) = self.retry_after_s {
             response.headers_mut().insert(RETRY_AFTER, seconds.into());
         }
+
         response
     }
 }
@@ -313,6 +322,7 @@ impl From<Status> for Failure {
             ErrorKind::Exhausted => StatusCode::TOO_MANY_REQUESTS,
             ErrorKind::Integrity | ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
         };
+
         let retry_after_s = refusal.retry_after.map(|after| after.as_secs().max(1));
         let mut detail = match refusal.servers.is_empty() {
             true => Detail::of(&status).map(Box::new),
@@ -323,6 +333,7 @@ impl From<Status> for Failure {
         {
             error.what = text.into();
         }
+
         Self { retry_after_s, detail, ..Self::new(code, &refusal.reason, refusal.message) }
     }
 }
@@ -357,7 +368,11 @@ pub(super) fn page(template: &impl Template) -> Response {
     match template.render() {
         Ok(text) => Html(text).into_response(),
         Err(error) => {
-            tracing::error!(%error, event = "portal.render_failed", "failed to render a portal page");
+            tracing::error!(
+                %error,
+                event = "portal.render_failed",
+                "failed to render a portal page"
+            );
             StatusCode::INTERNAL_SERVER_ERROR.into_response()
         }
     }
@@ -399,6 +414,7 @@ mod tests {
         let details = ErrorDetails::with_error_info("NOT_AN_AGENT", "holdfast", metadata);
         let mut failure =
             Failure::from(Status::with_error_details(Code::PermissionDenied, "no", details));
+
         failure.address_user(&"operator/al".parse().unwrap());
         assert_eq!(failure.message, "You may not read reports: only agents may");
     }
@@ -410,6 +426,7 @@ mod tests {
             let details = ErrorDetails::with_error_info(reason, "holdfast", []);
             Failure::from(Status::with_error_details(Code::FailedPrecondition, "", details)).status
         };
+
         assert_eq!(http_status("CLUSTER_NOT_INITIALISED"), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(http_status("CLUSTER_SEALED"), StatusCode::CONFLICT);
     }

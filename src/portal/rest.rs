@@ -1,4 +1,5 @@
-//! The HTTP API under `/api/v1`. Each operation is one call of the gRPC API, which makes all checks.
+//! The HTTP API under `/api/v1`. Each operation is one call of the gRPC API, which makes all
+//! checks.
 //!
 //! The API has its own types, so that a change of a page or of a command's output cannot change it.
 //! Their doc comments are the text of the OpenAPI description.
@@ -36,7 +37,8 @@ pub(super) fn routes() -> Router<Arc<Portal>> {
     info(
         title = "Holdfast",
         version = "1",
-        description = "Finds and discloses disk-encryption recovery keys. Later releases may add fields, and values of the fields that name a kind or a status."
+        description = "Finds and discloses disk-encryption recovery keys. Later releases may add \
+             fields, and values of the fields that name a kind or a status."
     ),
     paths(keys::find_keys, keys::disclose_key, devices::list_devices, health::get_health),
     components(schemas(Problem)),
@@ -75,6 +77,7 @@ mod tests {
         if std::env::var_os("HOLDFAST_UPDATE_DOCS").is_some_and(|value| value == "1") {
             std::fs::File::create(path).unwrap().write_all(expected.as_bytes()).unwrap();
         }
+
         let is_current = std::fs::read_to_string(path).unwrap() == expected;
         assert!(is_current, "docs/openapi.json is outdated: run this with HOLDFAST_UPDATE_DOCS=1");
     }

@@ -29,29 +29,33 @@ fn table(
     mut deletions: Vec<v1::ScheduledDeletion>,
     frame: &Frame,
 ) -> Table {
-    let change = |one: &v1::PendingChange| {
-        let cancel = frame.action(Action::CHANGE_CANCEL, [("number", &one.change_id.to_string())]);
+    let change_row = |change: &v1::PendingChange| {
+        let cancel =
+            frame.action(Action::CHANGE_CANCEL, [("number", &change.change_id.to_string())]);
         Row::new([
-            Cell::lines([sentence(&one.title)].into_iter().chain(changes::lines(one))),
-            Cell::person(&one.proposer_name, &one.proposed_by),
-            frame.ago(one.effective_at_ms),
+            Cell::lines([sentence(&change.title)].into_iter().chain(changes::lines(change))),
+            Cell::person(&change.proposer_name, &change.proposed_by),
+            frame.ago(change.effective_at_ms),
         ])
         .action(cancel.map(|link| Link::new("Cancel", link.href)))
     };
-    let deletion = |one: &v1::ScheduledDeletion| {
-        let by: Vec<_> = one.administrators.iter().map(|admin| frame.name(admin)).collect();
-        let cancel = frame.action(Action::DELETION_CANCEL, [("device", &one.device_id)]);
-        let what = format!("Delete the device {} and its keys", one.host_name);
+
+    let deletion_row = |deletion: &v1::ScheduledDeletion| {
+        let authors: Vec<_> =
+            deletion.administrators.iter().map(|admin| frame.name(admin)).collect();
+        let cancel = frame.action(Action::DELETION_CANCEL, [("device", &deletion.device_id)]);
+        let title = format!("Delete the device {} and its keys", deletion.host_name);
         Row::new([
-            Cell::device(&what, &one.device_id),
-            Cell::text(by.join(", ")),
-            frame.ago(one.due_at_ms),
+            Cell::device(&title, &deletion.device_id),
+            Cell::text(authors.join(", ")),
+            frame.ago(deletion.due_at_ms),
         ])
         .action(cancel.map(|link| Link::new("Cancel", link.href)))
     };
-    deletions.sort_by_key(|one| one.due_at_ms);
-    let waiting = changes.iter().filter(|one| !one.needs_approval).map(change);
-    let rows = waiting.chain(deletions.iter().map(deletion));
+
+    deletions.sort_by_key(|deletion| deletion.due_at_ms);
+    let waiting = changes.iter().filter(|change| !change.needs_approval).map(change_row);
+    let rows = waiting.chain(deletions.iter().map(deletion_row));
     Table::new("List of waiting destruction", ["What", "Ordered by", "Due"], rows)
         .or_else("No deletion, erasure or shorter retention is waiting.")
 }
@@ -72,16 +76,18 @@ impl Portal {
     ) -> Result<Option<Table>, Failure> {
         let request =
             v1::ListDeletionsRequest { page_size: LISTING_PAGE_SIZE, ..Default::default() };
-        let found = self.call(person, request).await?;
+        let response = self.call(person, request).await?;
         let mut frame = frame.clone();
-        self.add_names(&mut frame, authors(&found.deletions))?;
-        let mut table = table(&self.pending_changes(person).await?, found.deletions, &frame);
+        self.add_names(&mut frame, authors(&response.deletions))?;
+
+        let mut table = table(&self.pending_changes(person).await?, response.deletions, &frame);
         let count = table.rows.len();
         if count > MAX_HOME_ROWS {
-            let more = if found.next_page_token.is_empty() { "" } else { " and more" };
+            let more = if response.next_page_token.is_empty() { "" } else { " and more" };
             table.rows.truncate(MAX_HOME_ROWS);
             table.links.push(Link::new(format!("Show all {count}{more}"), PATH));
         }
+
         Ok((count > 0).then_some(table))
     }
 }

@@ -110,9 +110,11 @@ pub(super) fn words(headers: &HeaderMap) -> &'static (&'static str, Translation)
     let accepted = headers.get(ACCEPT_LANGUAGE).and_then(|accepted| accepted.to_str().ok());
     let tags = accepted.unwrap_or_default().split(',');
     let mut tags = tags.filter_map(|tag| tag.trim().split(['-', ';']).next());
-    let found =
-        tags.find_map(|tag| LANGUAGES.iter().find(|(own, _)| tag.eq_ignore_ascii_case(own)));
-    found.unwrap_or_else(english)
+
+    let language = tags.find_map(|tag| {
+        LANGUAGES.iter().find(|(supported, _)| tag.eq_ignore_ascii_case(supported))
+    });
+    language.unwrap_or_else(english)
 }
 
 /// Returns the English texts, with their language tag.
@@ -134,6 +136,7 @@ mod tests {
                 let mut named = words.keyboard.split(|c: char| !c.is_ascii_alphabetic());
                 assert!(named.any(|word| word == letter.to_string()), "{tag}: {letter}");
             }
+
             let key = |c: char| vec![c.to_ascii_lowercase().to_string().repeat(8); 8].join("-");
             let is_valid = |c| RecoveryKey::parse(ProtectorKind::Luks2RecoveryKey, &key(c)).is_ok();
             assert!(is_valid('c') && !is_valid(letter), "{letter}");
@@ -144,9 +147,11 @@ mod tests {
     fn every_language_is_complete_and_chosen_by_accept_language() {
         assert_eq!(LANGUAGES.len(), FILES.len());
         for (tag, translation) in LANGUAGES.iter() {
-            let all = REASONS.iter().all(|reason| translation.reasons.contains_key(reason.code));
-            assert!(all && translation.reasons.len() == REASONS.len(), "{tag}");
+            let is_complete =
+                REASONS.iter().all(|reason| translation.reasons.contains_key(reason.code));
+            assert!(is_complete && translation.reasons.len() == REASONS.len(), "{tag}");
         }
+
         let chosen = |accepted: &'static str| {
             let header = (ACCEPT_LANGUAGE, http::HeaderValue::from_static(accepted));
             words(&[header].into_iter().collect()).0

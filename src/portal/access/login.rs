@@ -61,11 +61,13 @@ struct PendingLogin {
 
 impl PendingLogin {
     fn read(headers: &HeaderMap) -> Option<Self> {
-        let kept = cookie(headers, Cookie::Login)?;
-        let mut parts = kept.split('.');
+        let value = cookie(headers, Cookie::Login)?;
+        let mut parts = value.split('.');
         let secret = LoginSecret::from_text(parts.next()?);
         let kind = LoginKind::parse(parts.next()?).unwrap_or(LoginKind::New);
-        Some(Self { secret, kind, to: String::from_utf8(hex::decode(parts.next()?).ok()?).ok()? })
+        let to = String::from_utf8(hex::decode(parts.next()?).ok()?).ok()?;
+
+        Some(Self { secret, kind, to })
     }
 
     fn cookie(&self) -> HeaderValue {
@@ -84,9 +86,11 @@ impl Portal {
     /// Returns the OIDC provider and its discovery metadata.
     async fn provider(&self, to: &str) -> Result<(&Provider, Metadata), Failure> {
         let off = || {
-            let message = "This portal has no identity provider: create a login link with your certificate, and open it.";
+            let message = "This portal has no identity provider: create a login link with your \
+                 certificate, and open it.";
             Failure::new(StatusCode::UNAUTHORIZED, "OIDC_OFF", message)
         };
+
         let provider = self.provider.as_ref().ok_or_else(off)?;
         let metadata = provider.tokens.provider().await.ok_or_else(|| provider_unreachable(to))?;
         Ok((provider, metadata))
@@ -112,19 +116,24 @@ impl Portal {
     async fn renewable(&self, key: Option<&SessionKey>) -> Result<Option<LoggedIn>, Failure> {
         let Some(key) = key else { return Ok(None) };
         let session = self.backend.session(key).await?;
-        Ok(session.filter(|own| own.caller.has_role() && own.caller.user_certificate().is_none()))
+        Ok(session.filter(|session| {
+            session.caller.has_role() && session.caller.user_certificate().is_none()
+        }))
     }
 
     /// Starts or renews the session of a login. The inner error means that the person's
     /// authentication at the provider is not proven to be recent enough for either.
     async fn store_session(
         &self,
-        (login, found): (&Login<'_>, &ProviderLogin),
-        known: Option<SessionKey>,
+        login: &Login<'_>,
+        provider_login: &ProviderLogin,
+        known_key: Option<SessionKey>,
         remote: SocketAddr,
     ) -> Result<Result<SessionKey, LoginError>, Failure> {
-        let (now, previous) = (self.backend.now(), self.renewable(known.as_ref()).await?);
-        let mut checked = login.caller(found, now);
+        let now = self.backend.now();
+        let previous = self.renewable(known_key.as_ref()).await?;
+
+        let mut checked = login.caller(provider_login, now);
         if let Ok(caller) = checked {
             let caller = self.backend.resolve_groups(caller.with_address(remote))?;
             if !caller.has_access() {
@@ -132,38 +141,45 @@ impl Portal {
             }
             checked = check_access(caller);
         }
+
         let caller = match checked {
             Ok(caller) => self.caller_at_port(caller, remote),
             Err(rejection) => {
                 // A person who has lost all roles must not keep them in the old session, unless
                 // their own change of the login may be the cause. That session is not renewed.
                 let actor = rejection.subject.clone().map(Actor::Oidc);
-                if let (Some(key), Some(previous)) = (&known, &previous)
+                if let (Some(key), Some(previous)) = (&known_key, &previous)
                     && actor.as_ref() == Some(previous.caller.actor())
                     && !previous.has_changed_login
                 {
                     self.backend.end_session(key).await?;
                 }
+
                 let failure = Failure::from(self.backend.reject_login(rejection, remote));
                 return Err(Failure { next: NextAction::LogIn("/".to_owned()), ..failure });
             }
         };
-        let Err(too_old) = login.check_age(found, LoginKind::New, now) else {
-            return Ok(Ok(self.backend.keep_session(&caller, known).await?));
+
+        let Err(too_old) = login.check_age(provider_login, LoginKind::New, now) else {
+            return Ok(Ok(self.backend.keep_session(&caller, known_key).await?));
         };
-        if let Some(key) = known.filter(|_| previous.is_some())
-            && login.check_age(found, LoginKind::Renewal, now).is_ok()
+
+        if let Some(key) = known_key.filter(|_| previous.is_some())
+            && login.check_age(provider_login, LoginKind::Renewal, now).is_ok()
             && self.backend.renew_session(&caller, &key).await?
         {
             return Ok(Ok(key));
         }
+
         Ok(Err(too_old))
     }
 }
 
 /// Returns the 503 error page for an unreachable OIDC provider.
 fn provider_unreachable(to: &str) -> Failure {
-    let message = "The identity provider can't be reached: nothing is wrong with your account. Try again in a minute. Existing sessions remain valid for an hour, and the command line still works with an operator's certificate.";
+    let message = "The identity provider can't be reached: nothing is wrong with your account. \
+         Try again in a minute. Existing sessions remain valid for an hour, and the command line \
+         still works with an operator's certificate.";
     let failure = Failure::new(StatusCode::SERVICE_UNAVAILABLE, "OIDC_KEYS_UNAVAILABLE", message);
     Failure { next: NextAction::LogIn(to.to_owned()), ..failure }
 }
@@ -173,6 +189,7 @@ fn failed(error: &LoginError, to: &str) -> Failure {
     if !refused {
         tracing::warn!(%error, event = "portal.login_failed", "a login at the portal failed");
     }
+
     let is_down = match error {
         LoginError::Fetch(FetchError::Status(status)) => status.is_server_error(),
         LoginError::Fetch(error) => !matches!(error, FetchError::Url(_) | FetchError::TooLarge(_)),
@@ -181,6 +198,7 @@ fn failed(error: &LoginError, to: &str) -> Failure {
     if is_down {
         return provider_unreachable(to);
     }
+
     let status = if refused { StatusCode::FORBIDDEN } else { StatusCode::BAD_GATEWAY };
     let next = NextAction::LogIn(to.to_owned());
     Failure { status, ..Failure::log_in(next, &format!("The login failed: {error}.")) }
@@ -195,14 +213,17 @@ pub(crate) async fn begin(
 ) -> HandlerResult {
     let to = local_path(&to);
     if portal.directory.is_some() {
-        return Ok(password::form(&portal, (&headers, &token), to, ("", None)));
+        return Ok(password::form(&portal, &headers, &token, to, "", None));
     }
+
     let (provider, metadata) = portal.provider(to).await?;
     let renews = !again && portal.renewable(portal.session_key(&headers).as_ref()).await?.is_some();
-    let (reauthentication, now) = (provider.client.reauthentication, portal.backend.now());
+    let reauthentication = provider.client.reauthentication;
+    let now = portal.backend.now();
     if !renews && let Some(page) = unfinished::advice(&headers, reauthentication, now, to) {
         return Ok(page);
     }
+
     let login = portal.login(LoginSecret::generate(), provider, &metadata);
     let kind = match PendingLogin::read(&headers).map(|unfinished| unfinished.kind) {
         _ if !renews => LoginKind::New,
@@ -211,6 +232,7 @@ pub(crate) async fn begin(
         Some(LoginKind::New | LoginKind::Renewal) | None => LoginKind::SilentRenewal,
     };
     let url = login.url(kind).map_err(|error| failed(&error, to))?;
+
     let pending = PendingLogin { secret: login.secret, kind, to: to.to_owned() };
     Ok(with_cookies(Redirect::to(&url), [pending.cookie(), unfinished::start(now)]))
 }
@@ -222,20 +244,24 @@ pub(crate) async fn finish(
     headers: HeaderMap,
     RawQuery(query): RawQuery,
 ) -> HandlerResult {
-    let (known, query) = (portal.session_key(&headers), query.unwrap_or_default());
+    let known_key = portal.session_key(&headers);
+    let query = query.unwrap_or_default();
     let mut fields = form_urlencoded::parse(query.as_bytes());
     if fields.any(|(name, value)| name == "state" && value.starts_with(LoginSecret::TEST_PREFIX)) {
-        let text = "Return to the tab or the terminal in which you have started the test. If it shows no result, paste the address of this page there. Give it to nobody else.";
+        let text = "Return to the tab or the terminal in which you have started the test. If it \
+             shows no result, paste the address of this page there. Give it to nobody else.";
         return Ok(StepPage::new("en", "Test of the login", text).show());
     }
+
     let Some(PendingLogin { secret, kind, to }) = PendingLogin::read(&headers) else {
         // Browsers reload or prefetch pages, in which case the first request has already completed
         // the login.
-        if known.is_some() {
+        if known_key.is_some() {
             return Ok(Redirect::to("/").into_response());
         }
         return Err(Failure::abandoned_login("/", COOKIE_ADVICE));
     };
+
     let to = local_path(&to);
     let (provider, metadata) = portal.provider(to).await?;
     let login = portal.login(secret, provider, &metadata);
@@ -249,19 +275,22 @@ pub(crate) async fn finish(
         }
         code => code.map_err(|error| failed(&error, to))?,
     };
+
     // The provider redeems a code only once, so leave it to a server that can store the session.
     portal.backend.check_caught_up().await?;
-    let found = login.redeem(provider.tokens.fetcher(), &code, portal.backend.now()).await;
-    let found = found.map_err(|error| failed(&error, to))?;
-    let key = match portal.store_session((&login, &found), known, peer.remote()).await? {
+    let redeemed = login.redeem(provider.tokens.fetcher(), &code, portal.backend.now()).await;
+    let provider_login = redeemed.map_err(|error| failed(&error, to))?;
+
+    let key = match portal.store_session(&login, &provider_login, known_key, peer.remote()).await? {
         Ok(key) => key,
         // Some providers ignore `max_age`, but honour `prompt=login`.
         Err(_) if kind != LoginKind::New => return Ok(restart(true, to)),
         Err(too_old) => return Err(failed(&too_old, to)),
     };
+
     let to = if kind == LoginKind::New { landing_page(&portal, &key, to).await? } else { to };
-    let id_token = match found.id_token.len() <= MAX_ID_TOKEN_COOKIE_BYTES {
-        true => Cookie::IdToken.set(&found.id_token),
+    let id_token = match provider_login.id_token.len() <= MAX_ID_TOKEN_COOKIE_BYTES {
+        true => Cookie::IdToken.set(&provider_login.id_token),
         false => Cookie::IdToken.forget(),
     };
     let cookies = [Cookie::Session.set(&key.expose_text()), Cookie::Login.forget(), id_token];
@@ -285,11 +314,13 @@ pub(crate) async fn logout(
     headers: HeaderMap,
     Submitted(EmptyForm {}): Submitted<EmptyForm>,
 ) -> HandlerResult {
-    let (key, mut is_link_session) = (portal.session_key(&headers), false);
+    let key = portal.session_key(&headers);
+    let mut is_link_session = false;
     if let Some(key) = &key {
         let person = portal.backend.end_session(key).await?;
         is_link_session = matches!(person, Some(Actor::Operator(_)));
     }
+
     // Without the form cookie, the browser's Back button cannot send an old form again.
     let cookies = [Cookie::Session, Cookie::IdToken, Cookie::Form].map(Cookie::forget);
     let logged_out = |text| StepPage::new(words(&headers).0, "You are logged out", text);
@@ -297,12 +328,15 @@ pub(crate) async fn logout(
     else {
         return Ok(with_cookies(logged_out("").with_link("Log in", "/login").show(), cookies));
     };
-    let (metadata, id_token) =
-        (provider.tokens.provider().await, cookie(&headers, Cookie::IdToken));
+
+    let metadata = provider.tokens.provider().await;
+    let id_token = cookie(&headers, Cookie::IdToken);
     let url =
         metadata.and_then(|metadata| provider.client.logout_url(&metadata, id_token.as_deref()));
+
     let page = logged_out(
-        "You may still be logged in at your identity provider. If this is not your computer, log out there too.",
+        "You may still be logged in at your identity provider. If this is not your computer, log \
+         out there too.",
     );
     let page = match &url {
         Some(url) => page.with_link("Log out at your identity provider", url).forward(),

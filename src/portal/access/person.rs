@@ -62,17 +62,19 @@ impl Cookie {
             format!("{}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{rest}", self.as_str());
         let mut header = HeaderValue::from_str(&text).unwrap_or(HeaderValue::from_static(""));
         header.set_sensitive(true);
+
         header
     }
 }
 
 /// Returns a cookie's value, or `None` if it is missing, empty or sent more than once.
-pub(crate) fn cookie(headers: &HeaderMap, which: Cookie) -> Option<String> {
-    let all = headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
-    let mut values = all.flat_map(|header| header.split(';')).filter_map(|pair| {
+pub(crate) fn cookie(headers: &HeaderMap, wanted: Cookie) -> Option<String> {
+    let cookie_headers = headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
+    let mut values = cookie_headers.flat_map(|header| header.split(';')).filter_map(|pair| {
         let (name, value) = pair.trim().split_once('=')?;
-        (name == which.as_str()).then_some(value)
+        (name == wanted.as_str()).then_some(value)
     });
+
     values.next().filter(|value| !value.is_empty() && values.next().is_none()).map(str::to_owned)
 }
 
@@ -121,24 +123,29 @@ impl FromRequestParts<Arc<Portal>> for PortalUser {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, portal: &Arc<Portal>) -> Result<Self, Failure> {
-        let form = parts.extensions.get::<CsrfToken>().map(|token| token.0.clone());
+        let csrf_token = parts.extensions.get::<CsrfToken>().map(|token| token.0.clone());
         let caller = portal.caller(parts).await?;
+
         // Other proxies use this header for tracing, with values that are not UUIDs.
         let id = parts.headers.get("x-request-id");
         let proxy_request_id = id.and_then(|id| Uuid::try_parse_ascii(id.as_bytes()).ok());
-        let (uri, language) = (parts.uri.clone(), crate::words::words(&parts.headers).0);
+
+        let uri = parts.uri.clone();
+        let language = crate::words::words(&parts.headers).0;
         let has_browser_certificate = portal.is_connection_certificate(parts, &caller);
         let person = Self {
             has_browser_certificate,
             caller,
             uri,
             language,
-            csrf_token: form.unwrap_or_default(),
+            csrf_token: csrf_token.unwrap_or_default(),
             proxy_request_id,
         };
-        if let Some(AuthenticatedUserSlot(known)) = parts.extensions.get() {
-            known.get_or_init(|| person.clone());
+
+        if let Some(AuthenticatedUserSlot(slot)) = parts.extensions.get() {
+            slot.get_or_init(|| person.clone());
         }
+
         Ok(person)
     }
 }
@@ -161,29 +168,36 @@ impl Portal {
         let Some(peer) = parts.extensions.get::<PeerCertificates>().cloned() else {
             return Err(Failure::log_in(NextAction::Home, "the client could not be identified"));
         };
+
         // Only the API takes tokens, and the self-service port does not serve the API.
         let is_api = is_api(&parts.uri);
         if is_api
-            && let Some(shown) = self.backend.authenticate_headers(&mut parts.headers, &peer).await
+            && let Some(authenticated) =
+                self.backend.authenticate_headers(&mut parts.headers, &peer).await
         {
-            return Ok(shown?);
+            return Ok(authenticated?);
         }
+
         if let Some(key) = self.session_key(&parts.headers)
             && let Some(caller) = self.logged_in(&key, parts, &peer).await?
         {
             return Ok(caller);
         }
+
         // Certificates carry roles, so the self-service port accepts only its sessions.
         if !self.self_service_only && !peer.chain().is_empty() {
             return Ok(self.backend.identify(&peer)?);
         }
+
         // A proxy that has its own login may add a token to the requests of a browser.
         let is_program = parts.headers.contains_key(AUTHORIZATION)
             && !parts.headers.contains_key("sec-fetch-site");
         if is_api || is_program && !self.self_service_only {
-            let message = "A program has to call an address under /api/v1, with its token in the header Authorization: Bearer.";
+            let message = "A program has to call an address under /api/v1, with its token in the \
+                 header Authorization: Bearer.";
             return Err(Failure::new(StatusCode::UNAUTHORIZED, "TOKEN_REQUIRED", message));
         }
+
         Err(Failure::log_in(back_to(parts), "You are not logged in."))
     }
 
@@ -207,32 +221,38 @@ impl Portal {
         parts: &Parts,
         peer: &PeerCertificates,
     ) -> Result<Option<Arc<Caller>>, Failure> {
-        let Some(found) = self.backend.session(key).await? else {
+        let Some(session) = self.backend.session(key).await? else {
             return Ok(None);
         };
+
         // No provider refreshes the session of a login link. Its roles come from the grants.
-        if let Some(certificate) = found.caller.user_certificate() {
-            let caller = found.caller.with_address(peer.remote());
+        if let Some(certificate) = session.caller.user_certificate() {
+            let caller = session.caller.with_address(peer.remote());
             return Ok(self.authorities.trusts(&certificate).then(|| Arc::new(caller)));
         }
-        let age =
-            self.backend.cluster_time().as_millis().saturating_sub(found.renewed_at.as_millis());
-        if found.has_changed_login && age <= MAX_ROLE_AGE_AFTER_CHANGE_MS {
-            return Ok(Some(Arc::new(found.caller.with_address(peer.remote()))));
+
+        let age_ms =
+            self.backend.cluster_time().as_millis().saturating_sub(session.renewed_at.as_millis());
+        if session.has_changed_login && age_ms <= MAX_ROLE_AGE_AFTER_CHANGE_MS {
+            return Ok(Some(Arc::new(session.caller.with_address(peer.remote()))));
         }
+
         if let Some(login) = &self.directory {
-            let caller = login.refresh(self, key, (found.caller, age), peer.remote()).await?;
+            let caller = login.refresh(self, key, session.caller, age_ms, peer.remote()).await?;
             return Ok(caller.map(Arc::new));
         }
+
         // A person who has returned from a login that does not complete can still open pages.
         let is_logging_in = cookie(&parts.headers, Cookie::Login).is_some();
-        let most = if parts.method == Method::GET && !is_logging_in {
+        let max_age_ms = if parts.method == Method::GET && !is_logging_in {
             MAX_ROLE_AGE_FOR_PAGE_MS
         } else {
             MAX_ROLE_AGE_FOR_FORM_MS
         };
+
         // A session without a role is never renewed.
-        let provider = self.provider.as_ref().filter(|_| age > most && found.caller.has_role());
+        let provider =
+            self.provider.as_ref().filter(|_| age_ms > max_age_ms && session.caller.has_role());
         if let Some(provider) = provider
             && provider.tokens.provider().await.is_some()
         {
@@ -240,19 +260,22 @@ impl Portal {
                 "Your login was too old: nothing was done. Log in, and send the form again.";
             return Err(Failure::log_in(back_to(parts), message));
         }
-        Ok(Some(Arc::new(found.caller.with_address(peer.remote()))))
+
+        Ok(Some(Arc::new(session.caller.with_address(peer.remote()))))
     }
 }
 
 /// Returns how to resume after a login: a GET request is repeated automatically. A submitted form
 /// is kept by [`crate::cluster::failover::offer_retry`].
 fn back_to(parts: &Parts) -> NextAction {
-    let from = parts.headers.get("sec-fetch-site").map(http::HeaderValue::as_bytes);
+    let fetch_site = parts.headers.get("sec-fetch-site").map(http::HeaderValue::as_bytes);
     match parts.uri.path_and_query() {
         _ if parts.method != Method::GET => NextAction::LogIn("/".to_owned()),
         // Browsers do not follow a form's redirect to another host (`form-action`), and this may be
         // the search form.
-        Some(path) if from == Some(b"same-origin") => NextAction::RefreshLogin(path.to_string()),
+        Some(path) if fetch_site == Some(b"same-origin") => {
+            NextAction::RefreshLogin(path.to_string())
+        }
         Some(path) => NextAction::RedirectToLogin(path.to_string()),
         _ => NextAction::LogIn("/".to_owned()),
     }
@@ -266,21 +289,24 @@ impl<T: DeserializeOwned> FromRequest<Arc<Portal>> for Submitted<T> {
 
     async fn from_request(request: Request, portal: &Arc<Portal>) -> Result<Self, Failure> {
         refuse_cross_site(request.headers())?;
+
         let unreadable =
-            |what: String| Failure::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", what);
-        let own = request.extensions().get::<CsrfToken>().cloned();
+            |problem: String| Failure::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", problem);
+        let expected = request.extensions().get::<CsrfToken>().cloned();
         let (parts, body) = request.into_parts();
         let bytes = Bytes::from_request(Request::new(body), portal).await;
         let bytes = bytes.map_err(|error| unreadable(error.body_text()))?;
+
         let token = form_urlencoded::parse(&bytes).find(|(name, _)| name == "token");
-        let (Some((_, token)), Some(CsrfToken(own))) = (token, own) else {
+        let (Some((_, token)), Some(CsrfToken(expected))) = (token, expected) else {
             return Err(csrf_failure());
         };
-        if !bool::from(token.as_bytes().ct_eq(own.as_bytes())) {
+        if !bool::from(token.as_bytes().ct_eq(expected.as_bytes())) {
             return Err(csrf_failure());
         }
-        let read = Form::from_request(Request::from_parts(parts, Body::from(bytes)), portal).await;
-        read.map(|Form(sent)| Self(sent)).map_err(|error| unreadable(error.body_text()))
+
+        let form = Form::from_request(Request::from_parts(parts, Body::from(bytes)), portal).await;
+        form.map(|Form(fields)| Self(fields)).map_err(|error| unreadable(error.body_text()))
     }
 }
 

@@ -37,10 +37,14 @@ fn position(head: Option<&v1::AuditHead>) -> Result<AuditPosition, Failure> {
 pub(crate) async fn log(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
     let mut parts = portal.open_stream(&person, v1::ListRecordsRequest::default()).await?;
     let first = parts.try_next().await?.unwrap_or_default();
-    let (start, end) = (position(first.archived.as_ref())?, position(first.head.as_ref())?);
+    let start = position(first.archived.as_ref())?;
+    let end = position(first.head.as_ref())?;
+
     let mut head = ExportHead::new(portal.backend.cluster(), end, portal.backend.now().as_millis());
-    (head.first, head.previous_hash) = (start.sequence.saturating_add(1), start.hash);
+    head.first = start.sequence.saturating_add(1);
+    head.previous_hash = start.hash;
     let name = format!("audit-{}-{}.jsonl", head.first, head.last);
+
     let writer = ExportWriter::begin(Vec::new(), head).map_err(malformed)?;
     Ok(download(&name, "application/jsonl", Body::from_stream(lines(writer, first, parts))))
 }
@@ -59,6 +63,7 @@ fn lines(
             yield std::mem::take(writer.get_mut());
             next = rest.try_next().await.map_err(io::Error::other)?;
         }
+
         let (end, ..) = writer.finish().map_err(io::Error::other)?;
         yield end;
     }
@@ -72,6 +77,7 @@ pub(crate) async fn checkpoint(
     let head = portal.call(&person, v1::GetHeadRequest { stale: false }).await?;
     let checkpoint =
         Checkpoint::from_message(head.checkpoint.unwrap_or_default()).map_err(malformed)?;
+
     let name = format!("checkpoint-{}.json", checkpoint.fields.head.sequence);
     Ok(download(&name, "application/json", checkpoint.to_line().map_err(malformed)?.into()))
 }
@@ -142,9 +148,12 @@ pub(super) fn csv(
         for record in &records.map_err(io::Error::other)? {
             let record = parse_record(record).map_err(io::Error::other)?;
             let wording = portal.backend.wording(&record).map_err(io::Error::other)?;
-            cells(&wording, &record).iter().for_each(|cell| csv.text(cell));
+            for cell in &cells(&wording, &record) {
+                csv.text(cell);
+            }
             csv.end();
         }
+
         Ok(csv.into_bytes())
     });
 

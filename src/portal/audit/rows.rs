@@ -30,6 +30,7 @@ fn record_wording(portal: &Portal, record: &AuditRecord) -> Result<Wording, Fail
     {
         wording.names.insert(operation.name().to_owned(), right.description().to_owned());
     }
+
     Ok(wording)
 }
 
@@ -42,6 +43,7 @@ fn computer(record: &AuditRecord) -> Cell {
         "" => format!("Device {id:.8}"),
         name => name.to_owned(),
     };
+
     Cell::device(&name, &id)
 }
 
@@ -91,6 +93,7 @@ pub(super) fn request(record: &v1::AuditRecord) -> Result<Row, Failure> {
     let user = record.user.as_ref().map(ToString::to_string).unwrap_or_default();
     let reason = record.reason.as_ref().map(|given| wording::reason(given.code(), given.text()));
     let reason = wording.joined([clock_mark(record), refusal, reason.unwrap_or_default()]);
+
     Ok(Row::new([
         Cell::at(record.time.as_millis()),
         caller(&wording, record),
@@ -122,6 +125,7 @@ pub(super) fn record(portal: &Portal, record: &v1::AuditRecord) -> Result<Row, F
     let text = wording.joined([shortened(&about), change, address, clock_mark(record)]);
     let version = record.details.number(Detail::PolicyVersion);
     let link = version.map(|version| format!("/policies?version={version}"));
+
     Ok(Row::new([
         Cell::at(record.time.as_millis()),
         caller(&wording, record),

@@ -24,10 +24,13 @@ pub(crate) async fn verify(State(portal): State<Arc<Portal>>, person: PortalUser
     let intro = "The hash of each record is computed again and compared with the next record.";
     let (mut page, head) =
         portal.audit_page(&person, "Verification of the audit log", intro).await?;
-    let (start, end) = (head.archived.unwrap_or_default(), head.head.unwrap_or_default());
+
+    let start = head.archived.unwrap_or_default();
+    let end = head.head.unwrap_or_default();
     // Without an archive the hash is empty, and the chain starts with zeros.
     let hash = start.hash.as_ref().try_into().unwrap_or_default();
     let mut chain = ChainVerifier::after(AuditPosition { sequence: start.sequence, hash });
+
     let request = v1::ListRecordsRequest { last_sequence: end.sequence, ..Default::default() };
     let mut parts = portal.open_stream(&person, request).await?;
     let deadline = Instant::now() + VERIFICATION_TIMEOUT;
@@ -37,14 +40,33 @@ pub(crate) async fn verify(State(portal): State<Arc<Portal>>, person: PortalUser
             Some(part) => part.records.iter().try_for_each(|record| chain.verify_next(record)),
             None => chain.finish(&end).map(drop),
         };
+
         match (checked, part, chain.erasures().awaited()) {
-            (Err(_), ..) => break (Tone::Bad, format!("The chain does NOT verify after record {}. Treat this as a security incident.", chain.head().sequence)),
+            (Err(_), ..) => {
+                let verdict = format!(
+                    "The chain does NOT verify after record {}. Treat this as a security incident.",
+                    chain.head().sequence
+                );
+                break (Tone::Bad, verdict);
+            }
             (Ok(()), None, None) => break (Tone::Good, "The chain verifies.".to_owned()),
-            (Ok(()), None, Some(by)) => break (Tone::Warning, format!("A record is marked as erased by record {by}, which did not exist when the verification began. Verify again; if this repeats, treat it as a security incident.")),
-            _ if Instant::now() > deadline => break (Tone::Warning, "The records so far verify, but the log is too long for a page. Download the export, which checks every record.".to_owned()),
+            (Ok(()), None, Some(erasure)) => {
+                let verdict = format!(
+                    "A record is marked as erased by record {erasure}, which did not exist when \
+                     the verification began. Verify again; if this repeats, treat it as a security \
+                     incident."
+                );
+                break (Tone::Warning, verdict);
+            }
+            _ if Instant::now() > deadline => {
+                let verdict = "The records so far verify, but the log is too long for a page. \
+                               Download the export, which checks every record.";
+                break (Tone::Warning, verdict.to_owned());
+            }
             _ => tokio::task::yield_now().await,
         }
     };
+
     page.notice(tone, verdict);
     let verified = chain.head();
     page.facts([
@@ -53,6 +75,7 @@ pub(crate) async fn verify(State(portal): State<Arc<Portal>>, person: PortalUser
         ("Records with erased personal data", Cell::number(chain.erasures().erased())),
         ("Hash of the last verified record", Cell::code(hex::encode(verified.hash))),
     ]);
+
     page.heading(
         "Evidence to keep",
         [
@@ -60,8 +83,15 @@ pub(crate) async fn verify(State(portal): State<Arc<Portal>>, person: PortalUser
             Link::new("Download the export", "/audit/export"),
         ],
     );
-    page.text("The check above runs on a server. The export has every stored record with its hash, and can be verified on any computer without the servers, as the manual describes.");
-    page.text("A checkpoint is the newest hash, signed by a server. Download it before the export, and keep it away from the servers: every later export has to agree with it.");
+    page.text(
+        "The check above runs on a server. The export has every stored record with its \
+         hash, and can be verified on any computer without the servers, as the manual describes.",
+    );
+    page.text(
+        "A checkpoint is the newest hash, signed by a server. Download it before the \
+         export, and keep it away from the servers: every later export has to agree with it.",
+    );
+
     page.buttons([Link::new("Back to the audit log", "/audit/log")]);
     Ok(page.into_response())
 }

@@ -99,6 +99,7 @@ impl Step {
             true => (text.evidence, Cell::badge("Started", Tone::Warning)),
             false => (text.task, Cell::badge("To do", Tone::Neutral)),
         };
+
         let StepText { title, href, .. } = *text;
         (!step.done).then_some(Self { title, href, hint, status, is_optional: false })
     }
@@ -124,10 +125,12 @@ pub(crate) struct Checklist {
 
 /// Returns whether each server that responds presents an unexpired certificate other than its own.
 fn presents_certificate(status: &v1::GetStatusResponse, now_ms: u64) -> bool {
-    let portals =
-        status.certificates.iter().filter(|one| one.kind() == v1::CertificateKind::Portal);
+    let portals = status
+        .certificates
+        .iter()
+        .filter(|certificate| certificate.kind() == v1::CertificateKind::Portal);
     let servers = status.members.iter().filter(|member| member.reachable).count();
-    portals.filter(|one| one.not_after_ms > now_ms).count() >= servers.max(1)
+    portals.filter(|certificate| certificate.not_after_ms > now_ms).count() >= servers.max(1)
 }
 
 impl Portal {
@@ -143,10 +146,12 @@ impl Portal {
         if !frame.may(Operation::SetSettings) {
             return Ok(None);
         }
+
         let progress = self.call(person, v1::GetSetupProgressRequest {}).await?;
         let has_stored_key = progress.has_stored_key;
         // Behind a reverse proxy, browsers receive the certificate of the proxy.
         let done = via_proxy || presents_certificate(status, frame.now_ms);
+
         let step = |configured, done| Some(v1::SetupStep { configured, done });
         let login = match progress.login.is_some_and(|login| login.configured) {
             true => StepText { href: "/login?again=true", ..LOGIN },
@@ -162,7 +167,7 @@ impl Portal {
         let has_keys = import.is_none() || device.is_none();
 
         let steps = [
-            line(&CERTIFICATE, progress.certificate.map(|own| v1::SetupStep { done, ..own })),
+            line(&CERTIFICATE, progress.certificate.map(|step| v1::SetupStep { done, ..step })),
             line(&login, progress.login),
             line(&AUDITOR, progress.auditor),
             line(&HELP_DESK, progress.help_desk),

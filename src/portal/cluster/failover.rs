@@ -54,21 +54,23 @@ pub(crate) async fn offer_retry(
     let body = body.map_err(|error| {
         Failure::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", error.body_text())
     })?;
+
     let path = parts.uri.path();
     let for_users = portal.self_service_only || path == "/me" || path.starts_with("/me/");
     // The form token is copied, never filled in, so a forged form stays invalid when it is retried.
     // A password or another secret is never written into a page.
     let fields = || {
-        let all = form_urlencoded::parse(&body).into_owned();
-        all.filter(|(name, _)| name != "password").map(settings::withhold).collect()
+        let pairs = form_urlencoded::parse(&body).into_owned();
+        pairs.filter(|(name, _)| name != "password").map(settings::withhold).collect()
     };
     let retry = Retry {
-        target: parts.uri.path_and_query().map_or(path, |all| all.as_str()).to_owned(),
+        target: parts.uri.path_and_query().map_or(path, |target| target.as_str()).to_owned(),
         fields: (parts.method == Method::POST).then(fields),
         language: words(&parts.headers),
         links_reports: !for_users,
     };
     let is_own_page = parts.headers.get("sec-fetch-site").is_some_and(|site| site == "same-origin");
+
     // These pages work without a majority, so the watchdog must not abort them.
     let needs_majority = !path.starts_with("/reports")
         && !["/cluster", "/home", "/devices", rest::HEALTH_PATH].contains(&path);
@@ -76,6 +78,7 @@ pub(crate) async fn offer_retry(
     // server can finish the login, so it waits for an election.
     let is_watched = needs_majority && path != CALLBACK_PATH;
     let is_password_form = path == PASSWORD_PATH;
+
     let mut response = tokio::select! {
         biased;
         response = handler.run(Request::from_parts(parts, Body::from(body))) => response,
@@ -83,6 +86,7 @@ pub(crate) async fn offer_retry(
             Failure::from(error).into_response()
         }
     };
+
     if let Some(failure) = response.extensions_mut().get_mut::<Failure>() {
         if failure.status == StatusCode::SERVICE_UNAVAILABLE
             && matches!(failure.next, NextAction::Home)
@@ -98,6 +102,7 @@ pub(crate) async fn offer_retry(
             failure.next = NextAction::Reenter(fields);
         }
     }
+
     Ok(response)
 }
 
@@ -109,9 +114,11 @@ fn labelled(target: &str, fields: Vec<(String, String)>) -> Vec<(String, String)
         if target.starts_with("/settings/") {
             return settings::label(name).unwrap_or_default().to_owned();
         }
-        let field = action.and_then(|action| action.fields.iter().find(|one| one.name == name));
+
+        let field = action.and_then(|action| action.fields.iter().find(|field| field.name == name));
         field.map_or_else(|| sentence(&name.replace('_', " ")), |field| field.label.to_owned())
     };
+
     let entered = fields.into_iter().filter(|(name, _)| !INTERNAL_FIELDS.contains(&name.as_str()));
     let entered = entered.map(|(name, value)| (label(&name), value));
     // A hidden field has no label.
@@ -153,10 +160,12 @@ pub(crate) async fn leave(
     if via_proxy {
         return health(State(portal)).await;
     }
+
     // A browser keeps up to six connections. Each of them must be closed without another probe.
     if portal.is_paused() {
         return health_response(false);
     }
+
     // The browser has already waited for one failed probe, so the second one is short.
     let fired_at = *portal.watchdog_fired_at.lock();
     let fired_recently = fired_at.is_some_and(|at| at.elapsed() < PAUSE_DURATION);
@@ -169,7 +178,13 @@ pub(crate) async fn leave(
             "this server is behind the cluster".to_owned()
         }
     };
-    tracing::warn!(%error, event = "portal.failover", "this server cannot disclose keys; the portal refuses connections for a moment so that browsers try another server");
+
+    tracing::warn!(
+        %error,
+        event = "portal.failover",
+        "this server cannot disclose keys; the portal refuses connections for a moment so that \
+         browsers try another server"
+    );
     portal.counters.failovers.fetch_add(1, Ordering::Relaxed);
     portal.paused_until.send_replace(Instant::now() + PAUSE_DURATION);
     health_response(false)
@@ -182,6 +197,7 @@ fn health_response(healthy: bool) -> Response {
     if healthy {
         return body.into_response();
     }
+
     let close = [(CONNECTION, HeaderValue::from_static("close"))];
     (StatusCode::SERVICE_UNAVAILABLE, close, body).into_response()
 }

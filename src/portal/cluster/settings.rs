@@ -67,6 +67,7 @@ pub(crate) async fn show(
 ) -> HandlerResult {
     let subject = named(&name)?;
     let state = &SettingsState::read(&portal, &person, Some(subject)).await?;
+
     let mut form = Params::default().with("version", &state.values.0.version);
     // A login needs the portal's address, and a mistake in it would lock every browser out.
     if name == "login"
@@ -75,7 +76,9 @@ pub(crate) async fn show(
     {
         form = form.with("portal.url", format!("https://{host}"));
     }
-    let (frame, feedback) = (&state.frame, Feedback::default());
+
+    let frame = &state.frame;
+    let feedback = Feedback::default();
     Ok(response::page(&SubjectPage { frame, subject, state, form, feedback }))
 }
 
@@ -90,6 +93,7 @@ pub(crate) async fn submit(
     portal.require(&person, Operation::SetSettings)?;
     let subject = named(&name)?;
     let mut state = SettingsState::read(&portal, &person, Some(subject)).await?;
+
     let changes = state.values.changes(subject, &form);
     let result = match &changes {
         Ok(changes) => perform(&portal, &person, &form, changes.clone()).await,
@@ -121,11 +125,14 @@ pub(crate) async fn submit(
             state = SettingsState::read(&portal, &person, Some(subject)).await?;
             form = form.with("version", &state.values.0.version);
             let changes = state.values.changes(subject, &form)?;
-            let own = changes.iter().map(|v1::SettingChange { key, value }| {
+            let submitted = changes.iter().map(|v1::SettingChange { key, value }| {
                 let is_hidden = is_write_only(key) && !value.is_empty();
                 (key.as_str(), if is_hidden { "(replaced)" } else { value })
             });
-            (failure.status, Feedback::conflict(state.comparison("Your changes", "Your form", own)))
+            (
+                failure.status,
+                Feedback::conflict(state.comparison("Your changes", "Your form", submitted)),
+            )
         }
         Err(failure) if is_about_input(&failure) => {
             if form.has("backup", "now") {
@@ -136,6 +143,7 @@ pub(crate) async fn submit(
         }
         Err(failure) => return Err(failure),
     };
+
     let page = SubjectPage { frame: &state.frame, subject, state: &state, form, feedback };
     Ok((status, response::page(&page)).into_response())
 }
@@ -154,16 +162,20 @@ async fn perform(
     form: &Params,
     changes: Vec<v1::SettingChange>,
 ) -> Result<Outcome, Failure> {
-    // One form is sent many times, so it has no request id. Its version makes a repetition harmless.
+    // One form is sent many times, so it has no request id. Its version makes a repetition
+    // harmless.
     let request_id = holdfast_core::runtime::random_uuid().to_string();
+
     if form.has("backup", "now") {
         let result = portal.call(person, v1::StoreBackupRequest { request_id }).await?;
         if !result.failure.is_empty() {
             let message = format!("The backup failed: {}", result.failure);
             return Err(Failure::new(StatusCode::CONFLICT, "CONFLICT", message));
         }
+
         return Ok(if result.stored { Outcome::Done("backup") } else { Outcome::BackupRunning });
     }
+
     if !form.get("test").is_empty() {
         let request = v1::TestSettingsRequest {
             request_id,
@@ -175,11 +187,13 @@ async fn perform(
         };
         return Ok(Outcome::Tested(Box::new(portal.call(person, request).await?)));
     }
+
     let based_on = form.text("version");
     let request = v1::SetSettingsRequest { request_id, changes, dry_run: false, based_on };
     if request.changes.is_empty() {
         return Ok(Outcome::Done("unchanged"));
     }
+
     let saved = portal.call(person, request).await?;
     Ok(Outcome::Done(match saved.changed {
         _ if !saved.replaced_changes.is_empty() => "replaced",

@@ -42,6 +42,7 @@ pub(crate) async fn show(
     let request = v1::GetDeviceEvidenceRequest { request_id: person.request_id(""), device_id };
     let evidence = DeviceEvidence::from_message(device, portal.call(&person, request).await?)?;
     let file = evidence.to_file().map_err(|error| ClientError::BadResponse(error.to_string()))?;
+
     if params.get("format") == "txt" {
         let name = format!("evidence-{device}.txt");
         return Ok(download(&name, "text/plain; charset=utf-8", file.into()));

@@ -79,11 +79,11 @@ pub(crate) fn subject(exemption: &v1::Exemption) -> Cell {
 /// Returns the requester and the requester's reason, which are empty if there was no request.
 pub(crate) fn request(exemption: &v1::Exemption, frame: &Frame) -> [Cell; 2] {
     let Some(request) = &exemption.request else { return Default::default() };
-    let who = match request.by.parse() {
+    let requester = match request.by.parse() {
         Ok(Actor::Agent(_)) => Cell::text(frame.t("The device itself")),
         _ => frame.person(&request.by),
     };
-    [who, Cell::prose(&request.reason)]
+    [requester, Cell::prose(&request.reason)]
 }
 
 /// Returns the links to the forms that decide an exemption and then return to `back`.
@@ -97,6 +97,7 @@ pub(crate) fn decisions(exemption: &v1::Exemption, frame: &Frame, back: &str) ->
         ("volume_id", &exemption.volume_id),
         ("back", back),
     ];
+
     let labels: &[&str] = match status(exemption, frame) {
         ExemptionStatus::Waiting => &["Approve", "Deny"],
         ExemptionStatus::Approved => &["Renew", "End"],
@@ -109,12 +110,14 @@ pub(crate) fn decisions(exemption: &v1::Exemption, frame: &Frame, back: &str) ->
 }
 
 fn row(exemption: &v1::Exemption, frame: &Frame) -> Row {
-    let (status, [requester, reason]) = (status(exemption, frame), request(exemption, frame));
+    let status = status(exemption, frame);
+    let [requester, reason] = request(exemption, frame);
     let [decider, decision] = match is_decided(exemption) {
         true => [frame.person(&exemption.by), Cell::prose(&exemption.reason)],
         false => Default::default(),
     };
     let ends = frame.ago(if status == ExemptionStatus::Denied { 0 } else { exemption.until_ms });
+
     let cells =
         [subject(exemption), Cell::status(status), ends, requester, reason, decider, decision];
     Row { actions: decisions(exemption, frame, ""), ..Row::new(cells) }
@@ -126,12 +129,14 @@ fn show_facts(page: &mut Page, exemption: &v1::Exemption) {
         ("Exemption of", subject(exemption)),
         ("Status", Cell::status(status(exemption, frame))),
     ];
+
     if let Some(mark) = &exemption.request {
         facts.extend(
             ["Requested by", "Reason for the request"].into_iter().zip(request(exemption, frame)),
         );
         facts.push(("Requested", frame.ago(mark.at_ms)));
     }
+
     if is_decided(exemption) {
         facts.extend([
             ("Decided by", frame.person(&exemption.by)),
@@ -140,6 +145,7 @@ fn show_facts(page: &mut Page, exemption: &v1::Exemption) {
         ]);
         page.notice(Tone::Warning, "This form replaces the decision below.");
     }
+
     page.facts(facts);
 }
 
@@ -155,8 +161,10 @@ impl Portal {
             ..Default::default()
         };
         let lost = self.device_ids(person, request).await?;
-        Ok(move |one: &v1::Exemption| {
-            one.device_only && one.device_id.parse().is_ok_and(|id| lost.binary_search(&id).is_ok())
+
+        Ok(move |exemption: &v1::Exemption| {
+            exemption.device_only
+                && exemption.device_id.parse().is_ok_and(|id| lost.binary_search(&id).is_ok())
         })
     }
 
@@ -167,11 +175,16 @@ impl Portal {
         frame: &mut Frame,
         request: v1::ListExemptionsRequest,
     ) -> Result<v1::ListExemptionsResponse, Failure> {
-        let found = self.call(person, request).await?;
-        let requests = found.exemptions.iter().filter_map(|one| one.request.as_ref());
-        self.add_names(frame, requests.map(|one| (&one.by, one.at_ms)))?;
-        self.add_names(frame, found.exemptions.iter().map(|one| (&one.by, one.at_ms)))?;
-        Ok(found)
+        let response = self.call(person, request).await?;
+        let requests =
+            response.exemptions.iter().filter_map(|exemption| exemption.request.as_ref());
+        self.add_names(frame, requests.map(|mark| (&mark.by, mark.at_ms)))?;
+        self.add_names(
+            frame,
+            response.exemptions.iter().map(|exemption| (&exemption.by, exemption.at_ms)),
+        )?;
+
+        Ok(response)
     }
 
     /// Adds the requests and the decision that a form would replace. Returns the field with which
@@ -184,11 +197,13 @@ impl Portal {
         values: &Params,
         is_conflict: bool,
     ) -> Result<Input, Failure> {
-        let (user, volume_id) = (values.get("user").parse::<User>().ok(), values.get("volume_id"));
+        let user = values.get("user").parse::<User>().ok();
+        let volume_id = values.get("volume_id");
         let device_id = match values.all("device").as_slice() {
             [only] => only.clone(),
             _ => values.text("device_id"),
         };
+
         if let Some(user) = &user {
             page.text(format!("The decision applies to {user} on all devices."));
         } else if !volume_id.is_empty() {
@@ -196,16 +211,21 @@ impl Portal {
             let volumes = self.call(person, request).await?.device.unwrap_or_default().volumes;
             let volume = volumes
                 .into_iter()
-                .filter_map(|one| one.compliance)
-                .find(|one| one.volume_id == volume_id);
+                .filter_map(|volume| volume.compliance)
+                .find(|compliance| compliance.volume_id == volume_id);
             let name = drive(&volume.unwrap_or_default().mount_point, volume_id);
             page.text(format!("The decision applies only to the drive {name}."));
         }
+
         if values.all("device").len() > 1 || values.get("all") == "yes" {
-            page.text("A device whose exemption has been granted or denied is left unchanged. To replace such a decision, use the device's page.");
+            page.text(
+                "A device whose exemption has been granted or denied is left unchanged. To \
+                 replace such a decision, use the device's page.",
+            );
             // The form shows no decision, so it counts as older than all of them.
             return Ok(Input::new(Field::hidden("seen"), "1"));
         }
+
         let has_subject = user.is_some() || !device_id.is_empty();
         let request = v1::ListExemptionsRequest {
             page_size: if has_subject { 2 * PAGE_ROWS } else { 1 },
@@ -213,12 +233,17 @@ impl Portal {
             device_id,
             ..Default::default()
         };
-        let found = self.exemptions(person, &mut page.frame, request).await?;
-        for one in found.exemptions.iter().filter(|one| has_subject && one.volume_id == volume_id) {
-            show_facts(page, one);
+        let response = self.exemptions(person, &mut page.frame, request).await?;
+        for exemption in response
+            .exemptions
+            .iter()
+            .filter(|exemption| has_subject && exemption.volume_id == volume_id)
+        {
+            show_facts(page, exemption);
         }
+
         let earlier = Some(values.number::<u64>("seen")?).filter(|seen| *seen != 0 && !is_conflict);
-        let seen = earlier.map_or(found.sequence, |seen| seen.min(found.sequence));
+        let seen = earlier.map_or(response.sequence, |seen| seen.min(response.sequence));
         Ok(Input::new(Field::hidden("seen"), seen.to_string()))
     }
 }
@@ -229,27 +254,33 @@ pub(crate) async fn list(
     person: PortalUser,
     Query(params): Query<Params>,
 ) -> HandlerResult {
-    let intro = "Devices, drives and users that do not have to meet the policy. A request applies while it waits.";
+    let intro = "Devices, drives and users that do not have to meet the policy. A request applies \
+         while it waits.";
     let mut page = Page::new(portal.frame(&person)?, "Exemptions", intro);
+
     let mut request =
         v1::ListExemptionsRequest { page_size: LISTING_PAGE_SIZE, ..Default::default() };
-    let mut all = Vec::new();
+    let mut exemptions = Vec::new();
     loop {
-        let found = portal.exemptions(&person, &mut page.frame, request.clone()).await?;
-        all.extend(found.exemptions);
-        if found.next_page_token.is_empty() {
+        let response = portal.exemptions(&person, &mut page.frame, request.clone()).await?;
+        exemptions.extend(response.exemptions);
+        if response.next_page_token.is_empty() {
             break;
         }
-        request.page_token = found.next_page_token;
+        request.page_token = response.next_page_token;
     }
+
     page.buttons(page.frame.action(Action::EXEMPT_USER, []));
-    all.sort_by_key(|one| {
-        Reverse((status(one, &page.frame) == ExemptionStatus::Waiting, one.at_ms))
+    exemptions.sort_by_key(|exemption| {
+        Reverse((status(exemption, &page.frame) == ExemptionStatus::Waiting, exemption.at_ms))
     });
+
     let columns =
         ["Exempted", "Status", "Ends", "Requested by", "Reason", "Decided by", "Decision"];
     let is_lost = portal.lost_exemption_test(&person).await?;
-    let rows = all.iter().map(|one| Row { is_lost: is_lost(one), ..row(one, &page.frame) });
+    let rows = exemptions
+        .iter()
+        .map(|exemption| Row { is_lost: is_lost(exemption), ..row(exemption, &page.frame) });
     let table = Table::new("List of exemptions", columns, rows);
     page.list(table.or_else("Nothing is exempt."), &params)
 }

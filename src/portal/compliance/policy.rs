@@ -58,14 +58,17 @@ impl Portal {
         page.buttons(
             may_restore.then(|| Link::new("Restore", format!("{EDITOR_PATH}?version={number}"))),
         );
+
         self.add_names(&mut page.frame, [(&version.set_by, version.set_at_ms)])?;
         let author = page.frame.person(&version.set_by);
         page.facts([("Set by", author), ("Set", Cell::at(version.set_at_ms))]);
+
         page.heading("What this version changed", None);
         match numbered(versions, number.saturating_sub(1)).ok() {
             Some(before) => page.table(rules::differences(&before.policy, &version.policy)?),
             None => page.text("The version before this one is no longer kept."),
         }
+
         add_sections(&mut page, &version.policy, false)?;
         Ok(page.into_response())
     }
@@ -81,10 +84,12 @@ pub(crate) async fn show(
     if let number @ 1.. = params.number::<u64>("version")? {
         return portal.policy_version_page(&person, &versions, number);
     }
+
     let current = newest(&versions);
     if params.get("format") == "toml" {
         return Ok(download("policy.toml", "application/toml", current.policy.into()));
     }
+
     let intro = match current.version {
         0 => "No policy has been set, so the default policy applies.".to_owned(),
         version if current.filtered => {
@@ -106,16 +111,18 @@ pub(crate) async fn show(
     page.buttons(
         (!current.filtered).then(|| Link::new("Download the file", "/policies?format=toml")),
     );
+
     add_sections(&mut page, &current.policy, may_edit)?;
     if !versions.is_empty() {
-        let people = versions.iter().map(|one| (&one.set_by, one.set_at_ms));
+        let people = versions.iter().map(|version| (&version.set_by, version.set_at_ms));
         portal.add_names(&mut page.frame, people)?;
-        let row = |one: &v1::CompliancePolicy| {
-            let number = one.version;
+
+        let row = |version: &v1::CompliancePolicy| {
+            let number = version.version;
             Row::new([
                 Cell::text(format!("Version {number}")).to(format!("/policies?version={number}")),
-                page.frame.person(&one.set_by),
-                page.frame.ago(one.set_at_ms),
+                page.frame.person(&version.set_by),
+                page.frame.ago(version.set_at_ms),
             ])
         };
         let mut table =
@@ -124,5 +131,6 @@ pub(crate) async fn show(
         page.heading("History", None);
         page.table(table);
     }
+
     Ok(page.into_response())
 }

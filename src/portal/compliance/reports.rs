@@ -25,50 +25,67 @@ use crate::layout::{Page, csv_download};
 use crate::params::Params;
 use crate::response::{Failure, HandlerResult};
 
-/// The title of each report, and the question that it answers.
-const TITLES: [(Report, &str, &str); 10] = [
-    (
-        Report::NoKeyHere,
-        "Encrypted without a key",
-        "Encrypted drives whose recovery key has not been escrowed.",
-    ),
-    (
-        Report::NotRotated,
-        "Disclosed, not yet rotated",
-        "Keys that someone has seen and that may still unlock their drives.",
-    ),
-    (
-        Report::KeyHealth,
-        "Key health",
-        "Keys that are no longer on their drives, cannot be decrypted or have not been verified, and machines that should boot unattended and will not.",
-    ),
-    (
-        Report::ReplacedDevices,
-        "Probably replaced devices",
-        "Devices that have been silent since the same machine enrolled again, as after a reinstallation. The match rests on what the devices report, so check the list.",
-    ),
-    (Report::SilentDevices, "Silent devices", "How long each device has not reported."),
-    (
-        Report::ExpiredCertificates,
-        "Expired device certificates",
-        "Devices that were away for so long that they have to enrol again.",
-    ),
-    (
-        Report::UnknownCertificates,
-        "Unknown device certificates",
-        "Devices that enrolled or renewed after the restored backup, and must be placed.",
-    ),
-    (
-        Report::IdConflicts,
-        "Shared device IDs",
-        "Machines that act as one device, such as clones of an image.",
-    ),
-    (Report::ComputerDrives, "Drives", "The encryption and protectors of each drive."),
-    (
-        Report::OverTime,
-        "Compliance over time",
-        "The number of devices with each status on each day.",
-    ),
+/// The title of a report, and the question that it answers.
+struct ReportTitle {
+    report: Report,
+    title: &'static str,
+    about: &'static str,
+}
+
+/// The reports that have a page.
+const TITLES: [ReportTitle; 10] = [
+    ReportTitle {
+        report: Report::NoKeyHere,
+        title: "Encrypted without a key",
+        about: "Encrypted drives whose recovery key has not been escrowed.",
+    },
+    ReportTitle {
+        report: Report::NotRotated,
+        title: "Disclosed, not yet rotated",
+        about: "Keys that someone has seen and that may still unlock their drives.",
+    },
+    ReportTitle {
+        report: Report::KeyHealth,
+        title: "Key health",
+        about: "Keys that are no longer on their drives, cannot be decrypted or have not been \
+                verified, and machines that should boot unattended and will not.",
+    },
+    ReportTitle {
+        report: Report::ReplacedDevices,
+        title: "Probably replaced devices",
+        about: "Devices that have been silent since the same machine enrolled again, as after a \
+                reinstallation. The match rests on what the devices report, so check the list.",
+    },
+    ReportTitle {
+        report: Report::SilentDevices,
+        title: "Silent devices",
+        about: "How long each device has not reported.",
+    },
+    ReportTitle {
+        report: Report::ExpiredCertificates,
+        title: "Expired device certificates",
+        about: "Devices that were away for so long that they have to enrol again.",
+    },
+    ReportTitle {
+        report: Report::UnknownCertificates,
+        title: "Unknown device certificates",
+        about: "Devices that enrolled or renewed after the restored backup, and must be placed.",
+    },
+    ReportTitle {
+        report: Report::IdConflicts,
+        title: "Shared device IDs",
+        about: "Machines that act as one device, such as clones of an image.",
+    },
+    ReportTitle {
+        report: Report::ComputerDrives,
+        title: "Drives",
+        about: "The encryption and protectors of each drive.",
+    },
+    ReportTitle {
+        report: Report::OverTime,
+        title: "Compliance over time",
+        about: "The number of devices with each status on each day.",
+    },
 ];
 /// MBAM's tables, which are only downloaded, because Home and the list of devices show their data.
 const DOWNLOADS: [(Report, &str); 3] = [
@@ -94,13 +111,14 @@ const ORDERS: [(Column, &str); 3] = [
     (Column::ComplianceStatus, "status"),
     (Column::LastContact, "last-contact"),
 ];
+
 /// Returns the cell of a column in a line of a report.
 pub(crate) fn cell_in(
     report: Report,
     line: &v1::ReportLine,
     column: Column,
 ) -> Result<&v1::ReportCell, Failure> {
-    let index = report.columns().iter().position(|own| *own == column);
+    let index = report.columns().iter().position(|other| *other == column);
     let cell = index.and_then(|index| line.cells.get(index)).filter(|cell| cell.value.is_some());
     cell.ok_or_else(|| Failure::incomplete(column))
 }
@@ -157,17 +175,19 @@ fn table(
             true => cell_text(cell_in(report, line, Column::DeviceId)?),
             false => String::new(),
         };
+
         let cells = columns.iter().map(|(column, _)| {
-            let found = cell_in(report, line, *column)?;
+            let value = cell_in(report, line, *column)?;
             Ok(match column {
                 Column::ReplacedBy => {
                     let id = cell_text(cell_in(report, line, Column::ReplacedById)?);
-                    Cell::device(&cell_text(found), &id)
+                    Cell::device(&cell_text(value), &id)
                 }
-                Column::ComputerName => Cell::device(&cell_text(found), &device),
-                _ => cell(*column, found, now_ms),
+                Column::ComputerName => Cell::device(&cell_text(value), &device),
+                _ => cell(*column, value, now_ms),
             })
         });
+
         Ok(Row {
             cells: cells.collect::<Result<_, Failure>>()?,
             actions: Vec::new(),
@@ -175,6 +195,7 @@ fn table(
             is_lost: is_lost(line),
         })
     };
+
     let rows = lines.iter().map(row).collect::<Result<Vec<_>, Failure>>()?;
     Ok(Table::new("Report", columns.iter().map(|(_, label)| *label), rows))
 }
@@ -184,12 +205,14 @@ impl Portal {
     /// its columns.
     async fn report_page(
         &self,
-        (person, mut page): (&PortalUser, Page),
-        (name, columns): (&str, Option<&[(Column, &str)]>),
+        person: &PortalUser,
+        mut page: Page,
+        name: &str,
+        columns: Option<&[(Column, &str)]>,
         params: &Params,
     ) -> HandlerResult {
         let path = page.frame.path.clone();
-        let found = match request(name, params) {
+        let result = match request(name, params) {
             Ok(request) if request.csv => {
                 let parts = self.open_stream(person, request).await?;
                 let lines = parts.map_ok(|part| part.csv).map_err(std::io::Error::other);
@@ -201,7 +224,8 @@ impl Portal {
             }
             Err(error) => Err(error.into()),
         };
-        let mut report = match found {
+
+        let mut report = match result {
             Ok(report) => report,
             Err(failure) if failure.status == http::StatusCode::BAD_REQUEST => {
                 let mut filter = filter::form(&path, params, v1::FilterValues::default());
@@ -211,12 +235,14 @@ impl Portal {
             }
             Err(failure) => return Err(failure.or_stale(params.with("stale", "yes").url(&path))),
         };
+
         if !report.linearizable {
             page.notice(
                 Tone::Warning,
                 format!("This is what one server has ({}).", describe_freshness(&report)),
             );
         }
+
         // The API has rejected any other name.
         let kind = Report::named(name).ok_or_else(|| Failure::incomplete("a known name"))?;
         if kind == Report::OverTime {
@@ -224,24 +250,29 @@ impl Portal {
         } else {
             page.form(filter::form(&path, params, report.filter_values.take().unwrap_or_default()));
         }
-        let all = kind.columns().iter().filter(|column| !HIDDEN_COLUMNS.contains(column));
-        let all: Vec<_> = all.map(|column| (*column, column.as_str())).collect();
-        let mut table = table(kind, &report.lines, columns.unwrap_or(&all), page.frame.now_ms)?;
+
+        let visible = kind.columns().iter().filter(|column| !HIDDEN_COLUMNS.contains(column));
+        let visible: Vec<_> = visible.map(|column| (*column, column.as_str())).collect();
+        let mut table = table(kind, &report.lines, columns.unwrap_or(&visible), page.frame.now_ms)?;
         table.class = if columns.is_some() { "devices" } else { "wide" };
+
         if kind == Report::OverTime {
             table.cut(&path, params)?;
             page.table(table);
         } else {
-            for (column, label) in columns.unwrap_or(&all) {
+            for (column, label) in columns.unwrap_or(&visible) {
                 let order = ORDERS.iter().find(|(sorted, _)| sorted == column);
                 // The API has no order for the statuses under a draft.
                 let order = order.filter(|_| {
                     *column != Column::ComplianceStatus || params.get("draft").is_empty()
                 });
-                order.into_iter().for_each(|(_, key)| table.sortable(label, key, &path, params));
+                if let Some((_, key)) = order {
+                    table.sortable(label, key, &path, params);
+                }
             }
             add_devices(&mut page, table, &report, params)?;
         }
+
         Ok(page.into_response())
     }
 }
@@ -253,12 +284,17 @@ fn add_devices(
     report: &v1::RunReportResponse,
     params: &Params,
 ) -> Result<(), FieldError> {
-    let (total, skip) = (report.total_devices, params.number("skip")?);
+    let total = report.total_devices;
+    let skip = params.number("skip")?;
     table.paged(total, skip, &page.frame.path, params);
-    let (rows, devices) =
-        (table.rows.len() as u64, total.saturating_sub(skip).min(PAGE_ROWS.into()));
+
+    let rows = table.rows.len() as u64;
+    let devices = total.saturating_sub(skip).min(PAGE_ROWS.into());
     if report.total_is_upper_bound {
-        page.text("There are too many devices to count the findings. Each page examines some of the devices, and the CSV file has all findings.");
+        page.text(
+            "There are too many devices to count the findings. Each page examines some of \
+             the devices, and the CSV file has all findings.",
+        );
         table.position = format!("Examined devices {}", table.position);
     } else if rows != devices {
         // A device has one row for each of its drives or keys.
@@ -271,6 +307,7 @@ fn add_devices(
     } else if !table.position.is_empty() {
         table.position = format!("Devices {}", table.position);
     }
+
     table.bulk =
         offered_actions(params).iter().filter_map(|action| page.frame.action(action, [])).collect();
     if devices < total {
@@ -279,6 +316,7 @@ fn add_devices(
             false => format!("Select all {}", counted(total, "device")),
         };
     }
+
     table.back = params.url(&page.frame.path);
     page.table(table);
     Ok(())
@@ -295,10 +333,16 @@ pub(crate) async fn devices(
         page.frame.action(Action::TOKEN, []).map(|link| Link::new("Add devices", link.href)),
     );
     if !params.get("draft").is_empty() {
-        page.notice(Tone::Warning, "This list shows only the devices that the policy draft affects, with the status and the reasons that they would have. The draft is not in force.");
+        page.notice(
+            Tone::Warning,
+            "This list shows only the devices that the policy draft \
+             affects, with the status and the reasons that they would have. The draft is not in \
+             force.",
+        );
     }
-    let report = (Report::Devices.name(), Some(DEVICE_COLUMNS.as_slice()));
-    portal.report_page((&person, page), report, &params).await
+
+    let columns = Some(DEVICE_COLUMNS.as_slice());
+    portal.report_page(&person, page, Report::Devices.name(), columns, &params).await
 }
 
 /// Shows one report with all its columns.
@@ -308,19 +352,21 @@ pub(crate) async fn one(
     Path(name): Path<String>,
     Query(params): Query<Params>,
 ) -> HandlerResult {
-    let known = TITLES.iter().find(|(report, ..)| report.name() == name);
+    let known = TITLES.iter().find(|entry| entry.report.name() == name);
     let is_page = params.get("format") != "csv";
     if is_page && known.is_none() && Report::named(&name).is_some() {
         return Ok(Redirect::to(&params.url(DEVICES)).into_response());
     }
-    let (title, about) = known.map_or(("Report", ""), |(_, title, about)| (*title, *about));
+
+    let (title, about) = known.map_or(("Report", ""), |entry| (entry.title, entry.about));
     let mut page = Page::new(portal.frame(&person)?, title, about);
     if name == Report::ReplacedDevices.name() {
         let list = params.url(&page.frame.path);
         let retire = page.frame.action(Action::RETIRE, [("all", "yes"), ("back", &list)]);
         page.buttons(retire.map(|link| Link::new("Retire all", link.href)));
     }
-    portal.report_page((&person, page), (&name, None), &params).await
+
+    portal.report_page(&person, page, &name, None, &params).await
 }
 
 /// Lists the reports.
@@ -331,7 +377,8 @@ pub(crate) async fn overview(
     portal.require(&person, Operation::RunReport)?;
     let mut page =
         Page::new(portal.frame(&person)?, "Reports", "Every report can be downloaded as CSV.");
-    let row = |(report, title, about): (Report, &str, &str)| {
+
+    let row = |ReportTitle { report, title, about }| {
         let filter = if report == Report::SilentDevices { "?silent=30" } else { "" };
         Row::new([
             Cell::text(title).to(format!("/reports/{}{filter}", report.name())),
@@ -339,6 +386,7 @@ pub(crate) async fn overview(
         ])
     };
     page.table(Table::new("List of reports", ["Report", "Contents"], TITLES.map(row)));
+
     let download = |(report, title): (Report, &str)| {
         Link::new(title, format!("/reports/{}?format=csv", report.name()))
     };
@@ -355,15 +403,17 @@ mod tests {
         let figure = v1::ReportCell { value: Some(Value::Number(7)), status: None };
         let lines = [v1::ReportLine { cells: vec![figure] }];
         let shown = |column| table(Report::EnterpriseCompliance, &lines, &[(column, "")], 0);
+
         assert_eq!(shown(Column::ManagedComputers).unwrap().rows[0].cells[0].text, "7");
         assert!(shown(Column::Compliant).unwrap_err().status.is_server_error());
     }
 
     #[test]
     fn every_report_has_a_title() {
-        let titled =
-            [&TITLES.map(|one| one.0)[..], &DOWNLOADS.map(|one| one.0), &[Report::Devices]]
-                .concat();
+        let pages = TITLES.map(|entry| entry.report);
+        let downloads = DOWNLOADS.map(|(report, _)| report);
+        let titled = [&pages[..], &downloads, &[Report::Devices]].concat();
+
         assert!(Report::ALL.iter().all(|report| titled.contains(report)));
     }
 }

@@ -39,17 +39,18 @@ pub(crate) async fn request(
     State(portal): State<Arc<Portal>>,
     person: PortalUser,
     Path(id): Path<String>,
-    Submitted(asked): Submitted<DiscloseForm>,
+    Submitted(form): Submitted<DiscloseForm>,
 ) -> HandlerResult {
     let (id, version) = key_of_path(&id);
     let request = v1::RequestApprovalRequest {
-        request_id: person.request_id(&asked.request_id),
+        request_id: person.request_id(&form.request_id),
         protector_id: id.to_owned(),
         version,
-        reason: Some(asked.reason()),
-        user: asked.user()?,
-        ticket: asked.ticket,
+        reason: Some(form.reason()),
+        user: form.user()?,
+        ticket: form.ticket,
     };
+
     let number = portal.call(&person, request).await?.approval_id;
     Ok(Redirect::to(&format!("/approvals/{number}")).into_response())
 }
@@ -70,20 +71,23 @@ pub(crate) async fn one(
         page_size: 1,
         page_token: portal.backend.approvals_from(approval_id),
     };
-    let found = portal.call(&person, request).await?;
-    let found = found.approvals.into_iter().find(|found| found.approval_id == approval_id.get());
+    let listed = portal.call(&person, request).await?.approvals;
+    let stored = listed.into_iter().find(|approval| approval.approval_id == approval_id.get());
+
     let unknown = || {
         let message =
             format!("There is no request for approval {approval_id}, or none that you may see.");
         Failure::new(StatusCode::NOT_FOUND, "UNKNOWN_APPROVAL", message)
     };
-    let found = found.ok_or_else(unknown)?;
-    let own = found.requester == person.caller.actor().to_string();
+    let stored = stored.ok_or_else(unknown)?;
+
+    let own = stored.requester == person.caller.actor().to_string();
     let mut frame = portal.frame(&person)?;
     "/inbox".clone_into(&mut frame.path);
-    portal.add_names(&mut frame, [(&found.decided_by, found.decided_at_ms)])?;
-    let approval = ApprovalView::new(found, frame.now_ms);
+    portal.add_names(&mut frame, [(&stored.decided_by, stored.decided_at_ms)])?;
+    let approval = ApprovalView::new(stored, frame.now_ms);
     portal.add_names(&mut frame, approval.device_lost.iter().map(|mark| (&mark.by, mark.at_ms)))?;
+
     let asked = DiscloseForm::from_approval(&approval);
     Ok(response::page(&ApprovalPage { frame, approval, own, asked }))
 }
@@ -117,6 +121,7 @@ pub(crate) async fn decide(
             return Err(Failure::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", message));
         }
     };
+
     let number: ApprovalId = number.parse()?;
     let request = v1::DecideApprovalRequest {
         request_id: person.request_id(&decision.request_id),
@@ -127,6 +132,7 @@ pub(crate) async fn decide(
         reason: decision.reason,
     };
     portal.call(&person, request).await?;
+
     Ok(if decision.own {
         Redirect::to(&format!("/approvals/{number}")).into_response()
     } else {

@@ -20,7 +20,7 @@ pub(crate) fn lines(change: &v1::PendingChange) -> Vec<String> {
     let settings = change
         .settings
         .iter()
-        .map(|one| wording.setting(&one.key, &one.value, one.proposed.as_deref()));
+        .map(|setting| wording.setting(&setting.key, &setting.value, setting.proposed.as_deref()));
     change.notes.iter().cloned().chain(settings).collect()
 }
 
@@ -37,11 +37,13 @@ pub(crate) fn describe(page: &mut Page, change: &v1::PendingChange) {
         &sentence(&change.title),
         devices.map(|(label, id)| Link::new(label, format!("/devices/{id}"))),
     );
+
     page.facts([
         ("Proposed by", Cell::person(&change.proposer_name, &change.proposed_by)),
         ("Proposed", page.frame.ago(change.proposed_at_ms)),
         (deadline_label(change), page.frame.ago(change.effective_at_ms)),
     ]);
+
     let rows: Vec<_> =
         lines(change).into_iter().map(|line| Row::new([Cell::prose(line)])).collect();
     if !rows.is_empty() {

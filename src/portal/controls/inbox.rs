@@ -54,21 +54,25 @@ struct InboxPage {
     mail_notice: Option<String>,
 }
 
-fn key_item(one: &ApprovalView, frame: &Frame) -> Item {
-    let (number, path) = (one.approval_id, format!("/approvals/{}", one.approval_id));
+fn key_item(approval: &ApprovalView, frame: &Frame) -> Item {
+    let number = approval.approval_id;
+    let path = format!("/approvals/{}", approval.approval_id);
     let is_decidable = frame.decidable.keys.contains(&number);
-    let lost = one.device_lost.as_ref().map(|_| Cell::badge(frame.t("Marked as lost"), Tone::Bad));
-    let approved = (one.state == ApprovalState::Approved).then(|| frame.status(one.state));
-    let reason = format!("{} {}", frame.t(reason_title(&one.reason)), one.reason_text);
+    let lost =
+        approval.device_lost.as_ref().map(|_| Cell::badge(frame.t("Marked as lost"), Tone::Bad));
+    let approved =
+        (approval.state == ApprovalState::Approved).then(|| frame.status(approval.state));
+    let reason = format!("{} {}", frame.t(reason_title(&approval.reason)), approval.reason_text);
+
     Item {
         kind: "Recovery key",
-        title: Cell::text(format!("{} #{number}", one.host_name)).to(&path),
+        title: Cell::text(format!("{} #{number}", approval.host_name)).to(&path),
         badges: lost.into_iter().chain(approved).collect(),
         facts: vec![
-            ("Requested by", Cell::person(&one.requester_name, &one.requester)),
-            ("End user", Cell::text(&one.user)),
+            ("Requested by", Cell::person(&approval.requester_name, &approval.requester)),
+            ("End user", Cell::text(&approval.user)),
             ("Reason", Cell::text(reason)),
-            ("Expires", frame.ago(one.expires_at_ms)),
+            ("Expires", frame.ago(approval.expires_at_ms)),
         ],
         actions: Vec::from_iter(is_decidable.then(|| Link::new("Decide", path))),
         is_decidable,
@@ -76,24 +80,26 @@ fn key_item(one: &ApprovalView, frame: &Frame) -> Item {
     }
 }
 
-fn change_item(one: &v1::PendingChange, frame: &Frame) -> Item {
-    let number = one.change_id.to_string();
+fn change_item(change: &v1::PendingChange, frame: &Frame) -> Item {
+    let number = change.change_id.to_string();
     let values = [("number", number.as_str())];
-    let is_decidable = frame.decidable.changes.contains(&one.change_id);
-    let mut lines = changes::lines(one);
+    let is_decidable = frame.decidable.changes.contains(&change.change_id);
+
+    let mut lines = changes::lines(change);
     if lines.len() > MAX_ITEM_LINES && frame.may(Operation::ApproveChange) {
         // A part of a change must not be mistaken for all of it.
         lines = vec![format!("The next page lists all {} details before you decide.", lines.len())];
     }
+
     let approve = frame.action(Action::CHANGE_APPROVE, values).filter(|_| is_decidable);
     Item {
-        kind: if one.needs_approval { "Proposal" } else { "Waiting destruction" },
-        is_own: one.own,
-        title: Cell::text(sentence(&one.title)),
+        kind: if change.needs_approval { "Proposal" } else { "Waiting destruction" },
+        is_own: change.own,
+        title: Cell::text(sentence(&change.title)),
         lines,
         facts: vec![
-            ("Proposed by", Cell::person(&one.proposer_name, &one.proposed_by)),
-            (changes::deadline_label(one), frame.ago(one.effective_at_ms)),
+            ("Proposed by", Cell::person(&change.proposer_name, &change.proposed_by)),
+            (changes::deadline_label(change), frame.ago(change.effective_at_ms)),
         ],
         actions: approve.into_iter().chain(frame.action(Action::CHANGE_CANCEL, values)).collect(),
         is_decidable,
@@ -101,18 +107,18 @@ fn change_item(one: &v1::PendingChange, frame: &Frame) -> Item {
     }
 }
 
-fn exemption_item(one: &v1::Exemption, is_lost: bool, frame: &Frame) -> Item {
-    let [requester, reason] = exemptions::request(one, frame);
+fn exemption_item(exemption: &v1::Exemption, is_lost: bool, frame: &Frame) -> Item {
+    let [requester, reason] = exemptions::request(exemption, frame);
     Item {
         kind: "Exemption",
-        title: exemptions::subject(one),
+        title: exemptions::subject(exemption),
         badges: is_lost.then(|| Cell::badge(frame.t("Lost"), Tone::Bad)).into_iter().collect(),
         facts: vec![
             ("Requested by", requester),
             ("Reason", reason),
-            ("Expires", frame.ago(one.until_ms)),
+            ("Expires", frame.ago(exemption.until_ms)),
         ],
-        actions: exemptions::decisions(one, frame, PATH),
+        actions: exemptions::decisions(exemption, frame, PATH),
         is_decidable: frame.may(Operation::DecideExemption),
         ..Item::default()
     }
@@ -126,13 +132,16 @@ pub(crate) async fn show(
 ) -> HandlerResult {
     // This read is linearizable, so the frame's count is current too.
     let approvals = portal.open_approvals(&person).await?;
-    let (mut frame, mut more) = (portal.frame(&person)?, Vec::new());
-    let mut items: Vec<_> = approvals.iter().map(|one| key_item(one, &frame)).collect();
+    let mut frame = portal.frame(&person)?;
+
+    let mut more = Vec::new();
+    let mut items: Vec<_> = approvals.iter().map(|approval| key_item(approval, &frame)).collect();
     if frame.may(Operation::ListChanges) {
         items.extend(
-            portal.pending_changes(&person).await?.iter().map(|one| change_item(one, &frame)),
+            portal.pending_changes(&person).await?.iter().map(|change| change_item(change, &frame)),
         );
     }
+
     if frame.may(Operation::ListExemptions) {
         // Half a page, so that the requests of devices cannot displace all others.
         let request = v1::ListExemptionsRequest {
@@ -140,29 +149,35 @@ pub(crate) async fn show(
             page_size: PAGE_ROWS / 2,
             ..Default::default()
         };
-        let found = portal.exemptions(&person, &mut frame, request).await?;
-        if !found.exemptions.is_empty() {
+        let waiting = portal.exemptions(&person, &mut frame, request).await?;
+        if !waiting.exemptions.is_empty() {
             let is_lost = portal.lost_exemption_test(&person).await?;
             items.extend(
-                found.exemptions.iter().map(|one| exemption_item(one, is_lost(one), &frame)),
+                waiting
+                    .exemptions
+                    .iter()
+                    .map(|exemption| exemption_item(exemption, is_lost(exemption), &frame)),
             );
         }
-        if !found.next_page_token.is_empty() {
+        if !waiting.next_page_token.is_empty() {
             more.push(Link::new(frame.t("All requests for exemptions"), "/exemptions?q=waiting"));
         }
     }
+
     items.sort_by_key(|item| (!item.is_decidable, !item.is_own));
     let skip =
         Some(params.number::<usize>("skip")?).filter(|skip| *skip < items.len()).unwrap_or(0);
     let end = skip + PAGE_ROWS as usize;
-    more.extend(
-        (end < items.len()).then(|| Link::new(frame.t("Next"), format!("{PATH}?skip={end}"))),
-    );
+    if end < items.len() {
+        more.push(Link::new(frame.t("Next"), format!("{PATH}?skip={end}")));
+    }
+
     let (decidable, rest): (_, Vec<_>) =
         items.into_iter().take(end).skip(skip).partition(|item| item.is_decidable);
     let (own, others) = rest.into_iter().partition(|item| item.is_own);
     let sections =
         [("For you to decide", decidable), ("Your changes", own), ("Other open requests", others)];
+
     let mail_notice = portal.mail_notice(&person, &frame).await?;
     Ok(page(&InboxPage { frame, sections, more, mail_notice }))
 }

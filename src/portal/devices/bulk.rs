@@ -90,6 +90,7 @@ impl<'a> BulkAction<'a> {
             BULK_ACTIONS.iter().chain(RETIRED_ACTIONS).copied().find(|action| action.name == name);
         let Some(action) = action.filter(|_| values.get("all") == "yes") else { return Ok(None) };
         portal.require(person, action.operation)?;
+
         let (path, query) = values.get("back").split_once('?').unwrap_or((values.get("back"), ""));
         let report = match path {
             DEVICES => Some(Report::Devices),
@@ -97,6 +98,7 @@ impl<'a> BulkAction<'a> {
         };
         let report =
             report.ok_or_else(|| FieldError::new("back", "select the devices in a list"))?;
+
         // The matches decide what is changed, so they are never read from a stale state.
         let filter =
             Params::from_query(query).without(&["skip", "stale", "format", "sort", "reverse"]);
@@ -110,6 +112,7 @@ impl<'a> BulkAction<'a> {
             self.values = self.values.with(field.name, field.initial);
         }
         self.values = self.values.without(&["request_id"]);
+
         let mut progress = Progress::default();
         progress.set_remaining(&self.matches(None).await?, self.now_ms());
         self.page(&progress, Stage::Confirm).await
@@ -119,10 +122,12 @@ impl<'a> BulkAction<'a> {
     pub(crate) async fn step(self) -> HandlerResult {
         let mut progress = Progress::parse(self.values.get(Progress::FIELD))?;
         let mut devices = self.matches(progress.after).await?;
+
         let stage = match progress.covers(&devices, self.now_ms()) {
             true => self.perform(&devices, &mut progress).await,
             false => Stage::MatchesChanged,
         };
+
         devices.retain(|id| Some(id.as_u128()) > progress.after);
         progress.set_remaining(&devices, self.now_ms());
         self.page(&progress, stage).await
@@ -133,9 +138,11 @@ impl<'a> BulkAction<'a> {
         let request = filter::request(self.report.name(), &self.filter)?;
         let mut ids = self.portal.device_ids(self.person, request).await?;
         ids.retain(|id| Some(id.as_u128()) > after);
+
         if self.action.operation == Operation::DecideExemption {
             check_room(ids.len(), self.portal.backend.exemption_capacity()?)?;
         }
+
         Ok(ids)
     }
 
@@ -166,15 +173,19 @@ impl<'a> BulkAction<'a> {
                 }
                 progress.after = Some(id.as_u128());
             }
+
             if Instant::now() >= deadline {
                 break;
             }
         }
+
         Stage::Running
     }
 
     async fn call(&self, form_id: &str, device: Uuid) -> Result<Outcome, Failure> {
-        let (portal, person, device) = (self.portal, self.person, &device.to_string());
+        let portal = self.portal;
+        let person = self.person;
+        let device = &device.to_string();
         let request_id = request_id_for(form_id, device);
         (self.action.perform)(&Call { portal, person, form: &self.values, request_id, device })
             .await
@@ -184,8 +195,10 @@ impl<'a> BulkAction<'a> {
         let Self { portal, person, action, .. } = *self;
         let mut page = Page::new(portal.frame(person)?, action.title, action.effect);
         DEVICES.clone_into(&mut page.frame.path);
+
         let devices = counted(progress.remaining as u64, "device");
         let mut form = self.form(&mut page, progress, matches!(stage, Stage::Running)).await?;
+
         let mut status = StatusCode::OK;
         match stage {
             _ if progress.remaining == 0 => {
@@ -219,15 +232,20 @@ impl<'a> BulkAction<'a> {
                     format!("The action has stopped with {devices} left. {cause}"),
                 );
                 if failure.invalid_field().is_none() {
-                    page.text(format!("Up to {CONCURRENT_CALLS} of them may have been changed already. Continuing with the same values changes no device twice."));
+                    page.text(format!(
+                        "Up to {CONCURRENT_CALLS} of them may have been changed \
+                         already. Continuing with the same values changes no device twice."
+                    ));
                 }
             }
         }
+
         self.describe(&mut page, progress);
         self.name_refused(&mut page, progress).await?;
         if progress.remaining > 0 {
             page.form(form);
         }
+
         Ok((status, page).into_response())
     }
 
@@ -239,24 +257,30 @@ impl<'a> BulkAction<'a> {
         automatic: bool,
     ) -> Result<Form, Failure> {
         let Self { portal, person, action, .. } = *self;
+
         let button = format!("{}: {}", action.label, counted(progress.remaining as u64, "device"));
         let values = self.values.without(&[Progress::FIELD]);
         let mut form = Form::post(person.uri.path(), &page.frame.token, &button)
             .with(&["all", "back"].map(Field::hidden), &values);
         // All steps share one request id, so that a call that is repeated has no second effect.
         form.keep_request_id(&values);
+
         if action.operation == Operation::DecideExemption {
             form.inputs.push(portal.describe_exemption(person, page, &values, false).await?);
         }
         form.inputs.push(Input::new(Field::hidden(Progress::FIELD), progress.encode()?));
-        (form.dangerous, form.automatic) = (action.dangerous, automatic);
+        form.dangerous = action.dangerous;
+        form.automatic = automatic;
         form.cancel =
             Some(Link::new(if automatic { "Stop" } else { "Back" }, self.filter.url(self.path)));
+
         if progress.after.is_some() || progress.remaining == 0 {
-            let hidden: Vec<_> = action.fields.iter().map(|one| Field::hidden(one.name)).collect();
+            let hidden: Vec<_> =
+                action.fields.iter().map(|field| Field::hidden(field.name)).collect();
             return Ok(form.with(&hidden, &values));
         }
-        portal.with_groups(person, page, form.with(action.fields, &values), (action, &values)).await
+
+        portal.with_groups(person, page, form.with(action.fields, &values), action, &values).await
     }
 
     /// Adds the filter, and the number of devices with each result.
@@ -264,12 +288,14 @@ impl<'a> BulkAction<'a> {
         let filter = filter::form(self.path, &self.filter, v1::FilterValues::default());
         let mut list: Vec<_> =
             filter.entered().map(|(label, value)| format!("{label}: {value}")).collect();
-        list.extend((self.report != Report::Devices).then(|| sentence(self.report.name())));
-        list.extend(
-            (!self.filter.get("draft").is_empty())
-                .then(|| "Affected by the policy draft".to_owned()),
-        );
+        if self.report != Report::Devices {
+            list.push(sentence(self.report.name()));
+        }
+        if !self.filter.get("draft").is_empty() {
+            list.push("Affected by the policy draft".to_owned());
+        }
         let list = if list.is_empty() { "All devices".to_owned() } else { list.join(" · ") };
+
         let results = [
             ("Changed", progress.changed),
             ("Needed no change", progress.unchanged),
@@ -280,6 +306,7 @@ impl<'a> BulkAction<'a> {
             .into_iter()
             .filter(|(_, number)| *number > 0)
             .map(|(label, number)| (label, Cell::text(counted(number.into(), "device"))));
+
         page.facts(
             [("Selection", Cell::text(list).to(self.filter.url(self.path)))]
                 .into_iter()
@@ -293,7 +320,7 @@ impl<'a> BulkAction<'a> {
         for (id, reason) in &progress.refusals {
             let request = v1::GetDeviceRequest { device_id: id.clone(), stale: true };
             let name = match self.portal.call(self.person, request).await {
-                Ok(found) => Cell::device(&found.device.unwrap_or_default().host_name, id),
+                Ok(response) => Cell::device(&response.device.unwrap_or_default().host_name, id),
                 Err(status) if status.code() == tonic::Code::NotFound => {
                     Cell::text("Deleted device")
                 }
@@ -301,11 +328,13 @@ impl<'a> BulkAction<'a> {
             };
             rows.push(Row::new([name, Cell::prose(sentence(reason))]));
         }
+
         if !rows.is_empty() {
             let is_all = rows.len() == progress.refused as usize;
             page.heading(if is_all { "Refused" } else { "The first refusals" }, None);
             page.table(Table::new("Refused devices", ["Computer", "Reason"], rows));
         }
+
         Ok(())
     }
 }
@@ -328,8 +357,10 @@ fn check_room(devices: usize, free: u64) -> Result<(), Failure> {
     if devices as u64 <= free {
         return Ok(());
     }
+
     let message = format!(
-        "There is room for {}, but the list has {}. Narrow the filter, or change the policy instead.",
+        "There is room for {}, but the list has {}. Narrow the filter, or change the policy \
+         instead.",
         counted(free, "more exemption"),
         counted(devices as u64, "device"),
     );

@@ -48,21 +48,23 @@ const FILTERS: [Field; 13] = [
 pub(crate) fn request(report: &str, params: &Params) -> Result<v1::RunReportRequest, FieldError> {
     let csv = params.get("format") == "csv";
     let is_summary = Report::named(report).is_some_and(|report| !report.is_per_device());
+
     // One parameter selects a status or a state, because only active devices have a status.
-    let state = params.named("status", ("DEVICE_STATE", v1::DeviceState::from_str_name));
+    let state = params.named("status", "DEVICE_STATE", v1::DeviceState::from_str_name);
     // A browser sends the line ends of a form as CR LF.
     let policy = Some(params.get("draft").replace("\r\n", "\n")).filter(|text| !text.is_empty());
     let compliance_status = match state {
         Ok(_) => 0,
         Err(_) => {
-            params.named("status", ("COMPLIANCE_STATUS", v1::ComplianceStatus::from_str_name))?
+            params.named("status", "COMPLIANCE_STATUS", v1::ComplianceStatus::from_str_name)?
         }
     };
+
     Ok(v1::RunReportRequest {
         report: report.to_owned(),
         compliance_status,
         state: state.unwrap_or_default(),
-        reason: (!params.get("error").is_empty()).then(|| params.number("error")).transpose()?,
+        reason: params.optional_number("error")?,
         computer: params.text("computer"),
         user: params.text("user"),
         group: params.text("group"),
@@ -73,10 +75,8 @@ pub(crate) fn request(report: &str, params: &Params) -> Result<v1::RunReportRequ
         policy,
         stranded_only: params.get("stranded") == "yes",
         silent_days: params.number("silent")?,
-        retired_days: (!params.get("retired").is_empty())
-            .then(|| params.number("retired"))
-            .transpose()?,
-        order: params.named("sort", ("REPORT_ORDER", v1::ReportOrder::from_str_name))?,
+        retired_days: params.optional_number("retired")?,
+        order: params.named("sort", "REPORT_ORDER", v1::ReportOrder::from_str_name)?,
         descending: params.get("reverse") == "yes",
         skip: params.number("skip")?,
         page_size: if csv || is_summary { 0 } else { PAGE_ROWS },
@@ -96,6 +96,7 @@ pub(crate) fn form(path: &str, params: &Params, values: v1::FilterValues) -> For
     let reasons = (0..ReasonCodes::COUNT)
         .map(|code| (code.to_string(), sentence(&ReasonCodes::from_iter([code]).to_string())));
     let mut form = Form::filter(path, &FILTERS, params).offer("error", reasons);
+
     // The first word of a name, such as Windows, selects all its editions.
     let families = values.operating_systems.iter().filter_map(|name| name.split(' ').next());
     let systems = families.map(str::to_owned).chain(values.operating_systems.clone()).collect();
@@ -108,6 +109,7 @@ pub(crate) fn form(path: &str, params: &Params, values: v1::FilterValues) -> For
         options.dedup();
         form = form.offer(name, options.into_iter().map(|value| (value.clone(), value)));
     }
+
     form
 }
 
@@ -118,11 +120,13 @@ mod tests {
     #[test]
     fn filters_are_taken_from_the_url_and_an_invalid_one_is_named() {
         let params = [("status", "non-compliant"), ("silent", "30"), ("skip", "50")].into();
-        let asked = request("silent-devices", &params).unwrap();
-        assert_eq!(asked.compliance_status(), v1::ComplianceStatus::NonCompliant);
-        assert_eq!((asked.silent_days, asked.skip, asked.page_size), (30, 50, PAGE_ROWS));
-        let asked = request("computer-compliance", &[("status", "retired")].into()).unwrap();
-        assert_eq!((asked.state(), asked.compliance_status), (v1::DeviceState::Retired, 0));
+        let parsed = request("silent-devices", &params).unwrap();
+        assert_eq!(parsed.compliance_status(), v1::ComplianceStatus::NonCompliant);
+        assert_eq!((parsed.silent_days, parsed.skip, parsed.page_size), (30, 50, PAGE_ROWS));
+
+        let parsed = request("computer-compliance", &[("status", "retired")].into()).unwrap();
+        assert_eq!((parsed.state(), parsed.compliance_status), (v1::DeviceState::Retired, 0));
+
         for field in ["sort", "status", "error", "skip", "retired"] {
             assert_eq!(request("silent-devices", &[(field, "x")].into()).unwrap_err().field, field);
         }

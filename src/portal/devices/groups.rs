@@ -30,15 +30,18 @@ impl Portal {
         person: &PortalUser,
         page: &mut Page,
         form: Form,
-        (action, values): (&Action, &Params),
+        action: &Action,
+        values: &Params,
     ) -> Result<Form, Failure> {
         if !action.fields.iter().any(Field::names_groups) {
             return Ok(form);
         }
+
         if matches!(action.operation, Operation::IssueToken | Operation::AddDeviceToGroup) {
             let back = values.without(&["token", "request_id", "group"]).url(person.uri.path());
             page.buttons(page.frame.action(Action::GROUP_CREATE, [("back", &back)]));
         }
+
         Ok(form.offer_groups(&self.group_names(person).await?))
     }
 }
@@ -47,6 +50,7 @@ fn row(group: &v1::Group, frame: &Frame) -> Row {
     let name = [("group", group.name.as_str())];
     let devices = Params::from(name);
     let link = |link: Option<Link>| link.map(|link| link.href).unwrap_or_default();
+
     Row::new([
         Cell::text(&group.name).to(devices.url(DEVICES)),
         Cell::number(group.devices),
@@ -67,9 +71,12 @@ pub(crate) async fn list(
     Query(params): Query<Params>,
 ) -> HandlerResult {
     let groups = portal.groups(&person).await?;
-    let intro = "A device joins the group of its set-up file, and can be added to others in the list of devices.";
+
+    let intro = "A device joins the group of its set-up file, and can be added to others in the \
+         list of devices.";
     let mut page = Page::new(portal.frame(&person)?, "Groups", intro);
     page.buttons(page.frame.action(Action::GROUP_CREATE, []));
+
     let columns = ["Group", "Devices", "Compliant", "Policy", "Dual control"];
     let table =
         Table::new("List of groups", columns, groups.iter().map(|group| row(group, &page.frame)));

@@ -26,7 +26,8 @@ pub struct Branding {
 impl Default for Branding {
     /// Returns Holdfast's own branding.
     fn default() -> Self {
-        let (style, logo) = (Bytes::from_static(STYLE.as_bytes()), Bytes::from_static(LOGO));
+        let style = Bytes::from_static(STYLE.as_bytes());
+        let logo = Bytes::from_static(LOGO);
         Self { style, logo, kind: SVG }
     }
 }
@@ -37,20 +38,21 @@ impl Branding {
     /// # Errors
     /// Fails if the colour is malformed or white text is not legible on it.
     pub fn colored(self, color: &str) -> Result<Self, FieldError> {
-        let color = legible(color).map_err(|what| FieldError::new("portal.color", what))?;
-        let own = format!(
+        let color = legible(color).map_err(|problem| FieldError::new("portal.color", problem))?;
+        let accent = format!(
             ":root {{ --accent: light-dark({color}, color-mix(in srgb, {color} 45%, #fff)); }}\n"
         );
-        Ok(Self { style: [STYLE, &own].concat().into(), ..self })
+        Ok(Self { style: [STYLE, &accent].concat().into(), ..self })
     }
 
     /// Sets the logo from the content of an SVG or PNG file.
     pub fn with_logo(self, logo: Vec<u8>) -> Result<Self, FieldError> {
-        let invalid = |what: String| FieldError::new("portal.logo", what);
+        let invalid = |problem: String| FieldError::new("portal.logo", problem);
         let size = logo.len();
         if size > MAX_LOGO_BYTES {
             return Err(invalid(format!("has {size} bytes, and {MAX_LOGO_BYTES} are allowed")));
         }
+
         let kind = if logo.starts_with(PNG_SIGNATURE) {
             PNG
         } else if logo.windows(4).any(|bytes| bytes == b"<svg") {
@@ -58,6 +60,7 @@ impl Branding {
         } else {
             return Err(invalid("must be an SVG or PNG file".to_owned()));
         };
+
         Ok(Self { logo: logo.into(), kind, ..self })
     }
 }
@@ -68,17 +71,22 @@ fn legible(color: &str) -> Result<&str, String> {
     let mut bytes = [0; 3];
     hex::decode_to_slice(hex, &mut bytes)
         .map_err(|_| format!("must be #rrggbb, such as #0b57a4, and is {color:?}"))?;
+
     let linear = bytes.map(|byte| {
         let part = f64::from(byte) / 255.0;
         if part <= 0.04045 { part / 12.92 } else { ((part + 0.055) / 1.055).powf(2.4) }
     });
-    let luminance: f64 = linear.iter().zip([0.2126, 0.7152, 0.0722]).map(|(a, b)| a * b).sum();
+    let luminance: f64 =
+        linear.iter().zip([0.2126, 0.7152, 0.0722]).map(|(part, weight)| part * weight).sum();
     let contrast = 1.05 / (luminance + 0.05);
+
     if contrast < MIN_CONTRAST {
         return Err(format!(
-            "white text can't be read on {color}: its contrast is {contrast:.1}, and {MIN_CONTRAST} is required"
+            "white text can't be read on {color}: its contrast is {contrast:.1}, and \
+             {MIN_CONTRAST} is required"
         ));
     }
+
     Ok(color)
 }
 
@@ -90,11 +98,12 @@ mod tests {
     fn colour_must_have_enough_contrast_for_white_text() {
         let look = Branding::default().colored("#7a1fa2").unwrap();
         assert!(std::str::from_utf8(&look.style).unwrap().contains("light-dark(#7a1fa2,"));
-        for (color, why) in
+
+        for (color, problem) in
             [("#ffcc00", "contrast is 1.5"), ("red", "#rrggbb"), ("#12345", "#rrggbb")]
         {
             let error = Branding::default().colored(color).unwrap_err().to_string();
-            assert!(error.starts_with("portal.color") && error.contains(why), "{error}");
+            assert!(error.starts_with("portal.color") && error.contains(problem), "{error}");
         }
     }
 
@@ -105,6 +114,7 @@ mod tests {
             logo.resize(bytes, b' ');
             Branding::default().with_logo(logo)
         };
+
         assert_eq!(with(PNG_SIGNATURE, MAX_LOGO_BYTES).unwrap().kind, "image/png");
         assert_eq!(with(b"<?xml?><svg", 20).unwrap().kind, "image/svg+xml");
         for refused in [with(PNG_SIGNATURE, MAX_LOGO_BYTES + 1), with(b"BM", 20)] {

@@ -127,6 +127,7 @@ impl Cell {
         if display_name.is_empty() {
             return Self::text(person_name(actor));
         }
+
         let id = wording::id_beside(display_name, actor);
         Self::text(display_name).with_note(id.unwrap_or_default())
     }
@@ -219,6 +220,7 @@ fn relative(ms: u64, now_ms: u64) -> String {
         2880..1_051_200 => ((minutes + 720) / 1440, "day"),
         _ => (minutes / 525_600, "year"),
     };
+
     let span = format!("{count} {unit}{}", if count == 1 { "" } else { "s" });
     if ms > now_ms { format!("in {span}") } else { format!("{span} ago") }
 }
@@ -237,6 +239,7 @@ mod tests {
         assert_eq!(["operator/al", "oidc/https://x#b#c"].map(person_name), ["al", "b#c"]);
         assert_eq!(Cell::person("Al (al)", "oidc/https://x#al").exact(), "Al (al)");
         assert_eq!(Cell::person("Al (al)", "oidc/https://x#7f").exact(), "Al (al) · 7f");
+
         let now = 1_000_000_000_000;
         let ago = |minutes: u64| relative(now - minutes * 60_000, now);
         let expected = ["just now", "1 minute ago", "3 hours ago", "45 days ago"];

@@ -187,6 +187,7 @@ impl Form {
                 params.text(field.name)
             }
         };
+
         self.inputs.extend(fields.iter().map(|field| Input::new(*field, value(field))));
         self
     }
@@ -210,13 +211,16 @@ impl Form {
             }
             input.options.extend(names.iter().map(|name| (name.clone(), name.clone())));
         }
+
         self
     }
 
     /// Returns the label and the displayed value of each visible field that has a value.
     pub(crate) fn entered(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let set =
-            self.inputs.iter().filter(|one| !one.value.is_empty() && !one.is(Control::Hidden));
+        let set = self
+            .inputs
+            .iter()
+            .filter(|input| !input.value.is_empty() && !input.is(Control::Hidden));
         set.map(|input| {
             let option = input.options.iter().find(|(value, _)| *value == input.value);
             (input.field.label, option.map_or(&input.value, |(_, label)| label).as_str())
@@ -252,15 +256,18 @@ impl Form {
     /// field's label in place of its name.
     pub(crate) fn blame(&mut self, failure: &Failure) -> String {
         let Some(error) = failure.invalid_field() else { return failure.text().to_owned() };
+
         // The API names a nested field by its path.
         let name = error.field.rsplit('.').next().unwrap_or(&error.field);
-        let is_it = |input: &&mut Input| {
-            let own = input.field.name;
-            (own == name || API_FIELD_NAMES.contains(&(name, own))) && !input.is(Control::Hidden)
+        let is_blamed = |input: &&mut Input| {
+            let input_name = input.field.name;
+            (input_name == name || API_FIELD_NAMES.contains(&(name, input_name)))
+                && !input.is(Control::Hidden)
         };
-        let Some(input) = self.inputs.iter_mut().find(is_it) else {
+        let Some(input) = self.inputs.iter_mut().find(is_blamed) else {
             return format!("{name}: {}", error.what);
         };
+
         input.invalid = true;
         format!("{}: {}", input.field.label, error.what)
     }
@@ -279,9 +286,11 @@ mod tests {
             let mut form = Form::filter("/", &[Field::text("days", "Days")], &Params::default());
             (form.blame(&failure), form.inputs.iter().any(|input| input.invalid))
         };
+
         let mut reworded = Failure::from(FieldError::new("token.ttl_ms", "is too long"));
         reworded.message = "Any other wording".to_owned();
         assert_eq!(blame(reworded), ("Days: is too long".to_owned(), true));
+
         let similar = Failure::new(StatusCode::CONFLICT, "OTHER", "days: not about the field");
         assert_eq!(blame(similar), ("days: not about the field".to_owned(), false));
     }

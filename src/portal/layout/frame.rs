@@ -13,51 +13,65 @@ use crate::access::person::PortalUser;
 use crate::phrases::translate;
 use crate::response::Failure;
 
-/// A section of the menu: its heading, and entries with a label, a path and the permission that the
-/// page needs.
-type MenuSection = (&'static str, &'static [(&'static str, &'static str, Right)]);
+/// A section of the menu.
+struct MenuSection {
+    heading: &'static str,
+    entries: &'static [MenuEntry],
+}
+
+/// A link in the menu.
+struct MenuEntry {
+    label: &'static str,
+    path: &'static str,
+    /// The permission that the page needs.
+    right: Right,
+}
 
 const MENU: [MenuSection; 5] = [
-    (
-        "",
-        &[
-            ("Home", "/home", Right::ReadStatus),
-            ("Find a key", "/", Right::FindKeys),
-            ("Inbox", "/inbox", Right::ReadApprovals),
+    MenuSection {
+        heading: "",
+        entries: &[
+            MenuEntry { label: "Home", path: "/home", right: Right::ReadStatus },
+            MenuEntry { label: "Find a key", path: "/", right: Right::FindKeys },
+            MenuEntry { label: "Inbox", path: "/inbox", right: Right::ReadApprovals },
         ],
-    ),
-    (
-        "Fleet",
-        &[
-            ("Devices", "/devices", Right::ReadDevices),
-            ("Groups", "/groups", Right::ReadDevices),
-            ("Reports", "/reports", Right::ReadDevices),
-            ("Enrolment", "/enrolment", Right::ReadEnrolment),
-            ("Policy", "/policies", Right::ReadPolicy),
-            ("Exemptions", "/exemptions", Right::ReadDevices),
+    },
+    MenuSection {
+        heading: "Fleet",
+        entries: &[
+            MenuEntry { label: "Devices", path: "/devices", right: Right::ReadDevices },
+            MenuEntry { label: "Groups", path: "/groups", right: Right::ReadDevices },
+            MenuEntry { label: "Reports", path: "/reports", right: Right::ReadDevices },
+            MenuEntry { label: "Enrolment", path: "/enrolment", right: Right::ReadEnrolment },
+            MenuEntry { label: "Policy", path: "/policies", right: Right::ReadPolicy },
+            MenuEntry { label: "Exemptions", path: "/exemptions", right: Right::ReadDevices },
         ],
-    ),
-    (
-        "Security",
-        &[
-            ("People", "/people", Right::ReadGrants),
-            ("Disclosure limits", "/limits", Right::ReadConfiguration),
+    },
+    MenuSection {
+        heading: "Security",
+        entries: &[
+            MenuEntry { label: "People", path: "/people", right: Right::ReadGrants },
+            MenuEntry {
+                label: "Disclosure limits",
+                path: "/limits",
+                right: Right::ReadConfiguration,
+            },
         ],
-    ),
-    (
-        "Audit",
-        &[
-            ("Key requests", "/audit", Right::ReadAudit),
-            ("Audit log", "/audit/log", Right::ReadAudit),
+    },
+    MenuSection {
+        heading: "Audit",
+        entries: &[
+            MenuEntry { label: "Key requests", path: "/audit", right: Right::ReadAudit },
+            MenuEntry { label: "Audit log", path: "/audit/log", right: Right::ReadAudit },
         ],
-    ),
-    (
-        "Cluster",
-        &[
-            ("Servers", "/cluster", Right::ReadConfiguration),
-            ("Settings", "/settings", Right::ReadConfiguration),
+    },
+    MenuSection {
+        heading: "Cluster",
+        entries: &[
+            MenuEntry { label: "Servers", path: "/cluster", right: Right::ReadConfiguration },
+            MenuEntry { label: "Settings", path: "/settings", right: Right::ReadConfiguration },
         ],
-    ),
+    },
 ];
 
 /// The data for a page's layout: the user, their permissions, and notices.
@@ -108,10 +122,10 @@ impl Frame {
 
     /// Returns the sections of the menu that have an entry for the user, in their language.
     pub(crate) fn menu(&self) -> Vec<(String, Vec<Link>)> {
-        let section = |(heading, entries): MenuSection| {
-            let permitted = entries.iter().filter(|(.., right)| self.rights.contains(right));
+        let section = |MenuSection { heading, entries }| {
+            let permitted = entries.iter().filter(|entry| self.rights.contains(&entry.right));
             let links: Vec<_> =
-                permitted.map(|(label, path, _)| Link::new(self.t(label), *path)).collect();
+                permitted.map(|entry| Link::new(self.t(entry.label), entry.path)).collect();
             (!links.is_empty()).then(|| (self.t(heading), links))
         };
         MENU.into_iter().filter_map(section).collect()
@@ -119,9 +133,9 @@ impl Frame {
 
     /// Returns whether the page belongs to this entry of the menu.
     pub(crate) fn is_at(&self, entry: &Link) -> bool {
-        let paths = MENU.iter().flat_map(|(_, entries)| entries.iter()).map(|(_, path, _)| *path);
-        let own = if self.path.starts_with("/keys/") { "/" } else { self.path.as_str() };
-        let is_above = |path: &&str| own == *path || own.starts_with(&format!("{path}/"));
+        let paths = MENU.iter().flat_map(|section| section.entries).map(|entry| entry.path);
+        let current = if self.path.starts_with("/keys/") { "/" } else { self.path.as_str() };
+        let is_above = |path: &&str| current == *path || current.starts_with(&format!("{path}/"));
         paths.filter(is_above).max_by_key(|path| path.len()) == Some(entry.href.as_str())
     }
 
@@ -184,12 +198,18 @@ impl Portal {
     pub(crate) fn frame(&self, person: &PortalUser) -> Result<Frame, Failure> {
         let roles = self.backend.roles(&person.caller)?;
         let may = |right: Right| right.roles().iter().any(|role| roles.contains(role));
+
         let until = self.backend.mass_recovery_until()?;
         // Lifted quotas would tell an attacker when to call the help desk.
         let until = until.filter(|_| !roles.is_empty());
-        let certificate = (person.has_browser_certificate && !roles.is_empty())
-            .then(|| self.backend.observe_certificate(&person.caller));
-        let due = certificate.flatten().filter(|expiry| expiry.is_due(self.backend.now()));
+
+        let certificate = if person.has_browser_certificate && !roles.is_empty() {
+            self.backend.observe_certificate(&person.caller)
+        } else {
+            None
+        };
+        let due = certificate.filter(|expiry| expiry.is_due(self.backend.now()));
+
         Ok(Frame {
             certificate_due_ms: due.map_or(0, |expiry| expiry.not_after.as_millis()),
             who: match person.caller.actor() {
@@ -237,6 +257,7 @@ impl Portal {
                 frame.names.insert(identity.clone(), name);
             }
         }
+
         Ok(())
     }
 }

@@ -122,12 +122,15 @@ impl Table {
         self.has_actions() || self.class.contains("stacked")
     }
 
-    /// Lets the user sort by the column with this label. `key` is its value of the parameter `sort`.
+    /// Lets the user sort by the column with this label. `key` is its value of the parameter
+    /// `sort`.
     pub(crate) fn sortable(&mut self, label: &str, key: &str, path: &str, params: &Params) {
         let Some(column) = self.columns.iter_mut().find(|column| column.label == label) else {
             return;
         };
-        let (is_current, is_reversed) = (params.get("sort") == key, params.get("reverse") == "yes");
+
+        let is_current = params.get("sort") == key;
+        let is_reversed = params.get("reverse") == "yes";
         let reverse = if is_current && !is_reversed { "yes" } else { "" };
         column.link =
             params.without(&["skip"]).with("sort", key).with("reverse", reverse).url(path);
@@ -145,13 +148,14 @@ impl Table {
         if skip < end {
             self.position = format!("{}–{} of {}", grouped(skip + 1), grouped(end), grouped(total));
         }
-        let at = |skip: u64| params.with("skip", skip).url(path);
+
+        let url_at = |skip: u64| params.with("skip", skip).url(path);
         if skip > 0 {
             // A bookmarked page can lie beyond the end of a list that has become shorter.
-            self.links.push(Link::new("Previous", at(skip.min(total).saturating_sub(size))));
+            self.links.push(Link::new("Previous", url_at(skip.min(total).saturating_sub(size))));
         }
         if end < total {
-            self.links.push(Link::new("Next", at(end)));
+            self.links.push(Link::new("Next", url_at(end)));
         }
         if total > 0 {
             let csv = params.without(&["skip"]).with("format", "csv").url(path);
@@ -168,6 +172,7 @@ impl Table {
             self.rows.retain(|row| row.cells.iter().any(matches));
             "Nothing matches.".clone_into(&mut self.empty);
         }
+
         let labels: Vec<_> = self.columns.iter().map(|column| column.label.clone()).collect();
         for (index, label) in labels.iter().enumerate() {
             let key = label.to_lowercase().replace(' ', "-");
@@ -177,6 +182,7 @@ impl Table {
                 self.rows.sort_by_cached_key(|row| row.cells.get(index).map(order));
             }
         }
+
         if params.get("reverse") == "yes" {
             self.rows.reverse();
         }
@@ -184,7 +190,8 @@ impl Table {
 
     /// Reduces a table that holds a complete list to the page that the parameter `skip` selects.
     pub(crate) fn cut(&mut self, path: &str, params: &Params) -> Result<(), FieldError> {
-        let (total, skip) = (self.rows.len(), params.number::<usize>("skip")?);
+        let total = self.rows.len();
+        let skip = params.number::<usize>("skip")?;
         self.rows.drain(..skip.min(total));
         self.rows.truncate(PAGE_ROWS as usize);
         self.paged(total as u64, skip as u64, path, params);
@@ -202,7 +209,9 @@ impl Table {
 pub(crate) fn csv_rows(rows: &[Row]) -> Vec<u8> {
     let mut csv = Csv::default();
     for row in rows {
-        row.cells.iter().for_each(|cell| csv.text(&cell.exact()));
+        for cell in &row.cells {
+            csv.text(&cell.exact());
+        }
         csv.end();
     }
     csv.into_bytes()
@@ -218,8 +227,10 @@ mod tests {
             .map(|n| Row::new([Cell::text(["odd", "even"][1 - n % 2]), Cell::number(n as u64)]));
         let mut table = Table::new("Numbers", ["Kind", "Value"], rows);
         let params = [("q", "EVEN"), ("sort", "value"), ("reverse", "yes"), ("skip", "50")].into();
+
         table.arrange("/n", &params);
         table.cut("/n", &params).unwrap();
+
         assert_eq!((table.position.as_str(), table.rows.len()), ("51–100 of 150", 50));
         assert_eq!(table.rows[0].cells[1].text, "198");
         let ends: Vec<_> =

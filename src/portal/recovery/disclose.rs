@@ -45,20 +45,16 @@ pub(crate) struct DiscloseForm {
 
 impl Default for DiscloseForm {
     fn default() -> Self {
-        let (request_id, text) = (holdfast_core::runtime::random_uuid().to_string(), String::new);
-        let (reason, reason_text, user, ticket, verified) =
-            (text(), text(), text(), text(), text());
-        let (approval_id, known, stranger) = (0, text(), text());
         Self {
-            request_id,
-            reason,
-            reason_text,
-            user,
-            ticket,
-            verified,
-            approval_id,
-            known,
-            stranger,
+            request_id: holdfast_core::runtime::random_uuid().to_string(),
+            reason: String::new(),
+            reason_text: String::new(),
+            user: String::new(),
+            ticket: String::new(),
+            verified: String::new(),
+            approval_id: 0,
+            known: String::new(),
+            stranger: String::new(),
         }
     }
 }
@@ -83,12 +79,14 @@ impl DiscloseForm {
         let user = self.user.trim().parse::<User>().ok()?;
         let known: Vec<_> = self.known.lines().collect();
         let is_known = |line: &&str| {
-            line.parse::<User>().is_ok_and(|one| domains.may_be_same_person(&one, &user))
+            line.parse::<User>().is_ok_and(|other| domains.may_be_same_person(&other, &user))
         };
         if known.is_empty() || known.iter().any(is_known) || self.stranger == self.user {
             return None;
         }
-        let (user, known) = (self.user.trim(), known.join(", "));
+
+        let user = self.user.trim();
+        let known = known.join(", ");
         let unknown = frame.fill("{} is not known at this computer", user);
         let advice = frame.fill("its users are {}. People borrow computers: if you have verified the caller, you can show the key anyway.", known);
         Some(format!("{unknown}; {advice}"))
@@ -98,14 +96,15 @@ impl DiscloseForm {
         if self.user.trim().is_empty() {
             return Ok(None);
         }
+
         let user: User = self.user.trim().parse()?;
         // Callers give their name without the domain, so complete it from the device's users shown
         // on the page.
-        let is_it = |known: &User| {
+        let is_same_name = |known: &User| {
             user.domain().is_empty() && known.name().eq_ignore_ascii_case(user.name())
         };
         let mut known = self.known.lines().filter_map(|line| line.parse::<User>().ok());
-        Ok(Some(wire::user(&known.find(is_it).unwrap_or(user))))
+        Ok(Some(wire::user(&known.find(is_same_name).unwrap_or(user))))
     }
 
     /// Returns the reason for the disclosure, with a note on how the help desk verified the caller
@@ -115,6 +114,7 @@ impl DiscloseForm {
             "" => String::new(),
             how => format!("caller verified: {how}"),
         };
+
         let parts = [self.reason_text.trim(), &verified];
         let parts: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         v1::Reason { code: self.reason.clone(), text: parts.join("; ") }
@@ -156,12 +156,16 @@ impl DisclosedPage<'_> {
 
     /// Returns true if one of the keys is of this kind.
     fn has(&self, kind: ProtectorKind) -> bool {
-        self.keys.iter().any(|one| one.key.protector_kind == kind)
+        self.keys.iter().any(|disclosed| disclosed.key.protector_kind == kind)
     }
 
     /// Returns the sequence numbers of the audit records, separated by commas.
     fn records(&self) -> String {
-        self.keys.iter().map(|one| one.audit_sequence.to_string()).collect::<Vec<_>>().join(", ")
+        self.keys
+            .iter()
+            .map(|disclosed| disclosed.audit_sequence.to_string())
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 }
 
@@ -179,38 +183,41 @@ pub(crate) async fn key(
     State(portal): State<Arc<Portal>>,
     person: PortalUser,
     Path(id): Path<String>,
-    Submitted(asked): Submitted<DiscloseForm>,
+    Submitted(form): Submitted<DiscloseForm>,
 ) -> HandlerResult {
     let domains = portal.backend.user_domains()?;
-    if let Some(warning) = asked.warning(&portal.frame(&person)?, &domains) {
+    if let Some(warning) = form.warning(&portal.frame(&person)?, &domains) {
         let key = portal.find_key(&person, &id).await?;
-        let stranger = asked.user.clone();
-        return portal.key_page(&person, key, (DiscloseForm { stranger, ..asked }, warning)).await;
+        let stranger = form.user.clone();
+        return portal.key_page(&person, key, DiscloseForm { stranger, ..form }, warning).await;
     }
-    let disclosed = match disclose(&portal, &person, (&id, &asked), false).await {
+
+    let disclosed = match disclose(&portal, &person, &id, &form, false).await {
         Ok(disclosed) => disclosed,
         Err(failure)
             if failure.has_reason(ErrorReason::ApprovalRequired)
                 || failure.has_reason(ErrorReason::QuotaExceeded) =>
         {
             let frame = portal.frame(&person)?;
-            let why = if failure.has_reason(ErrorReason::ApprovalRequired) {
+            let reason = if failure.has_reason(ErrorReason::ApprovalRequired) {
                 "This computer is specially protected, or is marked as lost"
             } else {
                 "The quota of disclosures is used up"
             };
+
             // The approval request needs its own request id.
-            let asked = DiscloseForm { request_id: DiscloseForm::default().request_id, ..asked };
-            let page = ApprovalRequiredPage { frame, id: &id, asked: &asked, why };
+            let form = DiscloseForm { request_id: DiscloseForm::default().request_id, ..form };
+            let page = ApprovalRequiredPage { frame, id: &id, asked: &form, why: reason };
             return Ok(response::page(&page));
         }
         // Keep the user's input, so that only the invalid field has to be corrected.
         Err(failure) if failure.status == StatusCode::BAD_REQUEST => {
             let key = portal.find_key(&person, &id).await?;
-            return portal.key_page(&person, key, (asked, failure.text().to_owned())).await;
+            return portal.key_page(&person, key, form, failure.text().to_owned()).await;
         }
         Err(failure) => return Err(failure),
     };
+
     let v1::DiscloseKeyResponse { recovery_key, key, audit, malformed, .. } = disclosed;
     let requested = v1::DisclosedKey { recovery_key, key, audit, malformed };
     let requested = DisclosedKeyView::from(&requested);
@@ -220,7 +227,7 @@ pub(crate) async fn key(
         requested,
         repeated: disclosed.repeated,
         omitted_volumes: disclosed.omitted_volumes,
-        asked,
+        asked: form,
     }))
 }
 
@@ -230,13 +237,14 @@ pub(crate) async fn package(
     State(portal): State<Arc<Portal>>,
     person: PortalUser,
     Path(id): Path<String>,
-    Submitted(asked): Submitted<DiscloseForm>,
+    Submitted(form): Submitted<DiscloseForm>,
 ) -> HandlerResult {
-    let disclosed = disclose(&portal, &person, (&id, &asked), true).await?;
+    let disclosed = disclose(&portal, &person, &id, &form, true).await?;
     if disclosed.key_package.is_empty() {
         let message = "No key package was escrowed with this key.";
         return Err(Failure::new(StatusCode::NOT_FOUND, "NO_KEY_PACKAGE", message));
     }
+
     let id = disclosed.key.unwrap_or_default().protector_id;
     let name = format!("attachment; filename=\"{id}.kpg\"");
     let headers = [
@@ -252,11 +260,12 @@ pub(crate) async fn package(
 async fn disclose(
     portal: &Portal,
     person: &PortalUser,
-    (id, asked): (&str, &DiscloseForm),
+    id: &str,
+    form: &DiscloseForm,
     with_package: bool,
 ) -> Result<v1::DiscloseKeyResponse, Failure> {
-    let request_id = person.request_id(&asked.request_id);
-    let request = v1::DiscloseKeyRequest { request_id, ..asked.request(id, with_package)? };
+    let request_id = person.request_id(&form.request_id);
+    let request = v1::DiscloseKeyRequest { request_id, ..form.request(id, with_package)? };
     Ok(portal.call(person, request).await?)
 }
 
@@ -266,50 +275,53 @@ mod tests {
 
     #[test]
     fn how_the_caller_was_verified_is_part_of_the_reason() {
-        let asked = |reason_text: &str, verified: &str| DiscloseForm {
+        let form = |reason_text: &str, verified: &str| DiscloseForm {
             reason_text: reason_text.to_owned(),
             verified: verified.to_owned(),
             ..DiscloseForm::default()
         };
+
         for (text, verified, expected) in [
             ("", "", ""),
             ("new mainboard", " ", "new mainboard"),
             ("", "called back", "caller verified: called back"),
             ("new mainboard", "called back", "new mainboard; caller verified: called back"),
         ] {
-            assert_eq!(asked(text, verified).reason().text, expected);
+            assert_eq!(form(text, verified).reason().text, expected);
         }
-        assert_ne!(asked("", "").request_id, asked("", "").request_id);
+        assert_ne!(form("", "").request_id, form("", "").request_id);
     }
 
     #[test]
     fn unknown_user_of_the_device_is_warned_about_once() {
-        let asked = |user: &str, known: &str, stranger: &str| DiscloseForm {
+        let form = |user: &str, known: &str, stranger: &str| DiscloseForm {
             user: user.to_owned(),
             known: known.to_owned(),
             stranger: stranger.to_owned(),
             ..DiscloseForm::default()
         };
         let known = "CORP\\alice\r\nCORP\\bob";
+
         for user in ["CORP\\Bob", "bob@corp", "bob@corp.example.org", " bob "] {
             assert_eq!(
-                asked(user, known, "").warning(&Frame::default(), &UserDomains::default()),
+                form(user, known, "").warning(&Frame::default(), &UserDomains::default()),
                 None,
                 "{user}"
             );
         }
+
         for user in ["CORP\\eve", "OTHER\\bob", "eve"] {
-            let warning = asked(user, known, "CORP\\mallory")
+            let warning = form(user, known, "CORP\\mallory")
                 .warning(&Frame::default(), &UserDomains::default())
                 .unwrap();
             assert!(warning.contains(user) && warning.contains("CORP\\alice, CORP\\bob"));
             assert_eq!(
-                asked(user, known, user).warning(&Frame::default(), &UserDomains::default()),
+                form(user, known, user).warning(&Frame::default(), &UserDomains::default()),
                 None,
                 "{user}"
             );
             assert_eq!(
-                asked(user, "", "").warning(&Frame::default(), &UserDomains::default()),
+                form(user, "", "").warning(&Frame::default(), &UserDomains::default()),
                 None,
                 "nobody is known there"
             );

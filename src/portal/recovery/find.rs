@@ -1,5 +1,5 @@
-//! The search page: one field that accepts the key id or LUKS UUID shown by a locked machine, a host
-//! name, a serial number or a user.
+//! The search page: one field that accepts the key id or LUKS UUID shown by a locked machine, a
+//! host name, a serial number or a user.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -67,6 +67,7 @@ impl FoundDevice {
         else {
             return Err(Failure::incomplete(Column::LastContact));
         };
+
         Ok(Self {
             device_id: text(Column::DeviceId)?,
             host_name: text(Column::ComputerName)?,
@@ -134,8 +135,8 @@ impl SearchPage {
     }
 
     fn is_owner(&self, id: &str) -> bool {
-        self.exact.iter().any(|one| one.device_id == id)
-            && self.devices.iter().any(|one| one.device_id == id)
+        self.exact.iter().any(|device| device.device_id == id)
+            && self.devices.iter().any(|device| device.device_id == id)
     }
 
     /// Returns the id of the device under which a key is shown. If only one device matches, that
@@ -200,7 +201,7 @@ impl Portal {
         &self,
         person: &PortalUser,
         text: &str,
-        found: &mut Vec<FoundDevice>,
+        devices: &mut Vec<FoundDevice>,
     ) -> Result<Option<(u64, String)>, Failure> {
         let report = || v1::RunReportRequest {
             report: REPORT.name().to_owned(),
@@ -210,6 +211,7 @@ impl Portal {
         let by_parts = v1::RunReportRequest { search: text.to_owned(), ..report() };
         let by_user = v1::RunReportRequest { user: text.to_owned(), ..report() };
         let by_parts = SearchWords::new(text).is_ok().then_some((by_parts, "search", "part"));
+
         let mut more = None;
         for (request, filter, matched_by) in [(by_user, "user", "user")].into_iter().chain(by_parts)
         {
@@ -217,13 +219,15 @@ impl Portal {
             if report.total_devices > report.lines.len() as u64 {
                 more = Some((report.total_devices, Params::from([(filter, text)]).url("/devices")));
             }
+
             for line in &report.lines {
                 let device = FoundDevice::from_line(line, matched_by)?;
-                if found.iter().all(|known| known.device_id != device.device_id) {
-                    found.push(device);
+                if devices.iter().all(|known| known.device_id != device.device_id) {
+                    devices.push(device);
                 }
             }
         }
+
         Ok(more)
     }
 
@@ -232,20 +236,24 @@ impl Portal {
         &self,
         person: &PortalUser,
         key: v1::KeySummary,
-        (asked, fault): (DiscloseForm, String),
+        form: DiscloseForm,
+        fault: String,
     ) -> HandlerResult {
-        let (key, mut newest) = (KeyView::from(key), None);
+        let key = KeyView::from(key);
+        let mut newest = None;
         if key.is_older() {
-            let (device_id, volume_id) = (key.device_id.clone(), key.volume_id.clone());
+            let device_id = key.device_id.clone();
+            let volume_id = key.volume_id.clone();
             let request =
                 v1::ListKeysRequest { device_id, volume_id, page_size: 1, ..Default::default() };
             let keys = self.call(person, request).await?.keys;
             newest = KeyView::newest(keys);
         }
+
         let mut frame = self.frame(person)?;
         self.add_names(&mut frame, key.device_lost.iter().map(|mark| (&mark.by, mark.at_ms)))?;
         self.add_names(&mut frame, [(&key.imported_by, 0)])?;
-        Ok(response::page(&KeyPage { frame, key, newest, asked, reasons: &REASONS, fault }))
+        Ok(response::page(&KeyPage { frame, key, newest, asked: form, reasons: &REASONS, fault }))
     }
 
     /// Finds the key that a URL path segment names.
@@ -256,6 +264,7 @@ impl Portal {
     ) -> Result<v1::KeySummary, Failure> {
         let (id, version) = key_of_path(id);
         let found = self.find_keys(person, KeyQuery::KeyId(id.to_owned())).await?;
+
         let missing = found.missing.into_iter().next().map(MissingKeyView::from);
         let deleted = found.deleted.into_iter().next().map(DeletedKeyView::from);
         let unknown = || {
@@ -270,8 +279,9 @@ impl Portal {
             let message = missing.as_ref().map_or_else(unreported, MissingKeyView::in_words);
             Failure::new(http::StatusCode::NOT_FOUND, "UNKNOWN_KEY", message)
         };
-        let is_it = |key: &v1::KeySummary| version == 0 || key.version == version;
-        found.keys.into_iter().find(is_it).ok_or_else(unknown)
+
+        let has_version = |key: &v1::KeySummary| version == 0 || key.version == version;
+        found.keys.into_iter().find(has_version).ok_or_else(unknown)
     }
 }
 
@@ -285,18 +295,22 @@ pub(crate) async fn search(
     if wanted.is_empty() && !frame.finds_keys {
         return Ok(Redirect::to(frame.home()).into_response());
     }
-    let (mut found, mut devices) = (v1::FindKeysResponse::default(), Vec::new());
-    let (mut more, mut has_keys_by_id) = (None, false);
+
+    let mut found = v1::FindKeysResponse::default();
+    let mut devices = Vec::new();
+    let mut more = None;
+    let mut has_keys_by_id = false;
     if !wanted.is_empty() {
         let term = SearchTerm::new("q", &wanted)?;
         // A user who may not find keys gets the API's audited refusal for a key id.
         if frame.finds_keys || term.key_id_prefix().is_some() || term.key_id().is_some() {
             found = portal.find_keys(&person, KeyQuery::Term(term.to_string())).await?;
         }
+
         // One id may belong to two devices: the one that escrowed the key, and one named by an
         // import.
-        let which = |key: &v1::KeySummary| (key.protector_id.clone(), key.device_id.clone());
-        let keys: BTreeSet<_> = found.keys.iter().map(which).collect();
+        let identity = |key: &v1::KeySummary| (key.protector_id.clone(), key.device_id.clone());
+        let keys: BTreeSet<_> = found.keys.iter().map(identity).collect();
         // A device can match too, because the volume of an imported key has the key's id.
         let digits = term.key_id_prefix().map(|prefix| prefix.to_string());
         let digits = term.key_id().map(|id| id.to_string()).or(digits);
@@ -305,12 +319,16 @@ pub(crate) async fn search(
         };
         let is_by_key_id =
             !keys.is_empty() && (found.devices.is_empty() || found.keys.iter().all(has_id));
+
         if is_by_key_id
             && keys.len() == 1
             && let Some(key) = found.keys.first()
         {
-            return portal.key_page(&person, key.clone(), Default::default()).await;
+            return portal
+                .key_page(&person, key.clone(), DiscloseForm::default(), String::new())
+                .await;
         }
+
         has_keys_by_id = found.keys.iter().any(has_id);
         // A user who may not see devices gets the API's refusal, and not an empty result.
         if !is_by_key_id {
@@ -320,6 +338,7 @@ pub(crate) async fn search(
             more = portal.add_similar_devices(&person, &wanted, &mut devices).await?;
         }
     }
+
     let v1::FindKeysResponse {
         keys, truncated, sound_alike, missing, deleted, devices: exact, ..
     } = found;
@@ -327,6 +346,7 @@ pub(crate) async fn search(
     let deleted = deleted.into_iter().map(DeletedKeyView::from).collect();
     let missing = missing.into_iter().map(MissingKeyView::from).collect();
     let keys = KeyView::in_boot_order(keys);
+
     Ok(response::page(&SearchPage {
         frame,
         wanted,
@@ -348,5 +368,5 @@ pub(crate) async fn key(
     Path(id): Path<String>,
 ) -> HandlerResult {
     let key = portal.find_key(&person, &id).await?;
-    portal.key_page(&person, key, Default::default()).await
+    portal.key_page(&person, key, DiscloseForm::default(), String::new()).await
 }

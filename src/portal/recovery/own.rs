@@ -75,9 +75,9 @@ impl TypingPage<'_> {
     /// Returns translated instructions for typing these kinds of recovery key at the boot prompt.
     fn instructions(&self) -> Vec<&str> {
         let words = self.about.words;
-        let mut all = Vec::new();
-        for one in &self.keys {
-            let texts = match one.key.protector_kind {
+        let mut instructions = Vec::new();
+        for disclosed in &self.keys {
+            let texts = match disclosed.key.protector_kind {
                 ProtectorKind::BitLockerRecoveryPassword => vec![&words.typing_bitlocker],
                 ProtectorKind::SnapdRecoveryKey | ProtectorKind::FleetPassphrase => {
                     vec![&words.typing_snapd, &words.keyboard]
@@ -87,12 +87,13 @@ impl TypingPage<'_> {
                 }
             };
             for text in texts {
-                if !all.contains(&text.as_str()) {
-                    all.push(text.as_str());
+                if !instructions.contains(&text.as_str()) {
+                    instructions.push(text.as_str());
                 }
             }
         }
-        all
+
+        instructions
     }
 }
 
@@ -119,7 +120,8 @@ fn user_message(status: tonic::Status, words: &Translation) -> Result<String, Fa
 impl Portal {
     fn about<'a>(&'a self, person: &'a PortalUser, headers: &HeaderMap) -> SelfServiceLayout<'a> {
         let (language, words) = words(headers);
-        let (notice, help_desk) = (&self.notice, &self.help_desk);
+        let notice = &self.notice;
+        let help_desk = &self.help_desk;
         SelfServiceLayout { language, words, token: &person.csrf_token, notice, help_desk }
     }
 
@@ -130,15 +132,16 @@ impl Portal {
         mut fault: String,
     ) -> HandlerResult {
         let request = v1::ListOwnKeysRequest {};
-        let found = match self.call(person, request).await {
-            Ok(found) => found,
+        let response = match self.call(person, request).await {
+            Ok(response) => response,
             Err(status) => {
                 fault = user_message(status, &words(headers).1)?;
                 v1::ListOwnKeysResponse::default()
             }
         };
+
         let mut devices: Vec<OwnDevice> = Vec::new();
-        for key in KeyView::in_boot_order(found.keys) {
+        for key in KeyView::in_boot_order(response.keys) {
             match devices.last_mut().filter(|last| last.device_id == key.device_id) {
                 Some(last) => last.keys.push(key),
                 None => devices.push(OwnDevice {
@@ -148,6 +151,7 @@ impl Portal {
                 }),
             }
         }
+
         let request_id = holdfast_core::runtime::random_uuid().to_string();
         Ok(response::page(&OwnPage {
             about: self.about(person, headers),
@@ -171,12 +175,13 @@ pub(crate) async fn disclose(
     person: PortalUser,
     headers: HeaderMap,
     Path(protector_id): Path<String>,
-    Submitted(asked): Submitted<SelfServiceForm>,
+    Submitted(form): Submitted<SelfServiceForm>,
 ) -> HandlerResult {
-    let SelfServiceForm { request_id, reason, reason_text } = asked;
+    let SelfServiceForm { request_id, reason, reason_text } = form;
     let request_id = person.request_id(&request_id);
     let reason = Some(v1::Reason { code: reason, text: reason_text });
     let request = v1::DiscloseOwnKeyRequest { request_id, protector_id, reason };
+
     let disclosed = match portal.call(&person, request).await {
         Ok(disclosed) => disclosed,
         Err(status) => {
@@ -184,6 +189,7 @@ pub(crate) async fn disclose(
             return portal.own_page(&person, &headers, fault).await;
         }
     };
+
     let v1::DiscloseOwnKeyResponse { recovery_key, key, audit, malformed, .. } = disclosed;
     let requested = v1::DisclosedKey { recovery_key, key, audit, malformed };
     let requested = DisclosedKeyView::from(&requested);

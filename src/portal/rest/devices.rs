@@ -109,6 +109,7 @@ pub(super) async fn list_devices(
         ..Default::default()
     };
     let page = portal.call(&person, request).await?;
+
     let devices = page.devices.into_iter().map(Device::from).collect();
     Ok(Json(DevicePage { devices, next_page_token: page.next_page_token }))
 }

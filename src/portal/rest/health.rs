@@ -51,6 +51,7 @@ pub(super) async fn get_health(
     let (_, status) = portal.cluster_status(&person).await?;
     let can_disclose = portal.backend.check_can_disclose().await.is_ok();
     let healthy = can_disclose && status.exit() == Exit::Ok;
+
     let faults = status.faults.into_iter().map(|fault| Fault {
         kind: fault.kind,
         severity: fault.severity.as_str(),

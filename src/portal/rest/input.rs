@@ -32,21 +32,26 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
         refuse_cross_site(request.headers())?;
-        let read = Json::<Map<String, Value>>::from_request(request, state).await;
-        let Json(fields) = read.map_err(|error| {
+
+        let body = Json::<Map<String, Value>>::from_request(request, state).await;
+        let Json(fields) = body.map_err(|error| {
             let failure = Failure::from(FieldError::new("body", error.body_text()));
             match error.status() {
                 status @ StatusCode::UNSUPPORTED_MEDIA_TYPE => Failure { status, ..failure },
                 _ => failure,
             }
         })?;
+
         parse("body", Value::Object(fields)).map(Self)
     }
 }
 
 /// Deserialises a value. An error that no single field has caused is attributed to `whole`.
-fn parse<'a, T: DeserializeOwned>(whole: &str, from: impl Deserializer<'a>) -> Result<T, Failure> {
-    serde_path_to_error::deserialize(from).map_err(|error| {
+fn parse<'a, T: DeserializeOwned>(
+    whole: &str,
+    deserializer: impl Deserializer<'a>,
+) -> Result<T, Failure> {
+    serde_path_to_error::deserialize(deserializer).map_err(|error| {
         let path = error.path();
         let field = if path.iter().next().is_some() { path.to_string() } else { whole.to_owned() };
         FieldError::new(field, error.inner().to_string()).into()

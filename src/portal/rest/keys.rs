@@ -107,10 +107,12 @@ pub(super) async fn find_keys(
 ) -> Result<Json<FoundKeys>, Failure> {
     let query = v1::find_keys_request::Query::Term(search.term);
     let found = portal.find_keys(&person, query).await?;
+
     let missing = found.missing.into_iter().map(|key| MissingKeyView::from(key).in_words());
     let deleted = found.deleted.iter().map(|key| {
         format!("The key {} was deleted (audit record {}).", key.protector_id, key.audit_sequence)
     });
+
     Ok(Json(FoundKeys {
         keys: KeyView::in_boot_order(found.keys).into_iter().map(Key::from).collect(),
         truncated: found.truncated,
@@ -206,28 +208,27 @@ pub(super) async fn disclose_key(
     State(portal): State<Arc<Portal>>,
     person: PortalUser,
     Path(protector_id): Path<String>,
-    JsonBody(asked): JsonBody<DisclosureRequest>,
+    JsonBody(body): JsonBody<DisclosureRequest>,
 ) -> Result<Json<Disclosure>, Failure> {
     // The gRPC API takes an empty code for `OTHER`, which the description does not offer.
-    if REASONS.iter().all(|known| known.code != asked.reason) {
-        let what = format!("must be one of {}", REASONS.map(|known| known.code).join(", "));
-        return Err(FieldError::new("reason", what).into());
+    if REASONS.iter().all(|known| known.code != body.reason) {
+        let problem = format!("must be one of {}", REASONS.map(|known| known.code).join(", "));
+        return Err(FieldError::new("reason", problem).into());
     }
-    let user = asked.user.filter(|user| !user.is_empty()).map(|user| user.parse::<User>());
-    let request_id = asked.request_id.map(|id| id.to_string()).unwrap_or_default();
+
+    let user = body.user.filter(|user| !user.is_empty()).map(|user| user.parse::<User>());
+    let request_id = body.request_id.map(|id| id.to_string()).unwrap_or_default();
     let request = v1::DiscloseKeyRequest {
         request_id: person.request_id(&request_id),
         protector_id,
-        version: asked.version.unwrap_or_default(),
-        reason: Some(v1::Reason {
-            code: asked.reason,
-            text: asked.reason_text.unwrap_or_default(),
-        }),
+        version: body.version.unwrap_or_default(),
+        reason: Some(v1::Reason { code: body.reason, text: body.reason_text.unwrap_or_default() }),
         user: user.transpose()?.as_ref().map(wire::user),
-        ticket: asked.ticket.unwrap_or_default(),
+        ticket: body.ticket.unwrap_or_default(),
         ..Default::default()
     };
     let disclosed = portal.call(&person, request).await?;
+
     let v1::DiscloseKeyResponse { recovery_key, key, audit, malformed, .. } = disclosed;
     let v1::LogPosition { term, index } = disclosed.position.unwrap_or_default();
     Ok(Json(Disclosure {

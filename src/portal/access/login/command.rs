@@ -40,9 +40,11 @@ impl CommandRequest {
     /// so a token cannot obtain another one.
     fn check(&self, person: &PortalUser) -> Result<[u8; 32], Failure> {
         if !matches!(person.caller.actor(), Actor::Oidc(_)) {
-            let message = "holdfast login needs a login in the browser. With a certificate, give --cert and --key to each command instead.";
+            let message = "holdfast login needs a login in the browser. With a certificate, give \
+                 --cert and --key to each command instead.";
             return Err(Failure::new(StatusCode::FORBIDDEN, "NOT_A_PERSON", message));
         }
+
         let mut challenge = [0; 32];
         hex::decode_to_slice(&self.challenge, &mut challenge).map_err(|_| {
             FieldError::new(
@@ -50,6 +52,7 @@ impl CommandRequest {
                 "is incomplete: open the whole address that holdfast login prints",
             )
         })?;
+
         Ok(challenge)
     }
 
@@ -78,9 +81,11 @@ pub(crate) async fn confirm(
     Submitted(request): Submitted<CommandRequest>,
 ) -> HandlerResult {
     let challenge = request.check(&person)?;
+
     let expires_ms =
         portal.backend.now().as_millis().saturating_add(limits::MAX_ACCESS_TOKEN_AGE_S * 1000);
     let code = portal.backend.start_command_line_session(&person.caller, &challenge).await?;
+
     let url = request.callback(&[
         ("code", code.as_str()),
         ("actor", person.caller.actor().to_string().as_str()),

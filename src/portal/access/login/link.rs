@@ -46,8 +46,8 @@ struct LinkPage {
 }
 
 fn operator(user: &str) -> Result<OperatorName, FieldError> {
-    let what = "is not valid: open the whole login link";
-    user.parse().map_err(|_| FieldError::new("user", what))
+    let problem = "is not valid: open the whole login link";
+    user.parse().map_err(|_| FieldError::new("user", problem))
 }
 
 /// Asks the person to confirm the login.
@@ -64,17 +64,21 @@ pub(crate) async fn confirm(
     Extension(peer): Extension<PeerCertificates>,
     Submitted(LinkForm { user, link }): Submitted<LinkForm>,
 ) -> HandlerResult {
-    let (link, user) = (Zeroizing::new(link), Actor::Operator(operator(&user)?));
+    let link = Zeroizing::new(link);
+    let user = Actor::Operator(operator(&user)?);
     let fragment = link.rsplit('#').next().unwrap_or_default().trim();
+
     let key = portal.backend.use_login_link(&user, fragment, peer.remote()).await;
     let Some(key) = key? else {
         let address = peer.remote().ip().to_canonical();
         portal.backend.count_refused_login(None, address, false, LINK_INVALID);
+
         let message =
             "This link has expired, has been used or is incomplete. Create a new login link.";
         let failure = Failure::new(StatusCode::FORBIDDEN, LINK_INVALID, message);
         return Err(Failure { next: NextAction::LogIn("/".to_owned()), ..failure });
     };
+
     let to = landing_page(&portal, &key, "/").await?;
     Ok(with_cookies(Redirect::to(to), [Cookie::Session.set(&key.expose_text())]))
 }

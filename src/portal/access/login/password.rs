@@ -81,19 +81,24 @@ impl Fault {
     const fn message(self) -> &'static str {
         match self {
             Self::Refused => {
-                "The name or the password is wrong, or the account is disabled. After several wrong passwords, even the right one is refused for a while: wait, or ask the help desk."
+                "The name or the password is wrong, or the account is disabled. After several \
+                 wrong passwords, even the right one is refused for a while: wait, or ask the \
+                 help desk."
             }
             Self::AddressLimited => {
-                "Too many logins from your network have failed. Your password was not checked. Try again in a minute."
+                "Too many logins from your network have failed. Your password was not checked. \
+                 Try again in a minute."
             }
             Self::PasswordExpired => {
-                "Your password must be changed first. Change it on another computer, or ask the help desk."
+                "Your password must be changed first. Change it on another computer, or ask the \
+                 help desk."
             }
             Self::NoRole => {
                 "Neither you nor one of your groups has a role here. Ask an administrator for one."
             }
             Self::Unavailable => {
-                "No domain controller answers: nothing is wrong with your account. Try again in a minute. Existing sessions continue, and an operator's certificate still works."
+                "No domain controller answers: nothing is wrong with your account. Try again in a \
+                 minute. Existing sessions continue, and an operator's certificate still works."
             }
         }
     }
@@ -115,7 +120,8 @@ fn refuse(
     remote: SocketAddr,
     refusal: Refusal,
 ) -> Fault {
-    let ((fault, reason), address) = (refusal, remote.ip().to_canonical());
+    let (fault, reason) = refusal;
+    let address = remote.ip().to_canonical();
     portal.backend.count_refused_login(account, address, portal.self_service_only, reason);
     fault
 }
@@ -154,9 +160,11 @@ impl PasswordPage<'_> {
 /// Renders the password form, with the name that was typed and the fault of the last attempt.
 pub(super) fn form(
     portal: &Portal,
-    (headers, CsrfToken(token)): (&HeaderMap, &CsrfToken),
+    headers: &HeaderMap,
+    CsrfToken(token): &CsrfToken,
     to: &str,
-    (name, fault): (&str, Option<Fault>),
+    name: &str,
+    fault: Option<Fault>,
 ) -> Response {
     let (language, words) = words(headers);
     let mut response = page(&PasswordPage {
@@ -169,6 +177,7 @@ pub(super) fn form(
         name,
         fault,
     });
+
     if let Some(fault) = fault {
         *response.status_mut() = fault.status();
     }
@@ -183,21 +192,24 @@ pub(crate) async fn submit(
     headers: HeaderMap,
     Submitted(PasswordForm { name, password, to }): Submitted<PasswordForm>,
 ) -> HandlerResult {
-    let (password, to) = (password.map(Zeroizing::new), local_path(&to));
+    let password = password.map(Zeroizing::new);
+    let to = local_path(&to);
+
     let Some(login) = &portal.directory else {
         let message = "This portal does not use Active Directory: open its start page.";
         return Err(Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", message));
     };
     let Some(password) = password else {
-        return Ok(form(&portal, (&headers, &token), to, (&name, None)));
+        return Ok(form(&portal, &headers, &token, to, &name, None));
     };
+
     match login.log_in(&portal, &name, &password, peer.remote()).await? {
         Ok(caller) => {
             let key = portal.backend.keep_session(&caller, portal.session_key(&headers)).await?;
             let cookie = Cookie::Session.set(&key.expose_text());
             Ok(with_cookies(Redirect::to(landing_page(&portal, &key, to).await?), [cookie]))
         }
-        Err(fault) => Ok(form(&portal, (&headers, &token), to, (&name, Some(fault)))),
+        Err(fault) => Ok(form(&portal, &headers, &token, to, &name, Some(fault))),
     }
 }
 
@@ -225,6 +237,7 @@ impl PasswordLogin {
         if password.is_empty() {
             return Ok(Err(Fault::Refused));
         }
+
         let queue = if portal.self_service_only { &self.self_service_logins } else { &self.logins };
         let Ok(_permit) = tokio::time::timeout(QUEUE_TIMEOUT, queue.acquire()).await else {
             return Ok(Err(refuse(portal, None, remote, Fault::Unavailable.into())));
@@ -233,6 +246,7 @@ impl PasswordLogin {
         else {
             return Ok(Err(refuse(portal, None, remote, Fault::AddressLimited.into())));
         };
+
         let checked = self.check(portal, name, password, remote).await;
         if !matches!(checked, Ok(Err(Fault::Refused))) {
             refund();
@@ -250,6 +264,7 @@ impl PasswordLogin {
     ) -> Result<Result<Caller, Fault>, Status> {
         let refuse =
             |account: Option<&Caller>, refusal| Err(refuse(portal, account, remote, refusal));
+
         let mut found =
             match self.directory.find(AccountQuery::Name(name), portal.backend.now()).await {
                 Ok(Some(found)) => found,
@@ -257,6 +272,7 @@ impl PasswordLogin {
                 // The directory has logged the fault of each controller.
                 Err(_) => return Ok(refuse(None, Fault::Unavailable.into())),
             };
+
         let caller = found.account.caller.clone().with_address(remote);
         let caller = portal.backend.resolve_groups(caller)?;
         Ok(match authenticate(portal, &mut found, password).await? {
@@ -275,23 +291,31 @@ impl PasswordLogin {
         &self,
         portal: &Portal,
         key: &SessionKey,
-        (stored, age_ms): (Caller, u64),
+        stored: Caller,
+        age_ms: u64,
         remote: SocketAddr,
     ) -> Result<Option<Caller>, Failure> {
-        let (backend, stored) = (&portal.backend, stored.with_address(remote));
+        let backend = &portal.backend;
+        let stored = stored.with_address(remote);
         let Actor::Oidc(person) = stored.actor() else { return Ok(None) };
         if age_ms < REFRESH_INTERVAL_MS || self.directory.is_unavailable() {
             return Ok(Some(stored));
         }
+
         let found = self.directory.find(AccountQuery::Sid(person.subject()), backend.now()).await;
         // The directory has logged the fault, and the session limits how long its roles are used.
         let Ok(found) = found else { return Ok(Some(stored)) };
+
         let account = found.map(|found| found.account).filter(|account| account.is_enabled);
-        let caller = account.map(|account| backend.resolve_groups(account.caller)).transpose();
-        let Some(caller) = caller?.filter(Caller::has_access) else {
+        let caller = match account {
+            Some(account) => Some(backend.resolve_groups(account.caller)?),
+            None => None,
+        };
+        let Some(caller) = caller.filter(Caller::has_access) else {
             backend.end_session(key).await?;
             return Ok(None);
         };
+
         let caller = portal.caller_at_port(caller, remote);
         // A session without a role is never renewed. Some pages work without a majority, so a
         // renewal that cannot be stored is repeated by the next request.
@@ -304,6 +328,7 @@ impl PasswordLogin {
                 }
             }
         }
+
         Ok(Some(caller))
     }
 }
@@ -314,23 +339,26 @@ async fn authenticate(
     found: &mut FoundAccount,
     password: &str,
 ) -> Result<Result<(), Refusal>, Status> {
-    let (backend, told) = (&portal.backend, |fault: Fault| Err(fault.into()));
+    let backend = &portal.backend;
+    let refused_with = |fault: Fault| Err(fault.into());
+
     if !found.account.is_enabled {
         return Ok(Err((Fault::Refused, "ACCOUNT_DISABLED")));
     }
     if !backend.count_login_attempt(&found.account, portal.self_service_only).await? {
         return Ok(Err((Fault::Refused, "TOO_MANY_ATTEMPTS")));
     }
+
     Ok(match found.check_password(password).await {
         Ok(PasswordCheck::Accepted) => {
             backend.clear_login_attempts(&found.account.caller).await?;
             Ok(())
         }
-        Ok(PasswordCheck::MustChange) => told(Fault::PasswordExpired),
+        Ok(PasswordCheck::MustChange) => refused_with(Fault::PasswordExpired),
         Ok(PasswordCheck::Refused) => Err((Fault::Refused, "WRONG_PASSWORD")),
         Err(error) => {
             tracing::warn!(%error, event = "portal.login_failed", "a login at the portal failed");
-            told(Fault::Unavailable)
+            refused_with(Fault::Unavailable)
         }
     })
 }

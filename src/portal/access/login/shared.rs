@@ -54,9 +54,9 @@ impl<'a> StepPage<'a> {
 /// Returns `to` if it is a local path, and `/` otherwise, to prevent an open redirect. Browsers
 /// treat a backslash as a slash and strip tabs (WHATWG URL, "special" schemes).
 pub(super) fn local_path(to: &str) -> &str {
-    let plain = |byte: u8| byte.is_ascii_graphic() && byte != b'\\';
-    let own = to.starts_with('/') && !to.starts_with("//") && to.bytes().all(plain);
-    if own && to.len() <= MAX_RETURN_PATH_BYTES { to } else { "/" }
+    let is_plain = |byte: u8| byte.is_ascii_graphic() && byte != b'\\';
+    let is_local = to.starts_with('/') && !to.starts_with("//") && to.bytes().all(is_plain);
+    if is_local && to.len() <= MAX_RETURN_PATH_BYTES { to } else { "/" }
 }
 
 /// Returns the first page of a new session. An administrator who has asked for no particular page
@@ -90,9 +90,10 @@ mod tests {
 
     #[test]
     fn login_returns_only_to_a_local_path() {
-        for own in ["/", "/?q=4812E034", "/approvals/7"] {
-            assert_eq!(local_path(own), own);
+        for local in ["/", "/?q=4812E034", "/approvals/7"] {
+            assert_eq!(local_path(local), local);
         }
+
         let long = format!("/{}", "a".repeat(MAX_RETURN_PATH_BYTES));
         for other in
             ["", "//example.org", "/\\example.org", "/\t/example.org", "https://example.org", &long]

@@ -35,5 +35,6 @@ pub(super) fn advice(
     let started: u64 = cookie(headers, Cookie::LoginStart)?.parse().ok()?;
     let is_unfinished = UNFINISHED_AGE_MS.contains(&now.as_millis().saturating_sub(started));
     let advice = reauthentication.advice_without_callback().filter(|_| is_unfinished)?;
+
     Some(with_cookies(Failure::abandoned_login(to, advice), [Cookie::LoginStart.forget()]))
 }

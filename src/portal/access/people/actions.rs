@@ -13,50 +13,59 @@ use crate::layout::form::Form;
 use crate::perform::{Call, Outcome};
 use crate::response::Failure;
 
-fn is_ambiguous(found: &[Candidate]) -> bool {
-    found.len() > 1 || found.iter().any(|one| one.is_uncertain)
+fn is_ambiguous(candidates: &[Candidate]) -> bool {
+    candidates.len() > 1 || candidates.iter().any(|candidate| candidate.is_uncertain)
 }
 
 impl Call<'_> {
     pub(crate) async fn grant_role(&self) -> Result<bool, Failure> {
         let matches = self.matches("grantee", true).await?;
-        let (grantee, role) = (self.only_match("grantee", matches)?.identity, self.role()?);
-        let (request_id, groups) = (self.request_id.clone(), self.form.list("groups"));
+        let grantee = self.only_match("grantee", matches)?.identity;
+        let role = self.role()?;
+        let request_id = self.request_id.clone();
+        let groups = self.form.list("groups");
+
         let request = v1::GrantRoleRequest { request_id, grantee, role, groups };
-        let done = self.portal.call(self.person, request).await;
-        Ok(done.map_err(|status| at_field("grantee", status.into()))?.changed)
+        let response = self.portal.call(self.person, request).await;
+        Ok(response.map_err(|status| at_field("grantee", status.into()))?.changed)
     }
 
     pub(crate) async fn revoke_role(&self) -> Result<Outcome, Failure> {
-        let (grantee, role) = (self.chosen("grantee").await?.identity, self.role()?);
+        let grantee = self.chosen("grantee").await?.identity;
+        let role = self.role()?;
+
         let request = v1::RevokeRoleRequest { request_id: self.request_id.clone(), grantee, role };
-        let done = self.portal.call(self.person, request).await;
-        let done = done.map_err(|status| at_field("grantee", status.into()))?;
-        if !done.changed && done.replaced_changes.is_empty() {
-            let what = "is not granted under this name; a role that comes from a group ends when \
-                        the person leaves the group or is denied";
-            return Err(FieldError::new("role", what).into());
+        let response = self.portal.call(self.person, request).await;
+        let response = response.map_err(|status| at_field("grantee", status.into()))?;
+
+        if !response.changed && response.replaced_changes.is_empty() {
+            let problem = "is not granted under this name; a role that comes from a group ends \
+                           when the person leaves the group or is denied";
+            return Err(FieldError::new("role", problem).into());
         }
-        Ok(if done.replaced_changes.is_empty() { true.into() } else { Outcome::Replaced })
+
+        Ok(if response.replaced_changes.is_empty() { true.into() } else { Outcome::Replaced })
     }
 
     pub(crate) async fn link_credentials(&self) -> Result<bool, Failure> {
-        let own = self.chosen("person").await?;
+        let holder = self.chosen("person").await?;
         let credentials = match (self.form.get("relation"), self.form.get("other")) {
-            ("alone", "") => vec![own.identity],
+            ("alone", "") => vec![holder.identity],
             ("alone", _) => {
-                let what = "must be empty if the holder has no other login or certificate";
-                return Err(FieldError::new("other", what).into());
+                let problem = "must be empty if the holder has no other login or certificate";
+                return Err(FieldError::new("other", problem).into());
             }
-            _ => [own.person, self.chosen("other").await?.person].concat(),
+            _ => [holder.person, self.chosen("other").await?.person].concat(),
         };
+
         let request =
             v1::LinkCredentialsRequest { request_id: self.request_id.clone(), credentials };
         Ok(self.portal.call(self.person, request).await?.changed)
     }
 
     pub(crate) async fn deny_certificate(&self) -> Result<bool, Failure> {
-        let (subject, reason) = (self.chosen("subject").await?.identity, self.form.text("reason"));
+        let subject = self.chosen("subject").await?.identity;
+        let reason = self.form.text("reason");
         let request =
             v1::DenyCertificateRequest { request_id: self.request_id.clone(), subject, reason };
         Ok(self.portal.call(self.person, request).await?.changed)
@@ -81,24 +90,29 @@ impl Call<'_> {
             Operation::LinkCredentials => &["person", "other"],
             _ => &[],
         };
+
         for field in fields {
-            let found = match self.matches(field, operation == Operation::GrantRole).await {
+            let candidates = match self.matches(field, operation == Operation::GrantRole).await {
                 // The field keeps its text, and the submission reports what is wrong with it.
                 Err(failure) if failure.invalid_field().is_some() => continue,
-                found => found?,
+                candidates => candidates?,
             };
+
             let mut options = Vec::new();
-            if is_ambiguous(&found) {
+            if is_ambiguous(&candidates) {
                 options.push((String::new(), "Choose one".to_owned()));
             } else if !is_identity(self.form.get(field)) {
                 continue;
-            } else if let (Operation::RevokeRole, Some(only)) = (operation, found.first()) {
-                let roles = self.own_grants(only).await?.into_iter().map(|one| role(one.role));
+            } else if let (Operation::RevokeRole, Some(only)) = (operation, candidates.first()) {
+                let roles = self.own_grants(only).await?.into_iter().map(|grant| role(grant.role));
                 let roles: BTreeMap<_, _> =
-                    roles.map(|one| (one.to_owned(), sentence(one))).collect();
+                    roles.map(|name| (name.to_owned(), sentence(name))).collect();
                 form.restrict("role", roles.into_iter().collect());
             }
-            options.extend(found.into_iter().map(|one| (one.identity, one.label)));
+
+            options.extend(
+                candidates.into_iter().map(|candidate| (candidate.identity, candidate.label)),
+            );
             form.restrict(field, options);
             form.remove("kind");
         }
@@ -112,12 +126,15 @@ impl Call<'_> {
     ) -> Result<Vec<Candidate>, Failure> {
         let kind = self.form.get(if field == "other" { "relation" } else { "kind" });
         let mut value = self.form.text(field);
+
         // A person's certificate and login often have the same name.
         let certificate = value.parse().map(|name| Actor::Operator(name).to_string());
-        if field == "other" && certificate.is_ok_and(|own| own == self.form.get("person")) {
+        if field == "other" && certificate.is_ok_and(|identity| identity == self.form.get("person"))
+        {
             value.insert_str(0, Grantee::LOGIN_PREFIX);
         }
-        self.portal.candidates(self.person, (field, &value), kind, is_for_grant).await
+
+        self.portal.candidates(self.person, field, &value, kind, is_for_grant).await
     }
 
     /// Returns the one match of a field.
@@ -125,28 +142,35 @@ impl Call<'_> {
         self.only_match(field, self.matches(field, false).await?)
     }
 
-    fn only_match(&self, field: &'static str, found: Vec<Candidate>) -> Result<Candidate, Failure> {
-        if is_ambiguous(&found) {
-            let what = "can be shared or chosen freely, so check the ID and choose one";
-            return Err(FieldError::new(field, what).into());
+    fn only_match(
+        &self,
+        field: &'static str,
+        candidates: Vec<Candidate>,
+    ) -> Result<Candidate, Failure> {
+        if is_ambiguous(&candidates) {
+            let problem = "can be shared or chosen freely, so check the ID and choose one";
+            return Err(FieldError::new(field, problem).into());
         }
-        let what = match self.form.get("kind") {
+
+        let problem = match self.form.get("kind") {
             "device" => "no device has this computer name or serial number",
             _ => "is not known. Let the person log in once, even without a role",
         };
-        let chosen = found.into_iter().next();
-        Ok(chosen.ok_or_else(|| FieldError::new(field, what))?)
+        let chosen = candidates.into_iter().next();
+        Ok(chosen.ok_or_else(|| FieldError::new(field, problem))?)
     }
 
     /// Returns the grants of a group, or those that a person has apart from any group.
     async fn own_grants(&self, chosen: &Candidate) -> Result<Vec<v1::Grant>, Failure> {
-        let own: Vec<Grantee> = chosen.person.iter().filter_map(|one| one.parse().ok()).collect();
+        let grantees: Vec<Grantee> =
+            chosen.person.iter().filter_map(|identity| identity.parse().ok()).collect();
         let mut grants = self.portal.grants(self.person).await?;
-        grants.retain(|grant| grant.grantee.parse().is_ok_and(|grantee| own.contains(&grantee)));
+        grants
+            .retain(|grant| grant.grantee.parse().is_ok_and(|grantee| grantees.contains(&grantee)));
         Ok(grants)
     }
 
     fn role(&self) -> Result<i32, FieldError> {
-        self.form.named("role", ("ROLE", v1::Role::from_str_name))
+        self.form.named("role", "ROLE", v1::Role::from_str_name)
     }
 }

@@ -32,14 +32,15 @@ impl Candidate {
 }
 
 impl From<v1::Credential> for Candidate {
-    fn from(one: v1::Credential) -> Self {
+    fn from(credential: v1::Credential) -> Self {
         // People may be able to choose the name of their login, but not its ID. The ID comes first,
         // so that a long name can neither hide nor imitate it.
-        let label = match (person_name(&one.identity), credential_name(&one)) {
-            (id, name) if id == name => credential_label(&one),
+        let label = match (person_name(&credential.identity), credential_name(&credential)) {
+            (id, name) if id == name => credential_label(&credential),
             (id, name) => format!("Login with the ID {id}, named “{name}”"),
         };
-        Self { person: one.person, ..Self::new(one.identity, label) }
+
+        Self { person: credential.person, ..Self::new(credential.identity, label) }
     }
 }
 
@@ -60,7 +61,9 @@ pub(super) fn group_label(grant: &v1::Grant) -> Option<String> {
 /// open and a SID can be typed instead.
 pub(super) fn at_field(field: &'static str, failure: Failure) -> Failure {
     match failure.invalid_field() {
-        Some(error) if error.field == "name" => FieldError::new(field, error.what.clone()).into(),
+        Some(error) if error.field == "name" => {
+            FieldError::new(field, error.what.clone()).into()
+        }
         None if failure.has_reason(ErrorReason::DirectoryUnavailable) => {
             FieldError::new(field, format!("cannot be looked up: {}", failure.message)).into()
         }
@@ -69,16 +72,16 @@ pub(super) fn at_field(field: &'static str, failure: Failure) -> Failure {
 }
 
 /// Returns the name of a credential, or the provider's ID of a login whose name is unknown.
-pub(super) fn credential_name(one: &v1::Credential) -> &str {
-    if one.name.is_empty() { person_name(&one.identity) } else { &one.name }
+pub(super) fn credential_name(credential: &v1::Credential) -> &str {
+    if credential.name.is_empty() { person_name(&credential.identity) } else { &credential.name }
 }
 
 /// Returns the kind and the name of a credential.
-pub(super) fn credential_label(one: &v1::Credential) -> String {
-    match one.identity.parse() {
+pub(super) fn credential_label(credential: &v1::Credential) -> String {
+    match credential.identity.parse() {
         Ok(Actor::Operator(name)) => format!("Certificate {name}"),
         Ok(Actor::Service(name)) => format!("Service account {name}"),
-        _ => format!("Login {}", credential_name(one)),
+        _ => format!("Login {}", credential_name(credential)),
     }
 }
 
@@ -106,7 +109,7 @@ impl Portal {
             DenialSubject::Identity(Actor::Agent(id)) => {
                 let request = v1::GetDeviceRequest { device_id: id.to_string(), stale: true };
                 match self.call(person, request).await {
-                    Ok(found) => device_label(&found.device.unwrap_or_default()),
+                    Ok(response) => device_label(&response.device.unwrap_or_default()),
                     // The device may never have reported, or be outside the user's groups.
                     Err(status)
                         if [Code::NotFound, Code::PermissionDenied].contains(&status.code()) =>
@@ -127,7 +130,8 @@ impl Portal {
     pub(super) async fn candidates(
         &self,
         person: &PortalUser,
-        (field, value): (&'static str, &str),
+        field: &'static str,
+        value: &str,
         kind: &str,
         is_for_grant: bool,
     ) -> Result<Vec<Candidate>, Failure> {
@@ -139,19 +143,25 @@ impl Portal {
             }
             _ if is_identity(value) => value.to_owned(),
             "certificate" => Actor::Operator(value.parse().map_err(invalid)?).to_string(),
-            "fingerprint" => Some(format!("sha256:{}", value.replace(' ', "")))
-                .filter(|subject| is_identity(subject))
-                .ok_or_else(|| FieldError::new(field, "must be 64 hexadecimal digits"))?,
+            "fingerprint" => {
+                let subject = format!("sha256:{}", value.replace(' ', ""));
+                if !is_identity(&subject) {
+                    return Err(FieldError::new(field, "must be 64 hexadecimal digits").into());
+                }
+                subject
+            }
             "device" => return self.devices_named(person, &SearchTerm::new(field, value)?).await,
             _ => value.to_owned(),
         };
+
         if let Some(group) = provider_group(&value) {
             let grants = self.grants(person).await?;
             let granted = grants.iter().find(|grant| grant.grantee == value).and_then(group_label);
             return Ok(vec![Candidate::new(value, format!("Group {}", granted.unwrap_or(group)))]);
         }
+
         let subject = value.parse::<DenialSubject>().ok();
-        let mut found = Vec::new();
+        let mut candidates = Vec::new();
         // A login must not become a match for a fingerprint by choosing it as its name.
         if matches!(subject, None | Some(DenialSubject::Identity(_))) {
             let request = match is_for_grant {
@@ -160,15 +170,20 @@ impl Portal {
             };
             let named = self.call(person, request).await;
             let named = named.map_err(|status| at_field(field, status.into()))?;
-            let candidate =
-                |one| Candidate { is_uncertain: !named.selected, ..Candidate::from(one) };
-            found.extend(named.credentials.into_iter().map(candidate));
+
+            let candidate = |credential| Candidate {
+                is_uncertain: !named.selected,
+                ..Candidate::from(credential)
+            };
+            candidates.extend(named.credentials.into_iter().map(candidate));
         }
-        if let Some(subject) = subject.filter(|_| found.is_empty()) {
+
+        if let Some(subject) = subject.filter(|_| candidates.is_empty()) {
             let label = self.subject_label(person, &self.frame(person)?, subject).await?;
-            found.push(Candidate::new(value, label));
+            candidates.push(Candidate::new(value, label));
         }
-        Ok(found)
+
+        Ok(candidates)
     }
 
     /// Returns the device that a name selects, or else the matches from which the user chooses.
@@ -178,15 +193,18 @@ impl Portal {
         name: &SearchTerm,
     ) -> Result<Vec<Candidate>, Failure> {
         let resolved = self.resolve_device(person, name).await?;
-        let (is_uncertain, mut found) = (resolved.device_id.is_empty(), Vec::new());
+        let is_uncertain = resolved.device_id.is_empty();
+
+        let mut candidates = Vec::new();
         for device in &resolved.matches {
             if is_uncertain || device.device_id == resolved.device_id {
                 let identity = Actor::Agent(device.device_id.parse()?).to_string();
                 let candidate = Candidate::new(identity, device_label(device));
-                found.push(Candidate { is_uncertain, ..candidate });
+                candidates.push(Candidate { is_uncertain, ..candidate });
             }
         }
-        Ok(found)
+
+        Ok(candidates)
     }
 }
 

@@ -45,18 +45,19 @@ fn worded(message: &str) -> String {
 
 impl Feedback {
     pub(super) fn is_invalid(&self, field: &str) -> bool {
-        self.invalid.iter().any(|own| own == field)
+        self.invalid.iter().any(|name| name == field)
     }
 
     pub(super) fn refused(failure: &Failure) -> Self {
         let (invalid, message) = match failure.invalid_field() {
             Some(error) => {
-                let own = (error.field == CALLBACK.name).then_some(CALLBACK);
-                let label = label(&error.field).or(own.map(|own| own.label)).unwrap_or("The form");
+                let callback = (error.field == CALLBACK.name).then_some(CALLBACK.label);
+                let label = label(&error.field).or(callback).unwrap_or("The form");
                 (vec![error.field.to_string()], format!("{label}: {}", error.what))
             }
             None => (Vec::new(), failure.text().to_owned()),
         };
+
         Self { notice: Some((Tone::Bad, worded(&message))), invalid, ..Self::default() }
     }
 
@@ -91,6 +92,7 @@ impl Feedback {
         let mut steps: Vec<_> = test.steps.into_iter().map(passed).collect();
         let start = format!("The test from server {}", test.node_id);
         let waiting = Some((test.login_url, test.login_secret)).filter(|(url, _)| !url.is_empty());
+
         let notice = match steps.last_mut() {
             Some((step, result)) if !test.problem.is_empty() => {
                 *result = Cell::badge("Failed", Tone::Bad);
@@ -104,14 +106,17 @@ impl Feedback {
             }
             _ => (Tone::Good, format!("{start} succeeded. A test saves nothing.")),
         };
+
         let warnings = test.warnings.iter().map(|warning| worded(warning)).collect();
         let login = test.login.map(Self::of_login).unwrap_or_default();
         Self { notice: Some(notice), steps, waiting, warnings, ..login }
     }
 
     fn of_login(login: v1::TestedLogin) -> Self {
-        let list =
-            |all: Vec<String>| if all.is_empty() { Cell::text("None") } else { Cell::lines(all) };
+        let list = |lines: Vec<String>| {
+            if lines.is_empty() { Cell::text("None") } else { Cell::lines(lines) }
+        };
+
         let mut person = Vec::new();
         if !login.identity.is_empty() {
             let id = format!("ID {}", person_name(&login.identity));
@@ -125,6 +130,7 @@ impl Feedback {
         if !login.claims.is_empty() {
             person.push(("Claims", list(login.claims)));
         }
+
         Self {
             person,
             without_role: Some(login.identity)

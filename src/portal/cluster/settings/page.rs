@@ -62,7 +62,8 @@ impl SubjectPage<'_> {
     }
 
     fn input(&self, field: &Field) -> SettingInput {
-        let (key, values) = (field.name, &self.state.values);
+        let key = field.name;
+        let values = &self.state.values;
         let with = |control| Field::new(control, key, field.label).hint(field.hint);
         let field = match kind(key) {
             Some(SettingKind::Secret) if !is_file(key) => with(Control::Secret),
@@ -70,6 +71,7 @@ impl SubjectPage<'_> {
             Some(SettingKind::Days(..)) => with(Control::Number),
             _ => *field,
         };
+
         let (value, stored) = match self.form.all(key).into_iter().next() {
             _ if is_write_only(key) => (String::new(), values.text(key)),
             Some(_) if field.names_groups() => (self.form.list(key).join(","), String::new()),
@@ -78,6 +80,7 @@ impl SubjectPage<'_> {
             }
             typed => (typed.unwrap_or_else(|| values.text(key)), String::new()),
         };
+
         let mut input = Input::new(field, value);
         if field.names_groups() {
             // A selected group is always offered, so that saving the form cannot drop it.
@@ -86,6 +89,7 @@ impl SubjectPage<'_> {
             input.options = names.into_iter().map(|name| (name.clone(), name)).collect();
         }
         input.invalid = self.feedback.is_invalid(key);
+
         let was_entered = !self.form.get(key).is_empty() || self.form.has(WITHHELD, key);
         SettingInput {
             field,
@@ -109,16 +113,17 @@ impl SubjectPage<'_> {
 
     /// Returns whether one of the fields is invalid or differs from its default.
     fn is_used(&self, fields: &[Field]) -> bool {
-        fields.iter().filter_map(|field| SettingDefinition::of(field.name)).any(|one| {
-            let values = [self.state.values.get(one.name), self.form.get(one.name)];
-            self.feedback.is_invalid(one.name)
-                || values.iter().any(|value| !["", one.default].contains(value))
+        fields.iter().filter_map(|field| SettingDefinition::of(field.name)).any(|definition| {
+            let values = [self.state.values.get(definition.name), self.form.get(definition.name)];
+            self.feedback.is_invalid(definition.name)
+                || values.iter().any(|value| !["", definition.default].contains(value))
         })
     }
 
     /// Returns whether a section is unfolded. Of several alternatives, only those in use are.
     fn is_open(&self, section: &Section) -> bool {
-        let alternatives = self.subject.sections.iter().filter(|one| one.switch.is_some()).count();
+        let alternatives =
+            self.subject.sections.iter().filter(|other| other.switch.is_some()).count();
         section.switch.is_none()
             || alternatives == 1
             || self.is_used(section.common)
@@ -131,6 +136,7 @@ impl SubjectPage<'_> {
             let switch = section.switch.as_ref()?;
             Some((SettingDefinition::of(switch.key)?.group.as_str(), switch.test?))
         };
+
         let mut tests: Vec<_> = self.subject.sections.iter().filter_map(test).collect();
         tests.dedup();
         tests

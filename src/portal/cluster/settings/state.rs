@@ -38,9 +38,11 @@ impl SettingsState {
         let pending = portal.pending_changes(person).await?;
         let backups = portal.call(person, v1::ListBackupsRequest {}).await?;
         let status = portal.call(person, v1::GetStatusRequest { all_members: true }).await?;
+
         let offers_groups = frame.may(Operation::SetSettings)
-            && subject.is_some_and(|own| own.fields().any(Field::names_groups));
+            && subject.is_some_and(|subject| subject.fields().any(Field::names_groups));
         let groups = if offers_groups { portal.group_names(person).await? } else { Vec::new() };
+
         Ok(Self { frame, values, status, pending, backups, groups })
     }
 
@@ -60,9 +62,13 @@ impl SettingsState {
 
     /// Describes the settings that a server cannot apply, whatever their subject.
     pub(super) fn unapplied(&self) -> Vec<String> {
-        let failing = self.status.members.iter().filter(|one| !one.settings_error.is_empty());
-        let line = |one: &v1::MemberStatus| {
-            format!("Server {} cannot apply {}.", server(one), with_labels(&one.settings_error))
+        let failing = self.status.members.iter().filter(|member| !member.settings_error.is_empty());
+        let line = |member: &v1::MemberStatus| {
+            format!(
+                "Server {} cannot apply {}.",
+                server(member),
+                with_labels(&member.settings_error)
+            )
         };
         failing.map(line).collect()
     }
@@ -71,9 +77,9 @@ impl SettingsState {
         let mut faults = Vec::new();
         for member in &self.status.members {
             for fault in &member.faults {
-                if switch.faults.iter().any(|own| own.as_str() == fault.kind) {
-                    let what = Cell::prose(sentence(&with_labels(&fault.detail)));
-                    faults.push((format!("Fault on server {}", server(member)), what));
+                if switch.faults.iter().any(|kind| kind.as_str() == fault.kind) {
+                    let detail = Cell::prose(sentence(&with_labels(&fault.detail)));
+                    faults.push((format!("Fault on server {}", server(member)), detail));
                 }
             }
         }
@@ -101,6 +107,7 @@ impl SettingsState {
             () if self.backups.backups.is_empty() => ("No backup yet", Tone::Warning),
             () => ("Up to date", Tone::Good),
         };
+
         Cell::badge(text, tone)
     }
 
@@ -116,16 +123,21 @@ impl SettingsState {
         for section in subject.sections {
             let Some(switch) = &section.switch else { continue };
             facts.push((section.title.to_owned(), self.badge(switch)));
-            facts.extend((is_overview && self.is_on(switch)).then(|| self.fact(switch.key)));
+            if is_overview && self.is_on(switch) {
+                facts.push(self.fact(switch.key));
+            }
             facts.extend(self.faults(switch));
         }
+
         if is_overview && facts.is_empty() {
             let common = subject.sections.iter().flat_map(|section| section.common);
             let texts = common.filter(|field| !is_write_only(field.name));
             facts.extend(texts.map(|field| self.fact(field.name)));
         }
+
         if self.has_backups(subject) {
-            let newest = self.backups.backups.first().map(|one| self.frame.ago(one.taken_at_ms));
+            let newest =
+                self.backups.backups.first().map(|backup| self.frame.ago(backup.taken_at_ms));
             facts.extend(newest.map(|time| ("Last backup".to_owned(), time)));
             if let Some(failed) = self.failed_backup() {
                 facts.push(("Last failure".to_owned(), self.frame.ago(failed.failure_ms)));
@@ -135,19 +147,21 @@ impl SettingsState {
                 ));
             }
         }
+
         facts
     }
 
     /// Returns all values of a subject, for a user who gets no form.
     pub(super) fn all_values(&self, subject: &Subject) -> Vec<(String, Cell)> {
         let sections = subject.sections.iter();
-        let on = sections.filter(|one| one.switch.as_ref().is_none_or(|own| self.is_on(own)));
+        let on = sections
+            .filter(|section| section.switch.as_ref().is_none_or(|switch| self.is_on(switch)));
         on.flat_map(|section| section.fields()).map(|field| self.fact(field.name)).collect()
     }
 
     pub(super) fn pending(&self, subject: &Subject) -> Vec<&v1::PendingChange> {
-        let all = self.pending.iter();
-        all.filter(|one| proposed(one).any(|(key, _)| subject.has(key))).collect()
+        let changes = self.pending.iter();
+        changes.filter(|change| proposed(change).any(|(key, _)| subject.has(key))).collect()
     }
 
     /// Returns the table of the values that a pending change replaces.
@@ -163,15 +177,14 @@ impl SettingsState {
         others: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Table {
         let rows = others.map(|(key, other)| {
-            let (label, entry) = (
-                label(key).unwrap_or(key),
-                SettingDefinition::of(key).and_then(|one| one.entry(key)),
-            );
+            let label = label(key).unwrap_or(key);
+            let entry = SettingDefinition::of(key).and_then(|definition| definition.entry(key));
             let name = entry.map_or_else(|| label.to_owned(), |entry| format!("{label}: {entry}"));
             Row::new(
                 [name, readable(key, self.values.get(key)), readable(key, other)].map(Cell::prose),
             )
         });
+
         let mut table = Table::new(title, ["Setting", "In force", column], rows);
         table.class = "stacked";
         table
@@ -183,18 +196,19 @@ impl SettingsState {
     }
 
     pub(super) fn backup_table(&self) -> Table {
-        let rows = self.backups.backups.iter().map(|one| {
-            let size = match one.size_bytes {
+        let rows = self.backups.backups.iter().map(|backup| {
+            let size = match backup.size_bytes {
                 bytes @ ..10_000_000 => format!("{}\u{a0}kB", grouped(bytes.div_ceil(1000))),
                 bytes => format!("{}\u{a0}MB", grouped(bytes / 1_000_000)),
             };
             Row::new([
-                Cell::at(one.taken_at_ms),
+                Cell::at(backup.taken_at_ms),
                 Cell::text(size),
-                Cell::number(one.node_id),
-                Cell::prose(&one.name),
+                Cell::number(backup.node_id),
+                Cell::prose(&backup.name),
             ])
         });
+
         let mut table = Table::new("List of backups", ["Taken", "Size", "Server", "File"], rows);
         table.class = "stacked backups";
         table.or_else("No backup is stored at this location yet.")

@@ -47,7 +47,8 @@ impl Subject {
 
     /// Returns whether the form has this setting or table entry.
     pub(super) fn has(&self, key: &str) -> bool {
-        SettingDefinition::of(key).is_some_and(|one| self.fields().any(|own| own.name == one.name))
+        SettingDefinition::of(key)
+            .is_some_and(|definition| self.fields().any(|field| field.name == definition.name))
     }
 }
 
@@ -156,7 +157,8 @@ const BACKUPS: Section = Section {
 };
 
 /// The hint of each CA that replaces those of the system.
-const OPTIONAL_CA: &str = "Leave this empty to trust the CAs of the servers' operating system. Otherwise no other CA is trusted.";
+const OPTIONAL_CA: &str = "Leave this empty to trust the CAs of the servers' operating system. \
+     Otherwise no other CA is trusted.";
 
 const MAIL: Section = Section {
     title: "Outgoing mail",

@@ -29,7 +29,7 @@ pub(super) fn is_write_only(key: &str) -> bool {
 /// Returns whether the value comes from a file. A secret does if its field has several lines.
 pub(super) fn is_file(key: &str) -> bool {
     kind(key) == Some(SettingKind::File)
-        || field(key).is_some_and(|own| own.control == Control::Lines)
+        || field(key).is_some_and(|field| field.control == Control::Lines)
 }
 
 /// Replaces a submitted secret or file with a marker. A form that is sent again then asks for the
@@ -61,13 +61,14 @@ pub(crate) fn with_labels(message: &str) -> String {
                 .replace(&format!("{key} = {value:?}"), &format!("“{option}” under {key}"));
         }
     }
-    let word = |word: &str| {
+
+    let labelled = |word: &str| {
         let key = word.trim_matches(|c: char| !c.is_alphanumeric());
         label(key).map_or_else(|| word.to_owned(), |label| word.replace(key, &format!("“{label}”")))
     };
     message
         .split(' ')
-        .map(word)
+        .map(labelled)
         .collect::<Vec<_>>()
         .join(" ")
         .replace("`off`", "empty")
@@ -76,7 +77,8 @@ pub(crate) fn with_labels(message: &str) -> String {
 
 /// Returns a value of the API as people read it.
 pub(super) fn readable(key: &str, value: &str) -> String {
-    let option = field(key).and_then(|field| field.options.iter().find(|(own, _)| *own == value));
+    let option =
+        field(key).and_then(|field| field.options.iter().find(|(choice, _)| *choice == value));
     match (kind(key), value) {
         (Some(SettingKind::Days(..)), "" | OFF) => "Never",
         (_, "") => "Not set",
@@ -91,7 +93,11 @@ pub(super) struct Values(pub(super) v1::ListSettingsResponse);
 impl Values {
     /// Returns the value of a setting or a table entry, as the API shows it.
     pub(super) fn get(&self, key: &str) -> &str {
-        self.0.settings.iter().find(|one| one.key == key).map_or("", |one| &one.value)
+        self.0
+            .settings
+            .iter()
+            .find(|setting| setting.key == key)
+            .map_or("", |setting| &setting.value)
     }
 
     /// Returns the items of a list.
@@ -101,16 +107,18 @@ impl Values {
     }
 
     fn table(&self, definition: &SettingDefinition) -> BTreeMap<&str, &str> {
-        let all = self.0.settings.iter();
-        all.filter_map(|one| Some((definition.entry(&one.key)?, one.value.as_str()))).collect()
+        let settings = self.0.settings.iter();
+        settings
+            .filter_map(|setting| Some((definition.entry(&setting.key)?, setting.value.as_str())))
+            .collect()
     }
 
     /// Returns the value of a setting as its field shows it.
     pub(super) fn text(&self, key: &str) -> String {
-        match SettingDefinition::of(key).map(|one| (one, one.kind)) {
+        match SettingDefinition::of(key).map(|definition| (definition, definition.kind)) {
             Some((table, SettingKind::Table)) => {
                 let lines =
-                    self.table(table).into_iter().map(|(name, to)| format!("{name} = {to}"));
+                    self.table(table).into_iter().map(|(name, value)| format!("{name} = {value}"));
                 lines.collect::<Vec<_>>().join("\n")
             }
             Some((_, SettingKind::Days(..))) if self.get(key) == OFF => String::new(),
@@ -137,6 +145,7 @@ impl Values {
                 removed.extend(keys.chain(claims).map(str::to_owned));
             }
         }
+
         let mut changes = Vec::new();
         for definition in subject.fields().filter_map(|field| SettingDefinition::of(field.name)) {
             if !removed.iter().any(|key| key == definition.name) {
@@ -144,6 +153,7 @@ impl Values {
             }
         }
         changes.extend(removed.iter().map(|key| change(key, "")));
+
         Ok(changes)
     }
 
@@ -152,11 +162,13 @@ impl Values {
         definition: &SettingDefinition,
         form: &Params,
     ) -> Result<Vec<v1::SettingChange>, FieldError> {
-        let (key, text) = (definition.name, form.get(definition.name));
+        let key = definition.name;
+        let text = form.get(definition.name);
         if text.is_empty() && form.has(WITHHELD, key) {
-            let what = "must be entered again, because no page repeats a secret or a file";
-            return Err(FieldError::new(key, what));
+            let problem = "must be entered again, because no page repeats a secret or a file";
+            return Err(FieldError::new(key, problem));
         }
+
         let Some(exact) = form.all(key).into_iter().next() else { return Ok(Vec::new()) };
         let value = match definition.kind {
             SettingKind::Secret | SettingKind::File if text.is_empty() => return Ok(Vec::new()),
@@ -178,16 +190,19 @@ impl Values {
             }
             _ if text.replace('\r', "") == self.text(key).trim() => return Ok(Vec::new()),
             SettingKind::Table => {
-                let (old, new) = (self.table(definition), parse_table(key, text)?);
+                let old = self.table(definition);
+                let new = parse_table(key, text)?;
                 let gone =
                     old.keys().filter(|name| !new.contains_key(*name)).map(|name| (name, &""));
                 let set = new.iter().filter(|(name, value)| old.get(*name) != Some(value));
-                let all = gone.chain(set).map(|(name, to)| change(&format!("{key}.{name}"), to));
-                return Ok(all.collect());
+                let changes =
+                    gone.chain(set).map(|(name, value)| change(&format!("{key}.{name}"), value));
+                return Ok(changes.collect());
             }
             SettingKind::Days(..) if text.is_empty() => OFF.to_owned(),
             _ => text.to_owned(),
         };
+
         Ok(vec![v1::SettingChange { key: key.to_owned(), value }])
     }
 }
@@ -197,6 +212,7 @@ fn file_content(key: &'static str, text: &str) -> Result<Vec<u8>, FieldError> {
     let Some(url) = text.strip_prefix("data:") else {
         return Ok((text.replace('\r', "") + "\n").into_bytes());
     };
+
     let content = url.split_once(',').and_then(|(_, content)| STANDARD.decode(content).ok());
     let content = content.filter(|content| !content.is_empty());
     content.ok_or(FieldError::new(key, "is an empty file: choose another"))
@@ -220,12 +236,14 @@ fn parse_table<'a>(
     for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
         let entry = line.split_once('=').map(|(name, value)| (name.trim(), value.trim()));
         let entry = entry.filter(|(name, value)| !name.is_empty() && !value.is_empty());
-        let invalid = |what| FieldError::new(key, format!("line {number} {what}"));
+        let invalid = |problem| FieldError::new(key, format!("line {number} {problem}"));
+
         let (name, value) = entry.ok_or_else(|| invalid("must have the form DOMAIN = VALUE"))?;
         if table.insert(name, value).is_some() {
             return Err(invalid("repeats a domain: remove one of the lines"));
         }
     }
+
     Ok(table)
 }
 
@@ -237,18 +255,25 @@ mod tests {
 
     #[test]
     fn every_setting_and_every_choice_can_be_submitted() {
-        for one in SETTINGS {
-            let subject = SUBJECTS.iter().find(|subject| subject.has(one.name)).expect(one.name);
-            let form = Params::from([(one.name, "a = b")]);
+        for definition in SETTINGS {
+            let subject = SUBJECTS
+                .iter()
+                .find(|subject| subject.has(definition.name))
+                .expect(definition.name);
+            let form = Params::from([(definition.name, "a = b")]);
             let changes = Values(Default::default()).changes(subject, &form).unwrap();
+
             let changed: Vec<_> =
-                changes.iter().map(|own| SettingDefinition::of(&own.key)).collect();
-            assert_eq!(changed, [Some(one)]);
-            if let SettingKind::Choice(words) = one.kind {
-                assert!(field(one.name).unwrap().options.iter().map(|(word, _)| word).eq(words));
+                changes.iter().map(|change| SettingDefinition::of(&change.key)).collect();
+            assert_eq!(changed, [Some(definition)]);
+            if let SettingKind::Choice(words) = definition.kind {
+                assert!(
+                    field(definition.name).unwrap().options.iter().map(|(word, _)| word).eq(words)
+                );
             }
         }
-        assert!(SUBJECTS.iter().flat_map(Subject::fields).all(|one| kind(one.name).is_some()));
+
+        assert!(SUBJECTS.iter().flat_map(Subject::fields).all(|field| kind(field.name).is_some()));
     }
 
     #[test]

@@ -32,32 +32,37 @@ impl Portal {
         &self,
         person: &PortalUser,
         page: &mut Page,
-        (current, draft): (&str, &str),
+        current: &str,
+        draft: &str,
     ) -> Result<(), Failure> {
         let result = dry_run(draft.to_owned(), |request| self.counts(person, request)).await?;
         for warning in &result.warnings {
             page.notice(Tone::Warning, format!("{}.", sentence(warning)));
         }
+
         let policy = CompliancePolicy::parse(draft)?;
         page.heading("Rules", None);
         if let Some(notice) = rules::enforcement_notice(&policy) {
             page.notice(Tone::Neutral, notice);
         }
         page.table(rules::differences(current, draft)?);
+
         let list = Params::default().with("draft", policy);
         let fits = list.url("/devices").len() <= MAX_LINK_BYTES;
         let rows = STATUSES.into_iter().filter_map(|(status, counted)| {
-            let (now, then) = (result.now.of(counted), result.then.of(counted));
-            let change = match i128::from(then) - i128::from(now) {
+            let before = result.now.of(counted);
+            let after = result.then.of(counted);
+            let change = match i128::from(after) - i128::from(before) {
                 0 => Cell::default(),
                 more @ 1.. if fits => {
                     Cell::text(format!("{more:+}")).to(list.with("status", status).url("/devices"))
                 }
                 change => Cell::text(format!("{change:+}")),
             };
-            let cells = [Cell::status(status), Cell::number(now), Cell::number(then), change];
-            (now > 0 || then > 0).then(|| Row::new(cells))
+            let cells = [Cell::status(status), Cell::number(before), Cell::number(after), change];
+            (before > 0 || after > 0).then(|| Row::new(cells))
         });
+
         page.heading(
             "Devices",
             fits.then(|| Link::new("Show the affected devices", list.url("/devices"))),

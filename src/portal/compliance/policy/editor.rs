@@ -51,12 +51,14 @@ impl<'a> Editor<'a> {
         mut values: Params,
     ) -> Result<Self, Failure> {
         portal.require(person, Operation::SetCompliancePolicy)?;
+
         let versions = portal.policy_versions(person).await?;
         let current = newest(&versions);
         if let number @ 1.. = values.number::<u64>("version")? {
             let earlier = numbered(&versions, number)?.policy;
             values = values.with(FILE.name, earlier).with(REPLACES.name, current.version);
         }
+
         Ok(Self { portal, person, current, values })
     }
 
@@ -68,7 +70,10 @@ impl<'a> Editor<'a> {
 
     /// Returns the group whose section is edited; `None` for the rules of all devices.
     fn group(&self) -> Result<Option<GroupName>, FieldError> {
-        Some(self.values.get("group")).filter(|name| !name.is_empty()).map(str::parse).transpose()
+        match self.values.get("group") {
+            "" => Ok(None),
+            name => name.parse().map(Some),
+        }
     }
 
     /// Returns the policy file that the draft would put in force.
@@ -90,13 +95,15 @@ impl<'a> Editor<'a> {
                 form = form.with(&rules::FIELDS.map(field), &self.values);
             }
         }
+
         form.cancel = Some(Link::new("Cancel", "/policies"));
         form
     }
 
     /// Shows a new form with the values that are in force.
     async fn start(mut self) -> HandlerResult {
-        let (policy, group) = (CompliancePolicy::parse(&self.current.policy)?, self.group()?);
+        let policy = CompliancePolicy::parse(&self.current.policy)?;
+        let group = self.group()?;
         let is_new_group = self.values.get("form") == "group";
         let (title, values) = if self.values.get("form") == "file" {
             ("Policy file".to_owned(), Params::default().with(FILE.name, &self.current.policy))
@@ -108,7 +115,9 @@ impl<'a> Editor<'a> {
             (title, values.with("group", self.values.get("group")))
         };
         self.values = values.with(REPLACES.name, self.current.version);
-        let intro = "Nothing changes until you have seen the dry run and applied it. The rules of a group can only add to those for all devices.";
+
+        let intro = "Nothing changes until you have seen the dry run and applied it. The rules of \
+             a group can only add to those for all devices.";
         let mut page = Page::new(self.portal.frame(self.person)?, title, intro);
         let mut form = self.form(&page, "Show the dry run", |field| field);
         if is_new_group {
@@ -121,25 +130,37 @@ impl<'a> Editor<'a> {
             form.inputs.insert(0, Input::new(NEW_GROUP, ""));
             form = form.offer(NEW_GROUP.name, names.into_iter().map(|name| (name.clone(), name)));
         }
+
         page.form(form);
         Ok(page.into_response())
     }
 
     /// Adds the dry run, with the button that applies the draft. Returns the page's status.
     async fn add_comparison(&mut self, page: &mut Page) -> Result<StatusCode, Failure> {
-        let (draft, current, mut status) = (self.draft()?, &self.current, StatusCode::OK);
+        let draft = self.draft()?;
+        let current = &self.current;
+        let mut status = StatusCode::OK;
+
         if draft == current.policy {
             page.notice(Tone::Neutral, "These rules are already in force.");
             self.values = self.values.with(REPLACES.name, current.version);
             return Ok(status);
         }
+
         if self.values.number::<u64>(REPLACES.name)? != current.version {
             status = StatusCode::CONFLICT;
             self.portal.add_names(&mut page.frame, [(&current.set_by, current.set_at_ms)])?;
-            let (version, by) = (current.version, page.frame.name(&current.set_by));
-            page.notice(Tone::Bad, format!("{by} set version {version} while you were editing. The dry run compares your rules with that version, so check that you undo nothing by mistake."));
+            let version = current.version;
+            let author = page.frame.name(&current.set_by);
+            let message = format!(
+                "{author} set version {version} while you were editing. The dry run compares your \
+                 rules with that version, so check that you undo nothing by mistake."
+            );
+            page.notice(Tone::Bad, message);
         }
-        self.portal.add_dry_run(self.person, page, (&current.policy, &draft)).await?;
+
+        self.portal.add_dry_run(self.person, page, &current.policy, &draft).await?;
+
         // Only a comparison that was shown settles the conflict with another administrator.
         self.values = self.values.with(REPLACES.name, current.version);
         let mut apply = self.form(page, "Apply the policy", |field| Field::hidden(field.name));
@@ -156,6 +177,7 @@ impl<'a> Editor<'a> {
             Some(failure) => Err(failure),
             None => self.add_comparison(&mut page).await,
         };
+
         let mut form = self.form(&page, "Show the dry run", |field| field);
         let status = match result {
             Ok(status) => status,
@@ -165,6 +187,7 @@ impl<'a> Editor<'a> {
             }
             Err(failure) => return Err(failure),
         };
+
         let subject = match self.file() {
             Some(_) => "Policy file".to_owned(),
             None => rules::section_title(self.group()?.as_ref()),
@@ -181,8 +204,8 @@ impl<'a> Editor<'a> {
             replaces: self.values.number(REPLACES.name)?,
             policy: self.draft()?,
         };
-        let set = self.portal.call(self.person, request).await?;
-        Ok(redirect("/policies", if set.changed { "policy" } else { "unchanged" }))
+        let response = self.portal.call(self.person, request).await?;
+        Ok(redirect("/policies", if response.changed { "policy" } else { "unchanged" }))
     }
 }
 
@@ -213,6 +236,7 @@ pub(crate) async fn submit(
         let dry_run = editor.values.without(&["token", "request_id"]).url(EDITOR_PATH);
         return Ok(Redirect::to(&dry_run).into_response());
     }
+
     match editor.apply().await {
         Err(failure) if failure.has_reason(ErrorReason::ChangePending) => {
             Ok(redirect("/inbox", "pending"))

@@ -41,21 +41,24 @@ pub(super) const FIELDS: [Field; 15] = [
     Field::select("tpm", "TPM for the system drive", TPM),
     Field::select("password", "Password on data drives", REQUIREMENT),
     Field::select("auto_unlock", "Automatic unlocking of data drives", REQUIREMENT),
-    Field::new(Control::Text, ACCEPTED, "Accepted unexamined unlock methods")
-        .hint("Names from the findings of Linux devices, such as token:grub-tpm2, with spaces between them."),
+    Field::new(Control::Text, ACCEPTED, "Accepted unexamined unlock methods").hint(
+        "Names from the findings of Linux devices, such as token:grub-tpm2, with spaces \
+             between them.",
+    ),
     Field::new(Control::Number, "grace_days", "Grace period in days")
         .hint("0 to 365, counted from a device's first contact."),
     Field::new(Control::Number, "report_minutes", "Minutes between reports").hint("5 to 1,440."),
-    Field::new(
-        Control::Number,
-        "disclosed_key_hours",
-        "Hours until a disclosed key is replaced",
-    )
-    .hint("0 to 720. A new passphrase or PIN ends the wait. The default is 72 where the user can set one, and otherwise 0."),
+    Field::new(Control::Number, "disclosed_key_hours", "Hours until a disclosed key is replaced")
+        .hint(
+            "0 to 720. A new passphrase or PIN ends the wait. The default is 72 where the user can \
+         set one, and otherwise 0.",
+        ),
     Field::select("enforce_on_windows", "Enforce the policy on Windows", YES_OR_NO)
         .hint("The default is No: the agent escrows and reports, but encrypts nothing."),
-    Field::select("remove_foreign_keys", "Remove foreign recovery passwords", YES_OR_NO)
-        .hint("The default is No. With Yes and enforcement on Windows, the keys in MBAM, Active Directory and Entra ID stop working."),
+    Field::select("remove_foreign_keys", "Remove foreign recovery passwords", YES_OR_NO).hint(
+        "The default is No. With Yes and enforcement on Windows, the keys in MBAM, Active \
+             Directory and Entra ID stop working.",
+    ),
     Field::select("used_space_only", "BitLocker encrypts only the used space", YES_OR_NO)
         .hint("The default is No."),
     Field::select("escrow_key_packages", "Escrow BitLocker key packages", YES_OR_NO)
@@ -90,7 +93,7 @@ pub(super) fn form_values(rules: &Rules) -> Result<Params, FieldError> {
 
 fn value_label(field: &Field, values: &Params) -> Cell {
     let value = values.get(field.name);
-    let option = field.options.iter().chain([&NOT_SET]).find(|(own, _)| *own == value);
+    let option = field.options.iter().chain([&NOT_SET]).find(|(choice, _)| *choice == value);
     Cell::text(option.map_or(value, |(_, label)| label))
 }
 
@@ -125,10 +128,13 @@ pub(super) fn enforcement_notice(policy: &CompliancePolicy) -> Option<String> {
 
 /// Returns the table of the rules that differ between two policy files.
 pub(super) fn differences(old: &str, new: &str) -> Result<Table, FieldError> {
-    let (old, new) = (CompliancePolicy::parse(old)?, CompliancePolicy::parse(new)?);
+    let old = CompliancePolicy::parse(old)?;
+    let new = CompliancePolicy::parse(new)?;
+
     let mut rows = Vec::new();
     for group in sections(&old).chain(sections(&new)).collect::<BTreeSet<_>>() {
-        let (old, new) = (form_values(&old.section(group))?, form_values(&new.section(group))?);
+        let old = form_values(&old.section(group))?;
+        let new = form_values(&new.section(group))?;
         for field in FIELDS.iter().filter(|field| old.get(field.name) != new.get(field.name)) {
             let [old, new] = [&old, &new].map(|values| value_label(field, values));
             rows.push(Row::new([
@@ -139,6 +145,7 @@ pub(super) fn differences(old: &str, new: &str) -> Result<Table, FieldError> {
             ]));
         }
     }
+
     let table = Table::new("Changed rules", ["Applies to", "Rule", "Before", "After"], rows);
     Ok(table.or_else("No rule changes."))
 }
@@ -155,7 +162,7 @@ fn submitted_value(field: &Field, form: &Params) -> Result<Option<Value>, FieldE
             let number = u16::try_from(form.number::<u64>(field.name)?).unwrap_or(u16::MAX);
             Some(i64::from(number).into())
         }
-        word if field.options.iter().all(|(own, _)| *own != word) => {
+        word if field.options.iter().all(|(choice, _)| *choice != word) => {
             return Err(FieldError::new(field.name, "must be one of the listed values"));
         }
         word => Some(word.parse::<bool>().map_or_else(|_| word.into(), Value::from)),
@@ -172,6 +179,7 @@ fn table_in<'a>(
         table.set_implicit(true);
         parent.insert(key, Item::Table(table));
     }
+
     let table = parent.get_mut(key).and_then(Item::as_table_like_mut);
     table.ok_or_else(|| invalid_policy(format!("{key} is not a table, so paste a corrected file")))
 }
@@ -189,6 +197,7 @@ pub(super) fn edited(
         Some(group) => (table_in(file.as_table_mut(), "groups")?, group.to_string()),
         None => (file.as_table_mut(), "all".to_owned()),
     };
+
     let section = table_in(parent, &key)?;
     for field in &FIELDS {
         let old = section.get_mut(field.name).and_then(Item::as_value_mut);
@@ -204,6 +213,7 @@ pub(super) fn edited(
     if section.is_empty() && group.is_some() {
         parent.remove(&key);
     }
+
     let text = file.to_string();
     toml::from_str::<CompliancePolicy>(&text).map_err(invalid_policy)?.section(group).check()?;
     Ok(text)
@@ -215,9 +225,10 @@ mod tests {
 
     #[test]
     fn form_has_every_rule_and_each_of_its_choices_is_valid() {
-        let all = serde_json::to_value(Rules::default()).unwrap();
-        let keys: BTreeSet<_> = all.as_object().unwrap().keys().map(String::as_str).collect();
+        let defaults = serde_json::to_value(Rules::default()).unwrap();
+        let keys: BTreeSet<_> = defaults.as_object().unwrap().keys().map(String::as_str).collect();
         assert_eq!(keys, FIELDS.map(|field| field.name).into());
+
         for field in FIELDS {
             let choices = field.options.iter().map(|(value, _)| *value);
             let typed = if field.name == ACCEPTED { "keyscript:/a token:b" } else { "7" };
@@ -235,6 +246,7 @@ mod tests {
             "# Ours.\n[all]\n# Why.\ngrace_days = 3 # CHG-7\n\n[groups.lab]\ntpm = 'required'\n";
         let form = [("grace_days", "9")].into();
         assert_eq!(edited(text, None, &form).unwrap(), text.replace('3', "9"));
+
         let [lab, dotted] = ["lab", "de.berlin"].map(|name| name.parse::<GroupName>().unwrap());
         for text in [text, "groups = { lab = { tpm = 'required' } }", "groups.lab.tpm = 'required'"]
         {
@@ -243,6 +255,7 @@ mod tests {
             let removed = edited(&added, Some(&lab), &Params::default()).unwrap();
             assert!(CompliancePolicy::parse(&removed).unwrap().groups().eq([&dotted]));
         }
+
         for (field, value) in [("grace_days", "366"), ("grace_days", "70000"), ("tpm", "true")] {
             assert_eq!(edited(text, None, &[(field, value)].into()).unwrap_err().field, field);
         }

@@ -50,9 +50,9 @@ pub(super) fn numbered(
     versions: &[v1::CompliancePolicy],
     number: u64,
 ) -> Result<v1::CompliancePolicy, FieldError> {
-    let found = versions.iter().find(|one| one.version == number).cloned();
-    let found = found.or_else(|| (number == 0).then(built_in));
-    found.ok_or_else(|| FieldError::new("version", "does not exist, or is no longer kept"))
+    let version = versions.iter().find(|stored| stored.version == number).cloned();
+    let version = version.or_else(|| (number == 0).then(built_in));
+    version.ok_or_else(|| FieldError::new("version", "does not exist, or is no longer kept"))
 }
 
 impl Portal {
@@ -64,13 +64,14 @@ impl Portal {
     ) -> Result<EffectivePolicy, Failure> {
         let request = v1::ListCompliancePoliciesRequest { page_size: 1, page_token: String::new() };
         let current = newest(&self.call(person, request).await?.policies);
+
         let groups = groups.iter().map(|group| group.parse()).collect::<Result<_, FieldError>>()?;
-        let own = CompliancePolicy::parse(&current.policy)?.for_groups(&groups);
+        let effective = CompliancePolicy::parse(&current.policy)?.for_groups(&groups);
         Ok(EffectivePolicy {
-            rules: rules::describe(&own.rules)?,
-            conflict: own.conflict,
+            rules: rules::describe(&effective.rules)?,
+            conflict: effective.conflict,
             filtered: current.filtered,
-            is_enforced_on_windows: rules::is_enforced_on_windows(&own.rules),
+            is_enforced_on_windows: rules::is_enforced_on_windows(&effective.rules),
         })
     }
 }

@@ -43,7 +43,7 @@ impl Portal {
             return Ok(Some(notice));
         }
 
-        let unknown = addresses.iter().filter(|own| own.is_empty()).count();
+        let unknown = addresses.iter().filter(|known| known.is_empty()).count();
         let people = if unknown == 1 { "person" } else { "people" };
         Ok((unknown > 0).then(|| {
             format!("No mail address is known for {unknown} {people} who can decide requests.")
@@ -56,16 +56,18 @@ impl Portal {
         let addresses = self.backend.mail_addresses(&deciders).await?;
 
         let mut rows = Vec::new();
-        for (actor, own) in deciders.into_iter().zip(addresses) {
+        for (actor, known) in deciders.into_iter().zip(addresses) {
             let name = Cell::person(&self.backend.login_name(&actor)?, &actor.to_string());
-            if !own.is_empty() {
-                rows.push(Row::new([name, Cell::lines(own), Cell::default()]));
+            if !known.is_empty() {
+                rows.push(Row::new([name, Cell::lines(known), Cell::default()]));
                 continue;
             }
+
             let remedy = match actor {
                 Actor::Operator(_) => "Link the certificate to the person's login under People.",
                 _ => {
-                    "The person has to log in once, and the mail settings need an address template for their domain."
+                    "The person has to log in once, and the mail settings need an address \
+                     template for their domain."
                 }
             };
             rows.insert(
@@ -73,6 +75,7 @@ impl Portal {
                 Row::new([name, Cell::badge("No address", Tone::Warning), Cell::prose(remedy)]),
             );
         }
+
         Ok(rows)
     }
 }
@@ -86,7 +89,9 @@ pub(crate) async fn show(
     portal.require(&person, Operation::ListCredentials)?;
     // The call makes the local reads below linearizable.
     portal.disclosure_status(&person).await?;
-    let intro = "Each person is told about the requests that they can decide. A person who has a role through a group is known only after their first login.";
+
+    let intro = "Each person is told about the requests that they can decide. A person who has a \
+         role through a group is known only after their first login.";
     let page = Page::new(portal.frame(&person)?, "Who gets mail", intro);
     let rows =
         if portal.backend.sends_mail()? { portal.recipient_rows().await? } else { Vec::new() };

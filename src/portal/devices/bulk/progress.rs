@@ -19,7 +19,8 @@ const MAX_REASON_CHARS: usize = 200;
 /// The results so far, and the remaining devices to which the user has agreed.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Progress {
-    /// The last device that was handled, as a number. Devices are handled in the order of their ids.
+    /// The last device that was handled, as a number. Devices are handled in the order of their
+    /// ids.
     pub(super) after: Option<u128>,
     pub(super) changed: u32,
     pub(super) unchanged: u32,
@@ -50,7 +51,8 @@ impl Progress {
     /// Records the devices that the next submission of the form is about.
     pub(super) fn set_remaining(&mut self, devices: &[Uuid], now_ms: u64) {
         self.found_at_ms = now_ms;
-        (self.remaining, self.digest) = (devices.len(), digest(devices));
+        self.remaining = devices.len();
+        self.digest = digest(devices);
     }
 
     /// Returns true if the user's confirmation covers the devices that match now.
@@ -85,11 +87,15 @@ mod tests {
     #[test]
     fn short_list_must_be_the_same_and_a_long_one_must_not_grow() {
         let ids: Vec<_> = (0..2000).map(Uuid::from_u128).collect();
-        let (mut progress, max) = (Progress::default(), MAX_EXACT_DEVICES);
+        let mut progress = Progress::default();
+        let max = MAX_EXACT_DEVICES;
+
         progress.set_remaining(&ids[..max], 0);
         assert!(progress.covers(&ids[..max], 0) && !progress.covers(&ids[1..=max], 0));
+
         progress.set_remaining(&ids[..=max], 0);
         assert!(progress.covers(&ids[1..=max], 0) && !progress.covers(&ids[..max + 2], 0));
+
         let late = MAX_INEXACT_AGE_MS + 1;
         assert!(progress.covers(&ids[..=max], late) && !progress.covers(&ids[1..=max], late));
     }
@@ -98,6 +104,7 @@ mod tests {
     fn any_number_of_refusals_fits_into_the_form() {
         let mut progress = Progress { after: Some(u128::MAX), ..Progress::default() };
         (0..99).for_each(|_| progress.add_refusal(Uuid::max(), &"?".repeat(999)));
+
         let text = progress.encode().unwrap();
         assert!(3 * text.len() < crate::MAX_FORM_BYTES / 2);
         assert_eq!(Progress::parse(&text).unwrap().refused, 99);
