@@ -74,6 +74,7 @@ impl StatePoller {
         let mut idle_timer = tokio::time::interval(IDLE_POLL_INTERVAL);
         // Ticks may be missed while the task waits for a quorum.
         idle_timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
         Self {
             applied: context.consensus().subscribe_applied(),
             idle_timer,
@@ -88,13 +89,16 @@ impl StatePoller {
         if self.is_busy {
             tokio::time::sleep_until(self.not_before).await;
         }
+
         self.is_busy = tokio::select! {
             _ = self.idle_timer.tick() => false,
             Ok(()) = self.applied.changed() => true,
         };
+
         if Instant::now() < self.not_before {
             tokio::time::sleep_until(self.not_before).await;
         }
+
         self.applied.mark_unchanged();
         self.not_before = Instant::now() + self.pause;
     }
@@ -129,8 +133,12 @@ fn log_change(context: &Context, refreshed: Result<SealChange, ServiceError>) ->
     match refreshed {
         Ok(SealChange::None) => {}
         Ok(SealChange::Unsealed) => tracing::info!("the keyring is unlocked: keys can be opened"),
-        Ok(SealChange::Sealed(why)) => {
-            tracing::warn!(why, event = "keyring.unlock_failed", "the keyring can't be unlocked")
+        Ok(SealChange::Sealed(reason)) => {
+            tracing::warn!(
+                why = reason,
+                event = "keyring.unlock_failed",
+                "the keyring can't be unlocked"
+            )
         }
         Err(error) => {
             tracing::error!(%error, event = "keyring.read_failed", "the keyring can't be read");
@@ -140,6 +148,7 @@ fn log_change(context: &Context, refreshed: Result<SealChange, ServiceError>) ->
             return false;
         }
     }
+
     true
 }
 
@@ -159,16 +168,20 @@ pub(super) async fn request_root_key(context: Arc<Context>, service: Arc<PeerUns
                 );
                 backoff.reset();
             }
-            Ok(PeerUnsealOutcome::Refused(by, why)) => {
+            Ok(PeerUnsealOutcome::Refused(by, reason)) => {
                 tracing::warn!(
                     by = by.get(),
-                    why,
+                    why = reason,
                     event = "peer_unseal.request_refused",
                     "another server refuses to give the root key"
                 );
             }
             Err(error) => {
-                tracing::error!(%error, event = "peer_unseal.keyring_read_failed", "the keyring can't be read");
+                tracing::error!(
+                    %error,
+                    event = "peer_unseal.keyring_read_failed",
+                    "the keyring can't be read"
+                );
                 if let ServiceError::Store(fault) = &error {
                     context.report_fault(fault);
                 }
@@ -183,26 +196,32 @@ pub(super) async fn request_root_key(context: Arc<Context>, service: Arc<PeerUns
 pub(super) async fn unseal_by_command(context: Arc<Context>, sealing: Arc<Sealing>) {
     let mut poller = StatePoller::new(&context, KEYRING_POLL_INTERVAL);
     let mut backoff = Backoff::new(FIRST_COMMAND_RETRY_DELAY, MAX_COMMAND_RETRY_DELAY);
-    let (mut provided_at, mut reported) = (None::<Instant>, None);
+    let mut provided_at = None::<Instant>;
+    let mut reported = None;
+
     loop {
         poller.next().await;
+
         let recheck = provided_at.is_some_and(|at| at.elapsed() >= SELF_TEST_INTERVAL);
         match run_unseal_command(&context, &sealing, recheck).await {
             Ok(CommandOutcome::NotNeeded) => {}
             Ok(CommandOutcome::Provided) => {
                 tracing::info!("auto_unseal_command has provided the root key");
-                (provided_at, reported) = (Some(Instant::now()), None);
+                provided_at = Some(Instant::now());
+                reported = None;
                 backoff.reset();
             }
-            Ok(CommandOutcome::Failed(why)) => {
-                if reported.as_ref() != Some(&why) {
+            Ok(CommandOutcome::Failed(reason)) => {
+                if reported.as_ref() != Some(&reason) {
                     tracing::warn!(
-                        why,
+                        why = reason,
                         event = "unseal.command_failed",
-                        "auto_unseal_command did not provide the root key: this server is sealed, or will be after a restart; retrying"
+                        "auto_unseal_command did not provide the root key: this server is sealed, \
+                         or will be after a restart; retrying"
                     );
                 }
-                reported = Some(why);
+
+                reported = Some(reason);
                 tokio::time::sleep(backoff.next_delay()).await;
             }
             Err(error) => {
@@ -266,16 +285,18 @@ pub(super) async fn watch_root_key_source(context: Arc<Context>, sealing: Arc<Se
     let mut checked_at = Instant::now();
     loop {
         tokio::time::sleep(ROOT_KEY_SOURCE_POLL_INTERVAL).await;
+
         let thorough = checked_at.elapsed() >= KEY_FILE_CHECK_INTERVAL;
         if thorough {
             checked_at = Instant::now();
         }
+
         match check_root_key_source(&context, &sealing, thorough).await {
             Ok(None) => fault.clear(),
-            Ok(Some(why)) if sealing.sealed_because().is_some() => fault.report(why),
-            Ok(Some(why)) => {
+            Ok(Some(reason)) if sealing.sealed_because().is_some() => fault.report(reason),
+            Ok(Some(reason)) => {
                 fault.report(format!(
-                    "do not restart this server, because it would be sealed: {why}"
+                    "do not restart this server, because it would be sealed: {reason}"
                 ));
             }
             Err(error) => {
@@ -294,13 +315,20 @@ pub(super) async fn watch_agent_cas(
     authorities: Arc<Authorities>,
 ) {
     let mut poller = StatePoller::new(&context, KEYRING_POLL_INTERVAL);
-    let (mut known, mut refused) = (Vec::new(), Vec::new());
+    let mut known = Vec::new();
+    let mut refused = Vec::new();
+
     loop {
         poller.next().await;
+
         let cas = match query::agent_cas(context.consensus().state_store()) {
             Ok(cas) => cas,
             Err(fault) => {
-                tracing::error!(error = %fault, event = "agent_ca.read_failed", "the agent CAs can't be read");
+                tracing::error!(
+                    error = %fault,
+                    event = "agent_ca.read_failed",
+                    "the agent CAs can't be read"
+                );
                 context.report_fault(&fault);
                 return;
             }
@@ -308,15 +336,21 @@ pub(super) async fn watch_agent_cas(
         if cas == known {
             continue;
         }
-        let own = cas.iter().map(|ca| CertificateDer::from(ca.certificate.to_vec())).collect();
-        match renewal.set_own_agent_cas(&config, &authorities, own) {
+
+        let certificates =
+            cas.iter().map(|ca| CertificateDer::from(ca.certificate.to_vec())).collect();
+        match renewal.set_own_agent_cas(&config, &authorities, certificates) {
             Ok(()) => {
                 tracing::info!(count = cas.len(), "accepting devices of the cluster's own CA");
                 known = cas;
             }
             // A change to the CA files may fix this, so keep retrying, but log only once.
             Err(error) if refused != cas => {
-                tracing::error!(%error, event = "agent_ca.unusable", "the cluster's agent CA can't be used");
+                tracing::error!(
+                    %error,
+                    event = "agent_ca.unusable",
+                    "the cluster's agent CA can't be used"
+                );
                 refused = cas;
             }
             Err(_) => {}
@@ -339,18 +373,33 @@ pub(super) async fn refresh_reports(context: Arc<Context>, reports: Arc<ReportSe
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
+
         if let Err(error) = reports.refresh().await {
-            tracing::error!(%error, event = "reports.refresh_failed", "the devices can't be read for reports");
+            tracing::error!(
+                %error,
+                event = "reports.refresh_failed",
+                "the devices can't be read for reports"
+            );
             if let ServiceError::Store(fault) = &error {
                 context.report_fault(fault);
                 return;
             }
         }
+
         if let Err(error) = reports.record_daily_total(context.cluster_time()).await {
-            tracing::warn!(%error, event = "reports.daily_count_failed", "the daily count of compliant devices can't be recorded yet; retrying");
+            tracing::warn!(
+                %error,
+                event = "reports.daily_count_failed",
+                "the daily count of compliant devices can't be recorded yet; retrying"
+            );
         }
+
         if let Err(error) = reports.retire_silent_devices(context.cluster_time()).await {
-            tracing::warn!(%error, event = "devices.retirement_failed", "silent devices can't be retired yet; retrying");
+            tracing::warn!(
+                %error,
+                event = "devices.retirement_failed",
+                "silent devices can't be retired yet; retrying"
+            );
         }
     }
 }
@@ -363,11 +412,20 @@ pub(super) async fn apply_due_changes(context: Arc<Context>) {
         tick.tick().await;
         if let Err(error) = context.apply_due_changes().await {
             if let ServiceError::Store(fault) = &error {
-                tracing::error!(error = %fault, event = "changes.read_failed", "pending changes can't be read");
+                tracing::error!(
+                    error = %fault,
+                    event = "changes.read_failed",
+                    "pending changes can't be read"
+                );
                 context.report_fault(fault);
                 return;
             }
-            tracing::warn!(%error, event = "changes.apply_failed", "pending changes that are due can't be applied yet; retrying");
+
+            tracing::warn!(
+                %error,
+                event = "changes.apply_failed",
+                "pending changes that are due can't be applied yet; retrying"
+            );
         }
     }
 }
@@ -377,12 +435,17 @@ pub(super) async fn continue_erasures(context: Arc<Context>) {
     loop {
         let stepped = context.continue_erasure().await;
         if let Err(error) = &stepped {
-            tracing::warn!(%error, event = "erasure.step_failed", "an erasure can't be continued at the moment");
+            tracing::warn!(
+                %error,
+                event = "erasure.step_failed",
+                "an erasure can't be continued at the moment"
+            );
             if let ServiceError::Store(fault) = error {
                 context.report_fault(fault);
                 return;
             }
         }
+
         let is_running = matches!(stepped, Ok(true));
         let pause = if is_running { ERASURE_STEP_INTERVAL } else { ERASURE_POLL_INTERVAL };
         tokio::time::sleep(pause).await;
@@ -396,7 +459,11 @@ pub(super) async fn record_refusals(context: Arc<Context>) {
     loop {
         tick.tick().await;
         if let Err(error) = context.flush_refusals().await {
-            tracing::warn!(%error, event = "audit.refusals_flush_failed", "refusals can't be recorded in the audit log yet; retrying");
+            tracing::warn!(
+                %error,
+                event = "audit.refusals_flush_failed",
+                "refusals can't be recorded in the audit log yet; retrying"
+            );
         }
     }
 }

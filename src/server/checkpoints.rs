@@ -36,8 +36,9 @@ pub(super) use file::{CheckpointFile, open_or_create};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between a new audit record and the signed checkpoint that covers it.
 const MAX_CHECKPOINT_DELAY: Duration = Duration::from_secs(60);
-/// Minimum age of a checkpoint whose record may have been archived. A younger one means that the log
-/// was rewritten and the evidence dropped. A checkpoint can be some days younger than its record.
+/// Minimum age of a checkpoint whose record may have been archived. A younger one means that the
+/// log was rewritten and the evidence dropped. A checkpoint can be some days younger than its
+/// record.
 const MIN_ARCHIVED_AGE_DAYS: u32 = limits::MIN_AUDIT_RETENTION_DAYS - 7;
 /// Interval at which the error that the audit log conflicts with a signed checkpoint is logged
 /// again.
@@ -129,11 +130,13 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
         records: u64,
     ) -> Self {
         let last = newest.as_ref().map_or(0, |newest| newest.fields.head.sequence);
-        let pace = CheckpointSchedule { records, last, written: Instant::now() };
+        let schedule = CheckpointSchedule { records, last, written: Instant::now() };
+
         let compared = newest.is_none();
         if !compared {
             context.expect_comparison();
         }
+
         Self {
             thread: Bulkhead::new("checkpoints", 1),
             fault: context.consensus().faults().reporter(S::FAULT_KIND),
@@ -143,7 +146,7 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
             sink,
             newest,
             compared,
-            schedule: pace,
+            schedule,
             conflict_logged_at: None,
         }
     }
@@ -152,10 +155,15 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
     pub(super) async fn run(mut self) {
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         loop {
             tick.tick().await;
             if let Err(error) = self.poll().await {
-                tracing::error!(%error, event = "checkpoint.audit_log_unreadable", "the audit log can't be read");
+                tracing::error!(
+                    %error,
+                    event = "checkpoint.audit_log_unreadable",
+                    "the audit log can't be read"
+                );
                 if let ServiceError::Store(fault) = &error {
                     self.context.report_fault(fault);
                 }
@@ -165,21 +173,23 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
     }
 
     async fn poll(&mut self) -> Result<(), ServiceError> {
-        if let Some(why) = self.context.chain_conflict() {
+        if let Some(reason) = self.context.chain_conflict() {
             let now = Instant::now();
             if self
                 .conflict_logged_at
-                .is_none_or(|said| now.duration_since(said) >= CONFLICT_LOG_INTERVAL)
+                .is_none_or(|logged_at| now.duration_since(logged_at) >= CONFLICT_LOG_INTERVAL)
             {
                 tracing::error!(
-                    why,
+                    why = reason,
                     event = "checkpoint.audit_log_conflict",
-                    "the audit log conflicts with a signed checkpoint; this server discloses no keys and writes no checkpoints"
+                    "the audit log conflicts with a signed checkpoint; this server discloses no \
+                     keys and writes no checkpoints"
                 );
                 self.conflict_logged_at = Some(now);
             }
             return Ok(());
         }
+
         if !self.compared {
             self.compared = self.is_contained().await?;
             if self.compared {
@@ -187,6 +197,7 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
             }
             return Ok(());
         }
+
         let signer = Arc::clone(&self.signer.borrow());
         let Some(signed) = local_checkpoint(&self.context, &signer)? else { return Ok(()) };
         if self.schedule.is_due(signed.facts.head.sequence, Instant::now())
@@ -194,6 +205,7 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
         {
             self.add(signed).await;
         }
+
         Ok(())
     }
 
@@ -202,6 +214,7 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
     /// the shared context.
     async fn is_contained(&self) -> Result<bool, ServiceError> {
         let Some(newest) = &self.newest else { return Ok(true) };
+
         Ok(match self.context.chain_contains(newest.fields.head).await? {
             RecordPresence::Yes => true,
             RecordPresence::NotYet => false,
@@ -211,28 +224,33 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
                 tracing::warn!(
                     record = newest.fields.head.sequence,
                     event = "checkpoint.record_archived",
-                    "the newest stored checkpoint signs an archived audit record; compare it with the archives"
+                    "the newest stored checkpoint signs an archived audit record; compare it with \
+                     the archives"
                 );
                 true
             }
             RecordPresence::Archived => {
-                let why = self.describe(newest, ChainMismatch::ArchivedEarly);
-                self.context.report_chain_conflict(why);
+                let reason = self.describe(newest, ChainMismatch::ArchivedEarly);
+                self.context.report_chain_conflict(reason);
                 false
             }
-            RecordPresence::No(missing) => {
-                self.context.report_chain_conflict(self.describe(newest, missing));
+            RecordPresence::No(mismatch) => {
+                self.context.report_chain_conflict(self.describe(newest, mismatch));
                 false
             }
         })
     }
 
-    fn describe(&self, kept: &Checkpoint, missing: ChainMismatch) -> String {
-        let (head, node, time) = (kept.fields.head, kept.node, format_time(kept.fields.time));
-        let verified = kept.verify(&self.authorities.node(), self.context.now());
+    fn describe(&self, checkpoint: &Checkpoint, mismatch: ChainMismatch) -> String {
+        let head = checkpoint.fields.head;
+        let node = checkpoint.node;
+        let time = format_time(checkpoint.fields.time);
+        let verified = checkpoint.verify(&self.authorities.node(), self.context.now());
         let doubt = verified.err().map(|error| format!(" (which does not verify: {error})"));
+
         format!(
-            "{} has a checkpoint of record {} with hash {}, signed by node {node} at {time}{}; {missing}",
+            "{} has a checkpoint of record {} with hash {}, signed by node {node} at {time}{}; \
+             {mismatch}",
             self.sink.path().display(),
             head.sequence,
             hex::encode(head.hash),
@@ -246,6 +264,7 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
         if node.clock_ahead || node.clock_behind {
             return Err(CheckpointFileError::Clock);
         }
+
         let verified = checkpoint.verify(&self.authorities.node(), self.context.now());
         verified.map_err(CheckpointFileError::Unverifiable)
     }
@@ -254,14 +273,17 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
         let now = Instant::now();
         let SignedCheckpoint { cluster, facts, node, signature, signer_chain } = signed;
         let checkpoint = Checkpoint { cluster, fields: facts, node, signature, signer_chain };
-        let (sink, adding) = (Arc::clone(&self.sink), checkpoint.clone());
+
+        let sink = Arc::clone(&self.sink);
+        let to_append = checkpoint.clone();
         let added = match self.check(&checkpoint) {
             Ok(()) => {
-                let append = move || sink.append(&adding);
+                let append = move || sink.append(&to_append);
                 access(&self.thread, &self.fault, self.sink.path(), append).await
             }
             unfit => unfit,
         };
+
         self.fault.record(&added);
         if added.is_ok() {
             self.schedule.last = facts.head.sequence;

@@ -83,7 +83,11 @@ impl ConfigSources {
 
     /// Reads the configuration file, if one is specified, and applies the flags to it.
     pub(crate) fn merge(self) -> Result<Layer, ConfigError> {
-        let file = self.config.as_deref().map(read_layer).transpose()?.unwrap_or_default();
+        let file = match &self.config {
+            Some(path) => read_layer(path)?,
+            None => Layer::default(),
+        };
+
         Ok(self.flags.over(file))
     }
 }
@@ -92,9 +96,11 @@ impl ConfigSources {
 fn read_layer(path: &Path) -> Result<Layer, ConfigError> {
     read_file(path).map_err(|error| {
         let Ok(file) = read_file::<toml::Table>(path) else { return error };
+
         let sections = file.iter().filter_map(|(name, value)| Some((name, value.as_table()?)));
         let mut keys =
             sections.flat_map(|(name, keys)| keys.keys().map(move |key| format!("{name}.{key}")));
+
         match keys.find(|key| is_replicated(key)) {
             Some(key) => ConfigError::Replicated { path: path.to_owned(), key },
             None => error,
@@ -305,12 +311,12 @@ impl Config {
     }
 
     /// Returns the options for starting the Raft node.
-    pub fn node_options(&self, knows: StateVersion) -> NodeOptions {
+    pub fn node_options(&self, supported_version: StateVersion) -> NodeOptions {
         let storage = &self.storage;
         NodeOptions {
             cluster: self.cluster_id,
             id: self.node_id,
-            supported_version: knows,
+            supported_version,
             data_dir: self.data_dir.clone(),
             peer_address: self.peer_address.clone(),
             client_address: self.client_address.clone(),

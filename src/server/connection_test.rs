@@ -31,21 +31,46 @@ pub(crate) const MAX_CONCURRENT_TESTS: usize = 2;
 /// audit record within a request of the portal.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The groups that can be tested, each with the settings of its destination, CA and account.
-const CONNECTIONS: [(SettingGroup, &str, &[&str]); 5] = [
-    (
-        SettingGroup::Backup,
-        "backup.to",
-        &["backup.endpoint", "backup.region", "backup.ca", "backup.access_key_id"],
-    ),
-    (SettingGroup::Mail, "mail.server", &["mail.ca", "mail.user", "mail.from"]),
-    (
-        SettingGroup::Login,
-        "oidc.issuer",
-        &["oidc.ca", "portal.client_id", "directory.controllers", "directory.ca", "directory.user"],
-    ),
-    (SettingGroup::Syslog, "audit.syslog", &["audit.syslog_ca"]),
-    (SettingGroup::Webhook, "audit.webhook", &["audit.webhook_ca"]),
+/// A group that can be tested, with the settings of its destination, CA and account.
+struct Connection {
+    group: SettingGroup,
+    destination: &'static str,
+    others: &'static [&'static str],
+}
+
+/// The groups that can be tested.
+const CONNECTIONS: [Connection; 5] = [
+    Connection {
+        group: SettingGroup::Backup,
+        destination: "backup.to",
+        others: &["backup.endpoint", "backup.region", "backup.ca", "backup.access_key_id"],
+    },
+    Connection {
+        group: SettingGroup::Mail,
+        destination: "mail.server",
+        others: &["mail.ca", "mail.user", "mail.from"],
+    },
+    Connection {
+        group: SettingGroup::Login,
+        destination: "oidc.issuer",
+        others: &[
+            "oidc.ca",
+            "portal.client_id",
+            "directory.controllers",
+            "directory.ca",
+            "directory.user",
+        ],
+    },
+    Connection {
+        group: SettingGroup::Syslog,
+        destination: "audit.syslog",
+        others: &["audit.syslog_ca"],
+    },
+    Connection {
+        group: SettingGroup::Webhook,
+        destination: "audit.webhook",
+        others: &["audit.webhook_ca"],
+    },
 ];
 
 /// The connection that a caller wants to test.
@@ -64,9 +89,10 @@ pub(crate) struct TestRequest {
 impl TestRequest {
     /// Parses the name of a group.
     pub(crate) fn new(group: &str) -> Result<Self, FieldError> {
-        let found = CONNECTIONS.into_iter().find(|(own, ..)| own.as_str() == group);
+        let connection = CONNECTIONS.into_iter().find(|known| known.group.as_str() == group);
         let unknown = FieldError::new("group", "must be backup, mail, login, syslog or webhook");
-        let (group, destination, others) = found.ok_or(unknown)?;
+        let Connection { group, destination, others } = connection.ok_or(unknown)?;
+
         Ok(Self {
             group,
             destination,
@@ -108,9 +134,10 @@ impl TestRequest {
         let addresses = AddressBook::read(new, None).map_err(field_error)?;
         self.mail_recipients = addresses.of_administrators(context).await?;
         if self.mail_recipients.is_empty() {
-            let what = "must be entered, because no administrator has a known address";
-            return Err(FieldError::new("mail.administrators", what).into());
+            let problem = "must be entered, because no administrator has a known address";
+            return Err(FieldError::new("mail.administrators", problem).into());
         }
+
         Ok(())
     }
 
@@ -128,17 +155,20 @@ impl TestRequest {
         new: &Settings,
     ) -> Result<Vec<SettingEdit>, FieldError> {
         let mut kept = in_force.group(self.group);
-        kept.retain(|set| {
-            set.definition().kind == SettingKind::Secret && new.get(set.key()) == Some(set.value())
+        kept.retain(|setting| {
+            setting.definition().kind == SettingKind::Secret
+                && new.get(setting.key()) == Some(setting.value())
         });
+
         if let Some(secret) = kept.first()
             && let Some(changed) = self.keys().find(|key| in_force.get(key) != new.get(key))
         {
-            let what = format!(
+            let problem = format!(
                 "must be entered for this test, because {changed} differs from the value in force"
             );
-            return Err(FieldError::new(secret.definition().name, what));
+            return Err(FieldError::new(secret.definition().name, problem));
         }
+
         Ok(kept)
     }
 
@@ -182,6 +212,7 @@ impl ConnectionTester {
         let probe = Probe::read(request.group, reader, reserved, request.mail_recipients);
         let missing = FieldError::new(request.destination, "is missing");
         let probe = probe.map_err(field_error)?.ok_or(missing)?;
+
         let slot = self.slots.try_acquire().map_err(|_| ServiceError::TooManyTests)?;
         Ok(PreparedTest { probe, login: request.login, tls: &self.tls, _slot: slot })
     }
@@ -193,23 +224,27 @@ impl PreparedTest<'_> {
         self,
         context: &Context,
     ) -> Result<v1::TestSettingsResponse, ServiceError> {
-        let (node_id, identity) = (context.node().get(), self.tls.identity());
+        let node_id = context.node().get();
+        let identity = self.tls.identity();
         let mut report = v1::TestSettingsResponse { node_id, ..Default::default() };
+
         let test = Box::pin(self.probe.run(self.login, &mut report, &identity, context.now()));
-        let late =
+        let timed_out =
             |_| Err(format!("there was no response within {} seconds", TEST_TIMEOUT.as_secs()));
-        let result = tokio::time::timeout(TEST_TIMEOUT, test).await.unwrap_or_else(late);
+        let result = tokio::time::timeout(TEST_TIMEOUT, test).await.unwrap_or_else(timed_out);
         match result {
             Ok(Some(caller)) => login::describe_access(context, caller, &mut report)?,
             Ok(None) => {}
             Err(problem) => report.problem = problem,
         }
+
         if let Some(login) = &report.login {
             report.steps.push("Claims and roles".into());
             if !login.problems.is_empty() {
                 report.problem = "this person could not work with these settings".into();
             }
         }
+
         Ok(report)
     }
 }
@@ -222,8 +257,9 @@ mod tests {
 
     #[test]
     fn stored_secret_is_withheld_if_a_part_of_its_connection_is_added_changed_or_removed() {
-        let with =
-            |all: &Settings, key, value| all.clone().with(&[SettingEdit::new(key, value).unwrap()]);
+        let with = |settings: &Settings, key, value| {
+            settings.clone().with(&[SettingEdit::new(key, value).unwrap()])
+        };
         let accounts = [
             "mail.user",
             "mail.from",
@@ -232,18 +268,25 @@ mod tests {
             "backup.access_key_id",
             "backup.to",
         ];
-        let sent = SETTINGS.iter().filter(|one| one.group != SettingGroup::Portal);
-        for secret in sent.filter(|one| one.kind == SettingKind::Secret) {
+
+        let sent = SETTINGS.iter().filter(|definition| definition.group != SettingGroup::Portal);
+        for secret in sent.filter(|definition| definition.kind == SettingKind::Secret) {
             let test = TestRequest::new(secret.group.as_str()).unwrap();
             let base = with(&Settings::default(), secret.name, "sealed");
             assert_eq!(test.stored_secrets(&base, &base).unwrap().len(), 1);
-            let own = SETTINGS.iter().filter(|one| one.group == secret.group).map(|one| one.name);
-            for key in own.filter(|key| SettingEdit::new(key, "AAAA").is_ok()) {
-                let (one, other) = (with(&base, key, "AAAA"), with(&base, key, "BBBB"));
-                if !accounts.contains(&key) && !base.changes_recipient(&one, secret.name) {
+
+            let group_keys = SETTINGS
+                .iter()
+                .filter(|definition| definition.group == secret.group)
+                .map(|definition| definition.name);
+            for key in group_keys.filter(|key| SettingEdit::new(key, "AAAA").is_ok()) {
+                let first = with(&base, key, "AAAA");
+                let second = with(&base, key, "BBBB");
+                if !accounts.contains(&key) && !base.changes_recipient(&first, secret.name) {
                     continue;
                 }
-                for (old, new) in [(&base, &one), (&one, &other), (&one, &base)] {
+
+                for (old, new) in [(&base, &first), (&first, &second), (&first, &base)] {
                     assert_eq!(test.stored_secrets(old, new).unwrap_err().field, secret.name);
                     assert_eq!(
                         test.stored_secrets(old, &with(new, secret.name, "typed")),

@@ -42,7 +42,9 @@ impl PortalTls {
     pub(crate) fn presenting(&self, certificate: &PortalCertificate) -> Self {
         let mut config = ServerConfig::clone(&self.config);
         config.cert_resolver = Arc::new(SingleCertAndKey::from(Arc::clone(&certificate.key)));
-        let (expiry, fingerprint) = (Some(certificate.expiry), certificate.fingerprint);
+
+        let expiry = Some(certificate.expiry);
+        let fingerprint = certificate.fingerprint;
         Self { config: Arc::new(config), expiry, fingerprint }
     }
 
@@ -51,13 +53,15 @@ impl PortalTls {
         config: &Config,
         authorities: &Authorities,
     ) -> Result<Option<Self>, ServeError> {
-        let Some(own) = &config.portal else { return Ok(None) };
+        let Some(portal) = &config.portal else { return Ok(None) };
+
         // A portal that presents the server's certificate follows its renewals.
-        let is_shared = own.cert == config.tls.cert;
+        let is_shared = portal.cert == config.tls.cert;
         let cert =
-            if is_shared { config.tls.current_cert(&config.data_dir) } else { own.cert.clone() };
-        let built = browser_port_config(&authorities.operator(), (&cert, &own.key));
+            if is_shared { config.tls.current_cert(&config.data_dir) } else { portal.cert.clone() };
+        let built = browser_port_config(&authorities.operator(), (&cert, &portal.key));
         let config = built.map_err(ServeError::Portal)?;
+
         let chain = read_pem_chain(&cert).map_err(|error| ServeError::Portal(error.into()))?;
         let leaf = chain.first().ok_or(ServeError::Portal(CertificateError::Missing.into()))?;
         let period = validity_period(leaf).ok().filter(|_| !is_shared);
@@ -82,21 +86,25 @@ impl Credentials {
             authority("tls.operator_ca", "operator", &tls.operator_ca)?,
         )
         .map_err(ServeError::Authorities)?;
+
         let identity = Identity::load(&tls.current_cert(&config.data_dir), &tls.key);
         let identity = identity.map_err(ServeError::Identity)?;
         identity
             .expect(config.cluster_id, &Actor::Node(config.node_id))
             .map_err(ServeError::Identity)?;
         identity.node_signer(config.cluster_id, config.node_id).map_err(ServeError::Identity)?;
+
         // The other nodes trust the same CA. Verify as of the start of the validity period, because
         // expiry is reported by a separate alert.
         let verified = chain_not_before(identity.chain())
             .and_then(|begin| authorities.node().verify(identity.chain(), Purpose::Server, begin));
         verified.map_err(|error| ServeError::Identity(error.into()))?;
         check_public_names(config, &identity)?;
+
         client_port_config(&authorities.agent(), &authorities.operator(), &identity)
             .map_err(ServeError::Identity)?;
         peer_port_config(&authorities.node(), &identity).map_err(ServeError::Identity)?;
+
         let portal = PortalTls::load(config, &authorities)?;
         Ok(Self { identity, authorities: Arc::new(authorities), portal })
     }
@@ -113,11 +121,13 @@ fn check_public_names(config: &Config, identity: &Identity) -> Result<(), ServeE
             .zip(name)
             .is_none_or(|(leaf, name)| verify_server_name(leaf, &name).is_err())
         {
-            let what = format!(
-                "the certificate in tls.cert is not valid for {host}: issue one with `holdfast cert issue node` and an additional `--host {host}`"
+            let problem = format!(
+                "the certificate in tls.cert is not valid for {host}: issue one with `holdfast \
+                 cert issue node` and an additional `--host {host}`"
             );
-            return Err(invalid_setting("public_addresses", what).into());
+            return Err(invalid_setting("public_addresses", problem).into());
         }
     }
+
     Ok(())
 }

@@ -21,7 +21,9 @@ pub enum ServeError {
     },
     /// The process lacks the capability for a port below 1024. A restart does not help.
     #[error(
-        "{key}: no permission to listen on {address}. A port below 1024 needs CAP_NET_BIND_SERVICE in both CapabilityBoundingSet= and AmbientCapabilities= of the unit (see \"Set up the portal\" in the manual)"
+        "{key}: no permission to listen on {address}. A port below 1024 needs \
+         CAP_NET_BIND_SERVICE in both CapabilityBoundingSet= and AmbientCapabilities= of the unit \
+         (see \"Set up the portal\" in the manual)"
     )]
     PrivilegedPort {
         /// Name of the setting that specifies the port below 1024.

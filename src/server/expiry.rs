@@ -14,10 +14,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// Number of hourly expiry checks between two warnings about a certificate whose renewal is due but
 /// whose expiry is not imminent.
 const CHECKS_PER_DAY: u64 = 24;
+
 /// Returns whether to log a certificate's approaching expiry at hourly check number `check`,
 /// counted from server startup.
-const fn is_due(left: ExpiryStage, check: u64) -> bool {
-    match left {
+const fn is_due(stage: ExpiryStage, check: u64) -> bool {
+    match stage {
         ExpiryStage::Distant => false,
         ExpiryStage::RenewalDue => check.is_multiple_of(CHECKS_PER_DAY),
         ExpiryStage::Imminent => true,
@@ -30,12 +31,14 @@ pub(super) async fn watch(context: Arc<Context>, renewal: Arc<TlsReloader>) {
     for check in 0.. {
         tick.tick().await;
         let now = context.now();
-        let own = renewal.leaf();
-        let own = Expiry::of_leaf(own.not_before, own.not_after);
-        log_expiry("this server's certificate", own, now, check);
+
+        let leaf = renewal.leaf();
+        let expiry = Expiry::of_leaf(leaf.not_before, leaf.not_after);
+        log_expiry("this server's certificate", expiry, now, check);
         if let Some(portal) = renewal.portal_expiry() {
             log_expiry("the portal's certificate", portal, now, check);
         }
+
         // A state store failure stops the node elsewhere, and is logged there.
         let Ok(lasting) = LongLivedCertificates::load(&context, renewal.authorities()) else {
             continue;
@@ -43,10 +46,16 @@ pub(super) async fn watch(context: Arc<Context>, renewal: Arc<TlsReloader>) {
         match lasting.signer {
             Some(Ok(validity)) => log_expiry(SIGNER_DESCRIPTION, validity.long_lived(), now, check),
             Some(Err(error)) => {
-                tracing::error!(%error, event = "certificate.escrow_signer_rejected", "devices refuse the escrow signer's certificate, and can't escrow: run holdfast escrow-key renew-signer");
+                tracing::error!(
+                    %error,
+                    event = "certificate.escrow_signer_rejected",
+                    "devices refuse the escrow signer's certificate, and can't escrow: run \
+                     holdfast escrow-key renew-signer"
+                );
             }
             None => {}
         }
+
         for (name, validity) in lasting.cas {
             log_expiry(
                 &format!("the {name} CA, or one of several,"),
@@ -62,18 +71,29 @@ pub(super) async fn watch(context: Arc<Context>, renewal: Arc<TlsReloader>) {
 const SIGNER_DESCRIPTION: &str =
     "the escrow signer's certificate (holdfast escrow-key renew-signer)";
 
-fn log_expiry(what: &str, expiry: Expiry, now: Timestamp, check: u64) {
-    let left = ExpiryStage::of(expiry, now);
-    if !is_due(left, check) {
+fn log_expiry(subject: &str, expiry: Expiry, now: Timestamp, check: u64) {
+    let stage = ExpiryStage::of(expiry, now);
+    if !is_due(stage, check) {
         return;
     }
+
     let until = expiry.not_after;
     let hours = until.as_millis().saturating_sub(now.as_millis()) / 3_600_000;
-    if left == ExpiryStage::Imminent {
+    if stage == ExpiryStage::Imminent {
         let state = if until < now { "has expired" } else { "expires soon" };
-        tracing::error!(hours, %until, event = "certificate.expiry_imminent", "{what} {state}: renew it now");
+        tracing::error!(
+            hours,
+            %until,
+            event = "certificate.expiry_imminent",
+            "{subject} {state}: renew it now"
+        );
     } else {
-        tracing::warn!(hours, %until, event = "certificate.renewal_due", "{what} has to be renewed");
+        tracing::warn!(
+            hours,
+            %until,
+            event = "certificate.renewal_due",
+            "{subject} has to be renewed"
+        );
     }
 }
 

@@ -1,8 +1,8 @@
 //! Watches the addresses of the servers that a restore has superseded, reports those that run, and
 //! delivers their fence orders.
 //!
-//! Every server does this, without a leader, because any one may be the only server that reaches the
-//! former site. Each address has its own task, so that a silent host does not delay the others.
+//! Every server does this, without a leader, because any one may be the only server that reaches
+//! the former site. Each address has its own task, so that a silent host does not delay the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -47,7 +47,7 @@ pub(crate) struct RunningServer {
     /// The server's root key; `None` if the server has not described itself.
     pub(crate) root_key: Option<RootKeyId>,
     /// Why the server is not fenced.
-    pub(crate) why: String,
+    pub(crate) reason: String,
 }
 
 /// The latest check of one address.
@@ -69,8 +69,11 @@ impl Checks {
         let current: Vec<_> = current
             .filter(|check| server.order_id().is_none_or(|id| check.orders.contains(&id)))
             .collect();
-        let running =
-            current.iter().flat_map(|check| &check.running).find(|one| one.node == server.node);
+
+        let running = current
+            .iter()
+            .flat_map(|check| &check.running)
+            .find(|running| running.node == server.node);
         let state = match (running, &server.order) {
             (Some(_), _) => State::Running,
             _ if current.len() < server.addresses.len() => State::Unspecified,
@@ -78,6 +81,7 @@ impl Checks {
             (None, Some(_)) => State::Ordered,
             (None, None) => State::Unreachable,
         };
+
         (state, running.cloned())
     }
 }
@@ -94,17 +98,22 @@ impl Watcher {
     /// Runs until the state store fails, unless the cluster was never restored.
     /// Addresses are only ever added while a server runs.
     pub(crate) async fn run(self) {
-        let (mut watched, mut tasks) = (BTreeSet::new(), JoinSet::new());
+        let mut watched = BTreeSet::new();
+        let mut tasks = JoinSet::new();
         while let Some(former) = self.read() {
             let meta = self.context.consensus().current_meta();
             if meta.cluster.is_some() && meta.restored.is_none() {
                 return;
             }
+
             for server in &former.servers {
-                for address in server.addresses.iter().filter(|at| watched.insert(at.to_string())) {
-                    tasks.spawn(self.clone().watch(address.clone()));
+                for address in &server.addresses {
+                    if watched.insert(address.to_string()) {
+                        tasks.spawn(self.clone().watch(address.clone()));
+                    }
                 }
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -128,11 +137,13 @@ impl Watcher {
             let has_waiting_order = former.servers.iter().any(|server| {
                 server.addresses.contains(&address) && server.order.is_some() && !server.is_fenced
             });
+
             if !is_settled || has_waiting_order || due <= Instant::now() {
                 let running = self.check(&address, &former).await;
                 self.publish(&address, Check { orders, running });
                 due = Instant::now() + IDLE_INTERVAL;
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -141,11 +152,13 @@ impl Watcher {
     fn publish(&self, address: &Text, check: Check) {
         let mut checks = self.checks.0.lock();
         checks.insert(address.to_string(), check);
+
         let running = checks.iter().filter_map(|(address, check)| {
-            let RunningServer { node, why, .. } = check.running.as_ref()?;
-            Some(format!("former node {node} is running at {address}: {why}"))
+            let RunningServer { node, reason, .. } = check.running.as_ref()?;
+            Some(format!("former node {node} is running at {address}: {reason}"))
         });
         let running: Vec<_> = running.collect();
+
         let result = if running.is_empty() { Ok(()) } else { Err(running.join("; ")) };
         self.context.consensus().faults().record(FaultKind::FormerMemberServing, &result);
     }
@@ -159,26 +172,36 @@ impl Watcher {
             let (node, client) = connected
                 .inspect_err(|error| tracing::debug!(%address, %error, "no former server responds"))
                 .ok()?;
+
             let mut steps = Vec::new();
-            let result =
-                within_timeout(exchange(client, (node, address), former, &mut steps)).await;
+            let result = within_timeout(exchange(client, node, address, former, &mut steps)).await;
             for step in steps {
                 if let Err(error) = self.context.record_fence_step(step).await {
-                    tracing::warn!(%address, %error, event = "fence.record_failed", "the response of a former server could not be recorded");
+                    tracing::warn!(
+                        %address,
+                        %error,
+                        event = "fence.record_failed",
+                        "the response of a former server could not be recorded"
+                    );
                 }
             }
-            let why = match result {
+
+            let reason = match result {
                 Ok(running) => return running,
                 Err(error) => error.downcast_ref::<tonic::Status>().map_or_else(
                     || with_causes(&*error),
                     |status| format!("{:?} {}", status.code(), status.message()),
                 ),
             };
-            // The certificate alone identifies a server that rejects the call, as version 0.1.0 does.
-            let why = format!("it cannot be fenced, so stop it on its host ({})", quoted(&why));
+
+            // The certificate alone identifies a server that rejects the call, as version 0.1.0
+            // does.
+            let reason =
+                format!("it cannot be fenced, so stop it on its host ({})", quoted(&reason));
             let is_former = former.servers.iter().any(|server| server.node == node);
-            running = is_former.then_some(RunningServer { node, root_key: None, why });
+            running = is_former.then_some(RunningServer { node, root_key: None, reason });
         }
+
         running
     }
 
@@ -188,14 +211,17 @@ impl Watcher {
         address: &Text,
     ) -> Result<(NodeId, FenceServiceClient<Channel>), ProbeError> {
         let config = probe_client_config(&self.tls.authorities().node(), &self.tls.identity())?;
-        let (parsed, progress) = (address.as_str().parse::<Address>()?, &Progress::default());
+        let parsed = address.as_str().parse::<Address>()?;
+        let progress = &Progress::default();
         let secure = |tcp| handshake(&config, parsed.host(), tcp, progress);
         let stream = net::probe(parsed.host(), parsed.port(), progress, secure).await?;
+
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let leaf = Leaf::read(certificate.ok_or("it has no certificate")?)?;
         let Actor::Node(node) = Actor::from_spiffe_uri(&leaf.uri, self.context.cluster())? else {
             return Err("it is not a node".into());
         };
+
         // A second connection could reach another node than the one that was identified.
         let mut stream = Some(TokioIo::new(stream));
         let once = tower::service_fn(move |_| {
@@ -210,7 +236,8 @@ impl Watcher {
 /// superseded and continues. What the cluster must record is added to `steps`.
 async fn exchange(
     mut client: FenceServiceClient<Channel>,
-    (node, address): (NodeId, &Text),
+    node: NodeId,
+    address: &Text,
     former: &FormerServers,
     steps: &mut Vec<FenceStep>,
 ) -> Result<Option<RunningServer>, ProbeError> {
@@ -218,6 +245,7 @@ async fn exchange(
     if described.generation.is_none_or(|generation| generation >= former.generation) {
         return Ok(None);
     }
+
     let incarnation = Incarnation::from_slice(&described.incarnation)?;
     let root_key = Some(described.root_key_id.parse()?);
     let known = former.servers.iter().find(|server| server.is(node, incarnation));
@@ -225,19 +253,20 @@ async fn exchange(
     // Servers that joined or moved after the backup could form a majority of their own. The oldest
     // backup that fits gives the longest, and therefore the safe, list of newer keys.
     let origin =
-        known.or_else(|| former.servers.iter().find(|one| one.addresses.contains(address)));
+        known.or_else(|| former.servers.iter().find(|server| server.addresses.contains(address)));
     let origin = origin.ok_or("the address is not watched")?;
-    let at = |node, incarnation, address| FormerServer {
+
+    let server_at = |node, incarnation, address| FormerServer {
         node,
         incarnation,
         addresses: vec![address],
         order: None,
         ..*origin
     };
-    let mut servers = vec![at(node, incarnation, address.clone())];
+    let mut servers = vec![server_at(node, incarnation, address.clone())];
     for member in described.members.iter().take(limits::MAX_FORMER_SERVERS) {
         let address = Text::name("peer_address", member.peer_address.clone())?;
-        servers.push(at(
+        servers.push(server_at(
             NodeId::new(member.node_id),
             Incarnation::from_slice(&member.incarnation)?,
             address,
@@ -248,16 +277,22 @@ async fn exchange(
     }
 
     let Some(FormerServer { order: Some(order), is_fenced: was_fenced, .. }) = known else {
-        return Ok(Some(RunningServer { node, root_key, why: "it has no fence order".to_owned() }));
+        return Ok(Some(RunningServer {
+            node,
+            root_key,
+            reason: "it has no fence order".to_owned(),
+        }));
     };
+
     let refusal =
         client.fence(pb::FenceRequest { order: order.to_bytes() }).await?.into_inner().refusal;
     let is_fenced = refusal.is_none();
     if is_fenced != *was_fenced {
         steps.push(FenceStep::Response { node, order: order.fields().id, is_fenced });
     }
-    let why = refusal.map(|why| format!("it refuses its fence order: {}", quoted(&why)));
-    Ok(why.map(|why| RunningServer { node, root_key, why }))
+
+    let reason = refusal.map(|reason| format!("it refuses its fence order: {}", quoted(&reason)));
+    Ok(reason.map(|reason| RunningServer { node, root_key, reason }))
 }
 
 async fn within_timeout<T>(
@@ -268,5 +303,5 @@ async fn within_timeout<T>(
 
 /// Makes a text from a former server safe for terminals and logs.
 fn quoted(text: &str) -> String {
-    text.trim().chars().filter(|one| !one.is_control()).take(MAX_QUOTED_CHARS).collect()
+    text.trim().chars().filter(|letter| !letter.is_control()).take(MAX_QUOTED_CHARS).collect()
 }

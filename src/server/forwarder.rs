@@ -137,18 +137,22 @@ impl Forwarder {
     pub(super) async fn run(self: Arc<Self>, renewal: Arc<TlsReloader>) {
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut progress, mut backoff) = (ForwardProgress::default(), DELIVERY_BACKOFF);
+
+        let mut progress = ForwardProgress::default();
+        let mut backoff = DELIVERY_BACKOFF;
         let mut more = false;
         loop {
             // Work through a backlog without waiting for the next tick.
             if !more {
                 tick.tick().await;
             }
+
             let sent = self.forward(&renewal, &mut progress).await;
             if let Err(ForwardError::Service(ServiceError::Store(fault))) = &sent {
                 self.context.report_fault(fault);
                 return;
             }
+
             more = matches!(sent, Ok(ForwardOutcome::Some { more: true }));
             self.report(&sent);
             match sent {
@@ -171,19 +175,23 @@ impl Forwarder {
         if let ForwardTransport::Mail(mailer) = &self.transport {
             return self.mail(mailer, progress).await;
         }
+
         let waiting = self.context.records_to_forward(self.destination(), progress.sent).await?;
         let batch = self.batch(&waiting)?;
         if let Some(batch) = &batch {
             self.send(renewal, batch).await?;
             progress.sent = batch.last.sequence;
         }
+
         if progress.sent > progress.replicated {
             self.context.note_forwarded(self.destination(), progress.sent).await?;
             progress.replicated = progress.sent;
         }
+
         let Some(batch) = batch else { return Ok(ForwardOutcome::Nothing) };
-        let all = waiting.last().map(|record| record.sequence);
-        let more = waiting.len() == limits::MAX_PAGE_ITEMS || all != Some(batch.last.sequence);
+        let last_waiting = waiting.last().map(|record| record.sequence);
+        let more =
+            waiting.len() == limits::MAX_PAGE_ITEMS || last_waiting != Some(batch.last.sequence);
         Ok(ForwardOutcome::Some { more })
     }
 
@@ -197,10 +205,12 @@ impl Forwarder {
             progress.mail = None;
             return Ok(ForwardOutcome::Nothing);
         }
+
         let delivery = match &mut progress.mail {
             Some(delivery) => delivery,
             none => none.insert(Delivery::resume(&self.context, mailer).await?),
         };
+
         let more = delivery.step(&self.context).await?;
         delivery.outage().map_or(Ok(ForwardOutcome::Some { more }), |error| Err(error.into()))
     }
@@ -210,9 +220,10 @@ impl Forwarder {
     fn batch(&self, waiting: &[AuditRecord]) -> Result<Option<Batch>, ForwardError> {
         let Some(first) = waiting.first() else { return Ok(None) };
         let mut batch = Batch { last: first.head(), bytes: Vec::new() };
+
         for record in waiting {
             let line = event(record, self.context.cluster())?;
-            let begins = batch.bytes.is_empty();
+            let is_first = batch.bytes.is_empty();
             let piece = match &self.transport {
                 ForwardTransport::Syslog(_, origin) => {
                     origin.record(self.context.cluster(), record, &line)
@@ -221,15 +232,17 @@ impl Forwarder {
                     [line.as_bytes(), b"\n"].concat()
                 }
                 ForwardTransport::Webhook(_) => {
-                    [if begins { b"[" } else { b"," }, line.as_bytes()].concat()
+                    [if is_first { b"[" } else { b"," }, line.as_bytes()].concat()
                 }
             };
-            if !begins && batch.bytes.len() + piece.len() > MAX_BATCH_BYTES {
+
+            if !is_first && batch.bytes.len() + piece.len() > MAX_BATCH_BYTES {
                 break;
             }
             batch.bytes.extend(piece);
             batch.last = record.head();
         }
+
         if matches!(self.transport, ForwardTransport::Webhook(_)) {
             batch.bytes.push(b']');
         }
@@ -239,8 +252,9 @@ impl Forwarder {
     async fn send(&self, renewal: &TlsReloader, batch: &Batch) -> Result<(), ForwardError> {
         match &self.transport {
             ForwardTransport::File(file, threads) => {
-                let (own, lines) = (file.clone(), batch.bytes.clone());
-                let write = move || own.prepare().and_then(|()| append(&own.path, &lines));
+                let target = file.clone();
+                let lines = batch.bytes.clone();
+                let write = move || target.prepare().and_then(|()| append(&target.path, &lines));
                 let written = threads.run_to_end(&self.fault, file.path.display(), write).await;
                 written.flatten().map_err(|error| ForwardError::File(file.path.clone(), error))
             }
@@ -285,6 +299,7 @@ fn append(path: &Path, lines: &[u8]) -> std::io::Result<()> {
         Err(error) if error.kind() != ErrorKind::UnexpectedEof => return Err(error),
         Ok(()) | Err(_) => {}
     }
+
     // Reserve the space first, to avoid a partial write. Truncating one afterwards would make a
     // program that tails the file treat it as a new file.
     let length = u64::try_from(lines.len()).unwrap_or(u64::MAX).saturating_add(1);
@@ -292,9 +307,13 @@ fn append(path: &Path, lines: &[u8]) -> std::io::Result<()> {
         Err(error) if error != Errno::OPNOTSUPP => return Err(error.into()),
         Ok(()) | Err(_) => {}
     }
+
     // Terminate a partial line left by a crash. Its record is written again in full.
-    let ended = if last == *b"\n" { Ok(()) } else { file.write_all(b"\n") };
-    ended.and_then(|()| file.write_all(lines)).and_then(|()| file.sync_data())
+    if last != *b"\n" {
+        file.write_all(b"\n")?;
+    }
+    file.write_all(lines)?;
+    file.sync_data()
 }
 
 #[cfg(test)]
@@ -305,12 +324,15 @@ mod tests {
     fn appended_lines_start_on_a_new_line_after_a_torn_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
+
         append(&path, b"one\n").unwrap();
         append(&path, b"two\nthree\n").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"one\ntwo\nthree\n");
+
         std::fs::File::create(&path).unwrap().write_all(b"one\ntw").unwrap();
         append(&path, b"two\n").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"one\ntw\ntwo\n");
+
         assert!(append(Path::new("/dev/full/x"), b"one\n").is_err());
     }
 }

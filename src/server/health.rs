@@ -25,6 +25,7 @@ pub(super) async fn report_health(
 ) {
     let mut stop = readiness.stopping.clone();
     let mut reported: Option<bool> = None;
+
     while !readiness.stopping() {
         let checked = readiness.check();
         let ready = checked.is_ok();
@@ -32,10 +33,13 @@ pub(super) async fn report_health(
             set_status(&reporter, &services, ready).await;
             match checked {
                 Ok(()) => tracing::info!("ready to serve"),
-                Err(why) => tracing::warn!(why, event = "server.not_ready", "not ready to serve"),
+                Err(reason) => {
+                    tracing::warn!(why = reason, event = "server.not_ready", "not ready to serve")
+                }
             }
             reported = Some(ready);
         }
+
         let may_have_changed = async {
             let not_before = tokio::time::Instant::now() + POLL_INTERVAL;
             if ready {
@@ -43,13 +47,16 @@ pub(super) async fn report_health(
             }
             tokio::time::sleep_until(not_before).await;
         };
+
         tokio::select! {
             () = may_have_changed => {}
             changed = stop.changed() => if changed.is_err() { return },
         }
     }
+
     set_status(&reporter, &services, false).await;
     reporter.set_service_status("", ServingStatus::NotServing).await;
+
     if drain.wait_for(|drained| *drained).await.is_ok() {
         for service in services.iter().map(String::as_str).chain([""]) {
             reporter.clear_service_status(service).await;

@@ -41,15 +41,21 @@ pub(super) struct MonitoringEndpoints {
 pub(super) async fn serve(listener: TcpListener, pages: MonitoringEndpoints) {
     let pages = Arc::new(pages);
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, event = "monitoring.accept_failed", "accepting a connection on the HTTP port failed");
+                tracing::warn!(
+                    %error,
+                    event = "monitoring.accept_failed",
+                    "accepting a connection on the HTTP port failed"
+                );
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
+
         let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else { continue };
         let pages = Arc::clone(&pages);
         tokio::spawn(async move {
@@ -57,6 +63,7 @@ pub(super) async fn serve(listener: TcpListener, pages: MonitoringEndpoints) {
                 let response = pages.handle(&request);
                 async move { Ok::<_, Infallible>(response) }
             });
+
             let served = http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEADER_TIMEOUT)
@@ -65,6 +72,7 @@ pub(super) async fn serve(listener: TcpListener, pages: MonitoringEndpoints) {
             if let Err(error) = served {
                 tracing::debug!(%error, "a connection on the HTTP port ended early");
             }
+
             drop(slot);
         });
     }
@@ -75,6 +83,7 @@ impl MonitoringEndpoints {
         if request.method() != Method::GET && request.method() != Method::HEAD {
             return page(StatusCode::METHOD_NOT_ALLOWED, TEXT, "only GET\n".to_owned());
         }
+
         match request.uri().path() {
             "/livez" => page(StatusCode::OK, TEXT, "ok\n".to_owned()),
             "/readyz" => self.ready(),
@@ -86,8 +95,9 @@ impl MonitoringEndpoints {
     fn ready(&self) -> Response<Full<Bytes>> {
         let (status, mut text) = match self.readiness.check() {
             Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
-            Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+            Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
         };
+
         for note in self.readiness.notes() {
             text.push_str(&note);
             text.push('\n');
@@ -100,16 +110,20 @@ impl MonitoringEndpoints {
         match prometheus_client::encoding::text::encode(&mut text, &self.registry) {
             Ok(()) => page(StatusCode::OK, OPENMETRICS, text),
             Err(error) => {
-                tracing::error!(%error, event = "monitoring.metrics_encoding_failed", "the metrics can't be written");
+                tracing::error!(
+                    %error,
+                    event = "monitoring.metrics_encoding_failed",
+                    "the metrics can't be written"
+                );
                 page(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "no metrics\n".to_owned())
             }
         }
     }
 }
 
-fn page(status: StatusCode, kind: HeaderValue, text: String) -> Response<Full<Bytes>> {
+fn page(status: StatusCode, content_type: HeaderValue, text: String) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, kind);
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }

@@ -16,8 +16,11 @@ pub(super) async fn watch(fault: FaultReporter) {
     let mut logged = 0;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
+
         let status = stderr_queue().status();
-        let (dropped, is_delayed) = (status.dropped, status.delay > MAX_DELAY);
+        let dropped = status.dropped;
+        let is_delayed = status.delay > MAX_DELAY;
+
         match status.error {
             _ if is_delayed => fault.report(format!(
                 "the reader of standard error is {} s behind; {dropped} lines were dropped",
@@ -28,6 +31,7 @@ pub(super) async fn watch(fault: FaultReporter) {
             )),
             None => fault.clear(),
         }
+
         // While writes fail, this line is dropped too and is repeated. That detects the recovery.
         if dropped > logged && !is_delayed {
             tracing::error!(

@@ -82,7 +82,9 @@ impl Mail {
 
     /// Returns a mail with this text for each distinct address.
     fn for_each(subject: &str, body: &str, addresses: impl Iterator<Item = Mailbox>) -> Vec<Self> {
-        let (subject, body): (Arc<str>, Arc<str>) = (subject.into(), body.into());
+        let subject: Arc<str> = subject.into();
+        let body: Arc<str> = body.into();
+
         let mut seen = BTreeSet::new();
         addresses
             .filter(|to| seen.insert(to.to_string().to_ascii_lowercase()))
@@ -105,6 +107,7 @@ impl Mailer {
         let from = from.map_err(|error| {
             invalid_setting("mail.from", format!("is not a valid address: {error}"))
         })?;
+
         let addresses = AddressBook::new(&config.addresses, &config.administrators);
         Ok(Self { transport: Transport::new(config)?, from, addresses })
     }
@@ -132,6 +135,7 @@ impl Mailer {
             let (name, notified) = context.affected_host_and_users(disclosure)?;
             host_name = name;
             users.extend(notified.own);
+
             for holder in notified.others {
                 let subject = format!(
                     "A recovery key that may open {} was shown",
@@ -153,6 +157,7 @@ impl Mailer {
 
         let mut recipients: BTreeSet<_> = mails.iter().map(|mail| mail.to.to_string()).collect();
         mails.extend(notices.into_iter().filter(|mail| recipients.insert(mail.to.to_string())));
+
         Ok(mails)
     }
 
@@ -179,6 +184,7 @@ impl Mailer {
         if !people.is_empty() && addresses.is_empty() {
             log_no_address(subject);
         }
+
         Ok(Mail::for_each(subject, body, addresses.into_iter()))
     }
 
@@ -193,6 +199,7 @@ impl Mailer {
         if addresses.is_empty() {
             log_no_address(subject);
         }
+
         Ok(Mail::for_each(subject, body, addresses.into_iter()))
     }
 
@@ -211,12 +218,14 @@ impl Mailer {
     /// Makes one attempt to send a mail, in a session of its own.
     async fn send(&self, mail: &Mail) -> Result<(), SendError> {
         let message = self.message(mail).map_err(|error| SendError::Rejected(error.into()))?;
+
         let (is_permanent, error) =
             match tokio::time::timeout(SESSION_TIMEOUT, self.transport.send(message)).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => (error.is_permanent() || error.is_client(), error.into()),
                 Err(elapsed) => (false, elapsed.into()),
             };
+
         // A failed login is a permanent error too, and must not cost the recipient their mail.
         let probe = tokio::time::timeout(SESSION_TIMEOUT, self.transport.test_connection());
         Err(match probe.await {
@@ -261,18 +270,22 @@ fn is_disclosure(record: &AuditRecord) -> bool {
     record.action == AuditAction::Disclose && record.outcome == AuditOutcome::Ok
 }
 
-/// Returns the text about the disclosure that `record` begins and whose records are `all`. It omits
-/// the mount points, because a device could put a link into them.
-fn body(subject: &str, record: &AuditRecord, all: &[AuditRecord]) -> String {
-    let who = Wording { form: Form::Short, ..Wording::default() }.caller(record);
-    let by = if record.is_self_service() { "by themselves" } else { "at the help desk" };
-    let ids = all.iter().filter_map(|one| one.protector).map(|id| id.to_string().to_uppercase());
+/// Returns the text about the disclosure that `record` begins and that consists of `records`. It
+/// omits the mount points, because a device could put a link into them.
+fn body(subject: &str, record: &AuditRecord, records: &[AuditRecord]) -> String {
+    let recipient = Wording { form: Form::Short, ..Wording::default() }.caller(record);
+    let channel = if record.is_self_service() { "by themselves" } else { "at the help desk" };
+    let ids = records
+        .iter()
+        .filter_map(|record| record.protector)
+        .map(|id| id.to_string().to_uppercase());
     let id = ids.collect::<Vec<_>>().join("\nKey ID:  ");
     let reason =
         record.reason.as_ref().map(|reason| reason_title(reason.code())).unwrap_or_default();
+
     format!(
         "{subject}.\n\n\
-         When:    {}\nTo whom: {who}, {by}\nReason:  {reason}\nKey ID:  {id}\n\n\
+         When:    {}\nTo whom: {recipient}, {channel}\nReason:  {reason}\nKey ID:  {id}\n\n\
          If you know nothing of this, tell your help desk: your computer may have been stolen.\n\
          The key keeps working until the computer replaces it, which a computer that is marked as \
          lost cannot do.\n",
@@ -281,7 +294,8 @@ fn body(subject: &str, record: &AuditRecord, all: &[AuditRecord]) -> String {
 }
 
 /// Returns the text for the users of another holder of a disclosed key. A host name is enough to
-/// become a holder, so the text has neither the requester, the reason nor the key's id and computer.
+/// become a holder, so the text has neither the requester, the reason nor the key's id and
+/// computer.
 fn holder_body(subject: &str, record: &AuditRecord) -> String {
     format!(
         "{subject}.\n\n\
@@ -314,7 +328,9 @@ mod tests {
             addresses: [("CORP".to_owned(), rule.to_owned())].into(),
             administrators: Vec::new(),
         };
-        let (user, domains) = (User::new(domain, name).unwrap(), "corp.example".parse().unwrap());
+
+        let user = User::new(domain, name).unwrap();
+        let domains = "corp.example".parse().unwrap();
         Mailer::new(&config)
             .unwrap()
             .addresses
@@ -325,7 +341,9 @@ mod tests {
     #[test]
     fn url_needs_a_known_scheme_and_tls_mode_and_a_valid_port() {
         let is_valid = |url: &str| {
-            let (server, from, addresses) = (url.to_owned(), String::new(), BTreeMap::new());
+            let server = url.to_owned();
+            let from = String::new();
+            let addresses = BTreeMap::new();
             Transport::new(&MailConfig {
                 server,
                 cas: TrustedCas::System,
@@ -336,6 +354,7 @@ mod tests {
             })
             .is_ok()
         };
+
         for valid in ["smtps://h", "smtp://h:25/name", "smtp://h?tls=required", "smtps://[::1]"] {
             assert!(is_valid(valid), "{valid}");
         }

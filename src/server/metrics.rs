@@ -51,6 +51,7 @@ pub(super) fn registry(sources: Sources, rpc: &RpcMetrics) -> Registry {
     let mut registry = Registry::with_prefix("holdfast");
     let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
     registry.register("build", "Version of the Holdfast binary", build);
+
     rpc.register(&mut registry);
     registry.register_collector(Box::new(sources));
     registry
@@ -115,7 +116,8 @@ impl Sources {
         out.gauge("raft_term", "Current Raft term", node.term)?;
         out.gauge(
             "raft_leader",
-            "Node id of the leader, or 0 if no leader was known to have a quorum within the last second",
+            "Node id of the leader, or 0 if no leader was known to have a quorum within the last \
+             second",
             node.leader,
         )?;
         out.gauge(
@@ -123,16 +125,20 @@ impl Sources {
             "Whether this node is the leader and had a quorum within the last second",
             node.is_leader.into(),
         )?;
+
         out.gauge(
             "clock_ahead",
-            "Whether this server's clock is far ahead of the majority's or of the time that the cluster has counted",
+            "Whether this server's clock is far ahead of the majority's or of the time that the \
+             cluster has counted",
             node.clock_ahead.into(),
         )?;
         out.gauge(
             "clock_behind",
-            "Whether this server's clock is far behind the majority's or the time that the cluster has counted",
+            "Whether this server's clock is far behind the majority's or the time that the \
+             cluster has counted",
             node.clock_behind.into(),
         )?;
+
         out.gauge("raft_voters", "Number of voters in the cluster", node.voters)?;
         out.gauge(
             "raft_committed_index",
@@ -150,6 +156,7 @@ impl Sources {
             "Elections in which this node was a candidate",
             node.elections,
         )?;
+
         out.seconds(
             "quorum_age_seconds",
             "Time since contact with a quorum was last confirmed; infinite if it never was",
@@ -165,6 +172,7 @@ impl Sources {
         out.counter("wal_fsyncs", "Syncs of the WAL to disk", node.wal_fsyncs)?;
         out.counter("wal_written_bytes", "Bytes written to the WAL", node.wal_written_bytes)?;
         out.gauge("wal_disk_bytes", "Size of the WAL on disk, in bytes", node.wal_disk_bytes)?;
+
         out.gauge(
             "state_store_overlay_bytes",
             "Bytes of applied changes not yet written to the state store's database",
@@ -175,14 +183,17 @@ impl Sources {
             "Applied log entries not yet written to the state store's database",
             node.state_store_lag_entries,
         )?;
+
         if let Some(age) = node.snapshot_age_ms {
             let seconds = age as f64 / 1000.0;
             out.seconds(
                 "snapshot_age_seconds",
-                "Time since the newest command in the newest snapshot; absent if there is no snapshot",
+                "Time since the newest command in the newest snapshot; absent if there is no \
+                 snapshot",
                 seconds,
             )?;
         }
+
         Ok(())
     }
 
@@ -196,15 +207,18 @@ impl Sources {
         )?;
         out.counter(
             "records_refused",
-            "Calls refused because the device or enrolment token exceeded its limit of records or work",
+            "Calls refused because the device or enrolment token exceeded its limit of records or \
+             work",
             self.context.records_refused(),
         )?;
+
         let until = self.renewal.leaf().not_after.as_millis() / 1000;
         out.gauge(
             "certificate_not_after_seconds",
             "Expiry time of this server's certificate, in seconds since the Unix epoch",
             until,
         )?;
+
         out.counter(
             "self_test_keys",
             "Stored keys checked by the decryption self-test",
@@ -212,7 +226,8 @@ impl Sources {
         )?;
         out.gauge(
             "self_test_invalid_keys",
-            "Newest keys of volumes in the last self-test that were already undecryptable when they were received",
+            "Newest keys of volumes in the last self-test that were already undecryptable when \
+             they were received",
             counters.invalid_keys(),
         )?;
         out.gauge(
@@ -220,6 +235,7 @@ impl Sources {
             "Superseded keys that could not be decrypted in the last self-test's sample",
             counters.replaced_keys_failed(),
         )?;
+
         out.counter(
             "root_keys_given",
             "Times that this server sent the root key to another server on request",
@@ -240,24 +256,29 @@ impl Sources {
         else {
             return Ok(());
         };
-        let seconds = |life: ValidityPeriod| life.end.as_millis() / 1000;
+
+        let seconds = |validity: ValidityPeriod| validity.end.as_millis() / 1000;
         if let Some(signer) = signer {
             out.gauge(
                 "escrow_signer_not_after_seconds",
-                "Expiry time of the escrow signer's certificate, in seconds since the Unix epoch; 0 if devices already reject it and cannot escrow",
+                "Expiry time of the escrow signer's certificate, in seconds since the Unix epoch; \
+                 0 if devices already reject it and cannot escrow",
                 signer.map_or(0, seconds),
             )?;
         }
+
         out.gauges(
             "ca_not_after_seconds",
-            "Earliest expiry time among the trusted CAs of each kind, in seconds since the Unix epoch",
+            "Earliest expiry time among the trusted CAs of each kind, in seconds since the Unix \
+             epoch",
             "ca",
-            cas.into_iter().map(|(name, life)| (name, seconds(life))),
+            cas.into_iter().map(|(name, validity)| (name, seconds(validity))),
         )
     }
 
     fn audit(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         self.forwarding(out)?;
+
         let Some(syslog) = self.running.syslog.lock().clone() else { return Ok(()) };
         out.gauge(
             "audit_syslog_waiting",
@@ -269,6 +290,7 @@ impl Sources {
             "Age of the oldest checkpoint not yet sent to the syslog server; 0 if all were sent",
             syslog.lag().as_secs_f64(),
         )?;
+
         out.counter("audit_syslog_sent", "Checkpoints sent to the syslog server", syslog.sent())?;
         out.counter(
             "audit_syslog_failures",
@@ -292,11 +314,15 @@ impl Sources {
         if forwarders.is_empty() {
             return Ok(());
         }
+
         // A state store failure stops the node elsewhere, and is logged there.
-        let lags = forwarders.iter().filter_map(|one| Some((one.destination(), one.lag().ok()?)));
+        let lags = forwarders
+            .iter()
+            .filter_map(|forwarder| Some((forwarder.destination(), forwarder.lag().ok()?)));
         out.gauges(
             "audit_forward_lag_seconds",
-            "Age of the oldest audit record not yet forwarded, by destination; 0 if all were forwarded",
+            "Age of the oldest audit record not yet forwarded, by destination; 0 if all were \
+             forwarded",
             "to",
             // The lag is rounded up, so that 0 means that no record waits.
             lags.map(|(to, lag)| (to.as_str(), lag.as_secs() + u64::from(lag.subsec_nanos() > 0))),
@@ -308,29 +334,36 @@ impl Sources {
         let Ok(meta) = StateMeta::load(self.context.consensus().state_store()) else {
             return Ok(());
         };
+
         out.gauge(
             "backup_rehearsal_seconds",
-            "Time of the cluster's last successful rehearsal of a restore, in seconds since the Unix epoch; 0 if there was none",
+            "Time of the cluster's last successful rehearsal of a restore, in seconds since the \
+             Unix epoch; 0 if there was none",
             meta.rehearsed_at.as_millis() / 1000,
         )?;
         out.gauge(
             "unplaced_devices",
-            "Devices whose enrolment is lost or deleted, and whose keys need an approval until they are added to a group",
+            "Devices whose enrolment is lost or deleted, and whose keys need an approval until \
+             they are added to a group",
             meta.unplaced,
         )?;
+
         let status = crate::backups::backup_status(
             self.context.consensus().state_store(),
             self.context.now(),
         );
         let Ok(status) = status.map(Option::unwrap_or_default) else { return Ok(()) };
+
         out.gauge(
             "backup_newest_seconds",
-            "Time of the cluster's newest scheduled backup, in seconds since the Unix epoch; 0 if there is none",
+            "Time of the cluster's newest scheduled backup, in seconds since the Unix epoch; 0 if \
+             there is none",
             status.newest_ms / 1000,
         )?;
         out.seconds(
             "backup_overdue_seconds",
-            "Time for which the cluster's scheduled backup has been overdue; 0 if it is up to date. Without a schedule, a backup is due a day after the last one",
+            "Time for which the cluster's scheduled backup has been overdue; 0 if it is up to \
+             date. Without a schedule, a backup is due a day after the last one",
             std::time::Duration::from_millis(status.late_ms).as_secs_f64(),
         )
     }
@@ -352,11 +385,13 @@ impl Sources {
             "Disclosures refused by this server because a required approval was missing",
             counters.unapproved(),
         )?;
+
         let view = self.context.consensus().state_store();
         // A state store failure stops the node elsewhere, and is logged there.
         let Ok(meta) = StateMeta::load(view) else { return Ok(()) };
         let now = self.context.cluster_time();
         let until = meta.mass_recovery_until;
+
         out.gauge(
             "mass_recovery",
             "Whether mass recovery is active, which lifts the cluster's disclosure quotas",
@@ -364,12 +399,16 @@ impl Sources {
         )?;
         out.gauge(
             "mass_recovery_until_seconds",
-            "Expiry time of the most recent mass recovery, in seconds since the Unix epoch; 0 if it was ended early",
+            "Expiry time of the most recent mass recovery, in seconds since the Unix epoch; 0 if \
+             it was ended early",
             until.as_millis() / 1000,
         )?;
+
         let limit = usize::try_from(limits::MAX_APPROVALS).unwrap_or(usize::MAX);
         let Ok(approvals) = query::approvals(view, None, limit) else { return Ok(()) };
-        let waiting = approvals.iter().filter(|of| of.is_open(now) && of.decision.is_none());
+        let waiting = approvals
+            .iter()
+            .filter(|approval| approval.is_open(now) && approval.decision.is_none());
         out.gauge(
             "approvals_waiting",
             "Approval requests in the cluster that await a decision",
@@ -390,6 +429,7 @@ impl Sources {
             "Device certificates renewed by this server",
             counters.renewals(),
         )?;
+
         // A state store failure stops the node elsewhere, and is logged there.
         let Ok(meta) = StateMeta::load(self.context.consensus().state_store()) else {
             return Ok(());
@@ -415,7 +455,8 @@ impl Sources {
         )?;
         endpoint.results.encode(out.0.encode_descriptor(
             "network_unlock_requests",
-            "Requests for network unlock, by result: answered, refused, malformed, unknown, unavailable, overloaded, proxy or abandoned",
+            "Requests for network unlock, by result: answered, refused, malformed, unknown, \
+             unavailable, overloaded, proxy or abandoned",
             None,
             MetricType::Counter,
         )?)
@@ -423,14 +464,17 @@ impl Sources {
 
     fn oidc(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let Some(tokens) = self.running.tokens.borrow().clone() else { return Ok(()) };
+
         self.tokens.encode(&mut out.0)?;
         if let Some(age) = tokens.keys_age() {
             out.seconds(
                 "oidc_keys_age_seconds",
-                "Time since the OIDC provider's signing keys were last fetched; absent before the first fetch",
+                "Time since the OIDC provider's signing keys were last fetched; absent before the \
+                 first fetch",
                 age.as_secs_f64(),
             )?;
         }
+
         out.counter(
             "oidc_key_failures",
             "Failed attempts to fetch the OIDC provider's signing keys",

@@ -45,15 +45,19 @@ impl UnlockPort {
         let (stop, mut stopped) = watch::channel(());
         let (announced, announcement) = watch::channel(None);
         let (bound, is_bound) = oneshot::channel();
-        let (config, endpoint) = (config.clone(), Arc::new(endpoint));
+
+        let config = config.clone();
+        let endpoint = Arc::new(endpoint);
         let port = Self { endpoint: Arc::clone(&endpoint), announcement, stop };
+
         std::thread::Builder::new().name("network-unlock".to_owned()).spawn(move || {
             // Sending fails only if the server is stopping, and then `stopped` ends the thread.
-            let (runtime, listener, local) = match bind(config.unlock_listen()) {
+            let BoundPort { runtime, listener, local } = match bind(config.unlock_listen()) {
                 Ok(parts) => parts,
                 Err(error) => return bound.send(Err(error)).unwrap_or_default(),
             };
             bound.send(Ok(())).unwrap_or_default();
+
             let address = config.unlock_address(local.port());
             tracing::info!(listen = %local, address, "serving network unlock");
             runtime.block_on(async {
@@ -63,9 +67,11 @@ impl UnlockPort {
                     () = keep_announced(&endpoint, &address, announced) => {}
                 }
             });
+
             drop((runtime, endpoint));
             drop(stopped);
         })?;
+
         is_bound.await.map_err(io::Error::other)??;
         Ok(port)
     }
@@ -82,12 +88,19 @@ impl UnlockPort {
     }
 }
 
-fn bind(address: SocketAddr) -> io::Result<(Runtime, TcpListener, SocketAddr)> {
+/// A listening socket and the runtime that it is registered with.
+struct BoundPort {
+    runtime: Runtime,
+    listener: TcpListener,
+    local: SocketAddr,
+}
+
+fn bind(address: SocketAddr) -> io::Result<BoundPort> {
     let runtime = Builder::new_current_thread().thread_name("blocking").enable_all().build()?;
     let listener =
         runtime.block_on(async { holdfast_core::net::listen_with_backlog(address, BACKLOG) })?;
     let local = listener.local_addr()?;
-    Ok((runtime, listener, local))
+    Ok(BoundPort { runtime, listener, local })
 }
 
 /// Publishes the address whenever the state lacks it. One success is not enough, because the local
@@ -105,6 +118,7 @@ async fn keep_announced(
         if let Err(ServiceError::Store(fault)) = &result {
             endpoint.context.report_fault(fault);
         }
+
         announced.send_replace(Some(result.map_err(|error| {
             format!("network_unlock_address: publishing {address} failed: {}", with_causes(&error))
         })));

@@ -36,6 +36,7 @@ pub(super) async fn publish(context: Arc<Context>, tls: Arc<TlsReloader>) {
     loop {
         let known = own_certificates(&context, &tls.leaf(), tls.portal_expiry(), tls.authorities());
         context.consensus().set_certificates(known);
+
         tokio::select! {
             Ok(()) = reloads.changed() => {}
             Ok(()) = users.changed() => {}
@@ -50,6 +51,7 @@ pub(super) async fn keep(context: Arc<Context>, data_dir: PathBuf) {
         log_fault(&error);
         Stored::new()
     });
+
     for (name, first, in_browser, not_after, due_from) in &stored {
         let [not_after, due_from] = [*not_after, *due_from].map(Timestamp::from_millis);
         let usage = if *in_browser { Usage::Browser } else { Usage::Any };
@@ -59,6 +61,7 @@ pub(super) async fn keep(context: Arc<Context>, data_dir: PathBuf) {
             context.operator_certificates().record((name, first, usage), expiry);
         }
     }
+
     store_changes(&context, stored).await;
 }
 
@@ -69,17 +72,20 @@ async fn store_changes(context: &Context, mut stored: Stored) {
     loop {
         let known = context.operator_certificates().all().into_iter();
         let known: Stored = known
-            .map(|((name, first, usage), of)| {
-                let (not_after, due_from) = (of.not_after.as_millis(), of.due_from.as_millis());
+            .map(|((name, first, usage), expiry)| {
+                let not_after = expiry.not_after.as_millis();
+                let due_from = expiry.due_from.as_millis();
                 (name.to_string(), first.to_string(), usage == Usage::Browser, not_after, due_from)
             })
             .collect();
+
         if known != stored {
             match store(context, &known).await {
                 Ok(()) => stored = known,
                 Err(error) => log_fault(&error),
             }
         }
+
         // The timeout repeats a failed write, and the sender outlives this task.
         drop(tokio::time::timeout(STORE_RETRY_INTERVAL, changes.changed()).await);
     }
@@ -100,6 +106,7 @@ fn log_fault(error: &io::Error) {
     tracing::warn!(
         error = with_causes(error),
         event = "certificate.operators_file_failed",
-        "failed to read or write operators.json; the expiry of the users' certificates is obtained from the other servers"
+        "failed to read or write operators.json; the expiry of the users' certificates is \
+         obtained from the other servers"
     );
 }

@@ -64,6 +64,7 @@ pub struct ServerArgs {
 pub fn run(args: ServerArgs, max_state_version: StateVersion) -> u8 {
     // The data directory contains host and user names. Group read access is left for log shippers.
     hardening::restrict_umask(0o027);
+
     let code = match Threads::start() {
         Ok(threads) => {
             let consensus = threads.consensus().clone();
@@ -71,6 +72,7 @@ pub fn run(args: ServerArgs, max_state_version: StateVersion) -> u8 {
         }
         Err(error) => report_error(&error, EXIT_START_FAILED),
     };
+
     telemetry::stderr_queue().flush_before_exit();
     code
 }
@@ -85,15 +87,18 @@ async fn load_and_serve(
         Ok(stop) => stop.shared(),
         Err(error) => return report_error(&error, EXIT_START_FAILED),
     };
+
     let files = match unless_stopped(startup::load(args.sources.clone()), stop.clone()).await {
         Some(Ok(files)) => files,
         Some(Err(LoadError::Invalid(error))) => return report_error(&*error, EXIT_USAGE),
         Some(Err(LoadError::Unavailable(error))) => return report_error(&error, EXIT_START_FAILED),
         None => return EXIT_STOPPED,
     };
+
     if let Err(error) = set_up_process(&files.0) {
         return report_error(&*error, EXIT_USAGE);
     }
+
     let clock = Arc::new(SystemClock);
     let ended = serve_node(
         files,
@@ -104,6 +109,7 @@ async fn load_and_serve(
         stop.clone().boxed(),
     )
     .await;
+
     // A thread may still be using the corrupt state store, or be stuck in a loop on it. Only
     // replacing the process image stops that thread.
     if StateStore::needs_rebuild() {
@@ -116,6 +122,7 @@ async fn load_and_serve(
         }
         reexec(&ended);
     }
+
     report_outcome(ended)
 }
 
@@ -123,20 +130,25 @@ async fn load_and_serve(
 fn set_up_process(config: &Config) -> Result<(), Box<dyn Error>> {
     telemetry::init_queued(config.log.format, &config.log.level, raft::OPENRAFT_LOG_FILTER)?;
     bug_injection::announce()?;
+
     if config.lock_memory
         && let Err(error) = hardening::lock_memory()
     {
-        let what = format!(
-            "{error}; let the server lock all its memory (LimitMEMLOCK=infinity, ulimit -l unlimited)"
+        let problem = format!(
+            "{error}; let the server lock all its memory (LimitMEMLOCK=infinity, ulimit -l \
+             unlimited)"
         );
-        return Err(ConfigError::Key { key: "lock_memory", what }.into());
+        return Err(ConfigError::Key { key: "lock_memory", what: problem }.into());
     }
+
     if hardening::tracing_allowed() {
         tracing::warn!(
             event = "server.tracing_allowed",
-            "HOLDFAST_ALLOW_TRACING is set: this server's user may read its memory, and the keys in it"
+            "HOLDFAST_ALLOW_TRACING is set: this server's user may read its memory, and the keys \
+             in it"
         );
     }
+
     abort_on_panic();
     Ok(())
 }
@@ -146,16 +158,20 @@ fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> u8 {
     match ended {
         Ok(Outcome::Stopped) => EXIT_STOPPED,
         Ok(Outcome::Fenced) => {
-            let why = LayoutError::Fenced;
+            let reason = LayoutError::Fenced;
             telemetry::log_final_line(|| {
-                tracing::error!(%why, event = "server.fenced", "the server is fenced; exiting");
+                tracing::error!(
+                    why = %reason,
+                    event = "server.fenced",
+                    "the server is fenced; exiting"
+                );
             });
             EXIT_FATAL
         }
-        Ok(Outcome::Failed(why)) => {
+        Ok(Outcome::Failed(reason)) => {
             telemetry::log_final_line(|| {
                 tracing::error!(
-                    why,
+                    why = reason,
                     event = "server.fatal_error",
                     "the node cannot continue; exiting immediately"
                 );
@@ -181,17 +197,23 @@ fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> u8 {
 fn reexec(ended: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
     let error = match ended {
         Ok(Outcome::Stopped | Outcome::Fenced) => return,
-        Ok(Outcome::Failed(why)) => why.clone(),
+        Ok(Outcome::Failed(reason)) => reason.clone(),
         Err(error) => with_causes(error.as_ref()),
     };
+
     tracing::error!(
         error,
         event = "server.restarting",
         "restarting the server in the same process"
     );
     telemetry::stderr_queue().flush_before_exit();
+
     let failed = Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
-    tracing::error!(error = %failed, event = "server.restart_failed", "restarting the server failed");
+    tracing::error!(
+        error = %failed,
+        event = "server.restart_failed",
+        "restarting the server failed"
+    );
 }
 
 /// Opens a node's data directory and serves its ports until `stop` completes or the node fails.
@@ -219,9 +241,11 @@ async fn start_and_serve(
     stop: BoxFuture<'static, ()>,
 ) -> Result<Outcome, Box<dyn Error + Send + Sync>> {
     let listeners = Listeners::bind(&config).await?;
-    let (stop, own) = (stop.shared(), config.clone());
+    let stop = stop.shared();
+
+    let node_config = config.clone();
     let started = async {
-        let options = move || own.node_options(max_state_version);
+        let options = move || node_config.node_options(max_state_version);
         let options = startup::wait_for("the certificate files", options).await?;
         let node = consensus.spawn(Node::start(StdFs, options, Arc::clone(&clock)));
         Ok::<_, Box<dyn Error + Send + Sync>>(node.await?)
@@ -231,18 +255,22 @@ async fn start_and_serve(
         Some(Err(StartError::Layout(LayoutError::Fenced))) => return Ok(Outcome::Fenced),
         Some(node) => node?,
     };
+
     // Close nothing after a fatal error. The storage engine syncs its file when it is closed, and
     // panics if the disk has failed.
     let open = ManuallyDrop::new(node.clone());
+
     let mut watcher = tokio::task::JoinSet::new();
     if let Some(sources) = sources {
         let faults = node.faults().clone();
         watcher.spawn(crate::faults::watch_configuration(sources, config.clone(), faults));
     }
+
     let ended = Server::new(config, node, credentials, clock).serve(listeners, stop).await;
     if !matches!(ended, Ok(Outcome::Failed(_))) {
         drop(ManuallyDrop::into_inner(open));
     }
+
     Ok(ended?)
 }
 
@@ -252,7 +280,7 @@ async fn unless_stopped<T>(
     stop: impl Future<Output = ()>,
 ) -> Option<T> {
     tokio::select! {
-        done = step => Some(done),
+        output = step => Some(output),
         () = stop.then(|()| tokio::time::sleep(START_GRACE_PERIOD)) => None,
     }
 }
@@ -266,7 +294,9 @@ fn stop_signal(with_stdin: bool) -> std::io::Result<impl Future<Output = ()> + S
         tokio::select! {
             _ = terminate.recv() => tracing::info!("stopping: received SIGTERM"),
             _ = interrupt.recv() => tracing::info!("stopping: received SIGINT"),
-            () = end_of_stdin(), if with_stdin => tracing::info!("stopping: standard input was closed"),
+            () = end_of_stdin(), if with_stdin => {
+                tracing::info!("stopping: standard input was closed");
+            }
         }
     })
 }
@@ -289,22 +319,24 @@ async fn end_of_stdin() {
 fn abort_on_panic() {
     std::panic::set_hook(Box::new(|info| {
         let place = info.location().map(ToString::to_string).unwrap_or_default();
-        let said = info.payload_as_str().unwrap_or("no message");
+        let payload = info.payload_as_str().unwrap_or("no message");
+
         if panics_are_caught() {
             tracing::error!(
                 place,
-                said,
+                said = payload,
                 event = "server.storage_engine_panic",
                 "the state store's engine can't read its files"
             );
             return;
         }
-        if is_disk_failure_panic(&place, said) {
+
+        if is_disk_failure_panic(&place, payload) {
             telemetry::log_final_line(|| {
-                let why = format!("the state store's disk failed: {said}");
+                let reason = format!("the state store's disk failed: {payload}");
                 tracing::error!(
                     place,
-                    why,
+                    why = reason,
                     event = "server.state_store_disk_failed",
                     "the node cannot continue; exiting immediately"
                 );
@@ -312,8 +344,14 @@ fn abort_on_panic() {
             telemetry::stderr_queue().flush_before_exit();
             holdfast_core::process::exit(EXIT_FATAL);
         }
+
         telemetry::log_final_line(|| {
-            tracing::error!(place, said, event = "server.panic", "panic; the process ends at once");
+            tracing::error!(
+                place,
+                said = payload,
+                event = "server.panic",
+                "panic; the process ends at once"
+            );
         });
         telemetry::stderr_queue().flush_before_exit();
         std::process::abort();
@@ -338,8 +376,9 @@ mod tests {
     #[test]
     fn storage_engine_io_panic_is_distinguished_from_a_bug() {
         let sled = "/registry/sled-0.34.7/src/pagecache/logger.rs:467:41";
-        let failed = "called `Result::unwrap()` on an `Err` value: Os { code: 5, kind: Uncategorized, message: \
-                      \"Input/output error\" }";
+        let failed = "called `Result::unwrap()` on an `Err` value: Os { code: 5, \
+                      kind: Uncategorized, message: \"Input/output error\" }";
+
         assert!(is_disk_failure_panic(sled, failed));
         assert!(!is_disk_failure_panic(sled, "called `Option::unwrap()` on a `None` value"));
         assert!(!is_disk_failure_panic("src/replication/storage/wal/writer.rs:1:1", failed));

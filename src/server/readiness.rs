@@ -27,25 +27,30 @@ impl Readiness {
         if self.stopping() {
             return Err("stopping: finishing open requests, accepting no new ones".to_owned());
         }
-        let (end, now) = (self.expiry().not_after, self.context.now());
+
+        let end = self.expiry().not_after;
+        let now = self.context.now();
         if end < now {
             return Err(format!(
-                "this server's certificate expired at {}, and its clock shows {}: its log has the reason if a renewal failed",
+                "this server's certificate expired at {}, and its clock shows {}: its log has the \
+                 reason if a renewal failed",
                 time(end.as_millis()),
                 time(now.as_millis())
             ));
         }
+
         let node = self.context.consensus();
         if !node.initialized() {
-            let why = node.rejection_reason();
-            return Err(
-                why.unwrap_or_else(|| "not initialised: the node is in no cluster yet".to_owned())
-            );
+            let reason = node.rejection_reason();
+            return Err(reason
+                .unwrap_or_else(|| "not initialised: the node is in no cluster yet".to_owned()));
         }
         if !node.knows_leader() {
-            let why = node.rejection_reason().map(|why| format!("; {why}")).unwrap_or_default();
-            return Err(format!("no leader is known{why}"));
+            let reason =
+                node.rejection_reason().map(|reason| format!("; {reason}")).unwrap_or_default();
+            return Err(format!("no leader is known{reason}"));
         }
+
         if node.freshness().age > node.freshness_window() {
             let age = node.time_since_quorum_contact();
             return Err(ServiceError::NoQuorumContact { age }.to_string());
@@ -53,6 +58,7 @@ impl Readiness {
         if node.metrics().clock_refuses_writes {
             return Err("this server's clock is far ahead of the other servers' clocks".to_owned());
         }
+
         self.check_started()
     }
 
@@ -61,7 +67,8 @@ impl Readiness {
     fn check_started(&self) -> Result<(), String> {
         let node = self.context.consensus();
         if node.is_catching_up() {
-            let (applied, last) = (node.freshness().applied_index, node.metrics().last_log_index);
+            let applied = node.freshness().applied_index;
+            let last = node.metrics().last_log_index;
             Err(format!("catching up: {applied} of {last} received log entries are applied"))
         } else if self.sealing.is_unsealing() {
             Err("starting: the root key is not available yet".to_owned())
@@ -87,15 +94,23 @@ impl Readiness {
     /// server, low disk space, a conflict between the audit log and a checkpoint, or a certificate
     /// that expires soon.
     pub(super) fn notes(&self) -> Vec<String> {
-        let sealed = self.sealing.lacks_keys_because().map(|why| format!("sealed: {why}"));
-        let disk = self.context.consensus().metrics().disk_low;
-        let disk = disk.then(|| "too little disk space is left: writes are refused".to_owned());
-        let chain = self.context.chain_conflict();
-        let chain =
-            chain.map(|why| format!("the audit log conflicts with a signed checkpoint: {why}"));
-        let expiry = Some(self.expiry()).filter(|expiry| expiry.is_due(self.context.now()));
-        let expiry = expiry.map(|expiry| time(expiry.not_after.as_millis()));
-        let expiry = expiry.map(|at| format!("this server's certificate expires at {at}"));
-        sealed.into_iter().chain(disk).chain(chain).chain(expiry).collect()
+        let mut notes = Vec::new();
+        if let Some(reason) = self.sealing.lacks_keys_because() {
+            notes.push(format!("sealed: {reason}"));
+        }
+        if self.context.consensus().metrics().disk_low {
+            notes.push("too little disk space is left: writes are refused".to_owned());
+        }
+        if let Some(conflict) = self.context.chain_conflict() {
+            notes.push(format!("the audit log conflicts with a signed checkpoint: {conflict}"));
+        }
+
+        let expiry = self.expiry();
+        if expiry.is_due(self.context.now()) {
+            let at = time(expiry.not_after.as_millis());
+            notes.push(format!("this server's certificate expires at {at}"));
+        }
+
+        notes
     }
 }

@@ -43,12 +43,16 @@ impl Renewer {
 
     /// Renews the certificate whenever that is due. A reload of the files triggers a check.
     pub(super) async fn run(self) {
-        let (mut reloads, mut is_stored, mut last_fault) = (self.tls.watch_leaf(), true, None);
+        let mut reloads = self.tls.watch_leaf();
+        let mut is_stored = true;
+        let mut last_fault = None;
+
         loop {
             let renewed = self.renew_if_due().await;
             is_stored &= renewed != Ok(true);
             let stored = if is_stored { Ok(()) } else { self.store().await };
             is_stored = stored.is_ok();
+
             let result = renewed.and(stored);
             self.context.consensus().faults().record(FaultKind::CertificateRenewal, &result);
             let fault = result.err();
@@ -56,6 +60,7 @@ impl Renewer {
                 self.log_change(fault.as_deref());
                 last_fault = fault;
             }
+
             // The timeout is the usual way to continue, and the sender outlives this task.
             drop(tokio::time::timeout(POLL_INTERVAL, reloads.changed()).await);
         }
@@ -64,8 +69,8 @@ impl Renewer {
     fn log_change(&self, fault: Option<&str>) {
         let until = self.tls.leaf().not_after;
         match fault {
-            Some(why) => tracing::warn!(
-                why,
+            Some(reason) => tracing::warn!(
+                why = reason,
                 %until,
                 event = "certificate.renewal_failed",
                 "failed to renew this server's certificate; retrying"
@@ -76,11 +81,13 @@ impl Renewer {
 
     /// Returns true if the certificate was renewed, and false if no renewal is due.
     async fn renew_if_due(&self) -> Result<bool, String> {
-        let (identity, now) = (self.tls.identity(), self.context.now());
+        let identity = self.tls.identity();
+        let now = self.context.now();
         let earlier = Timestamp::from_millis(now.as_millis().saturating_sub(CLOCK_SKEW_MS));
         if !identity.renewals().extends(RenewalPeriod::at(earlier), identity.leaf().not_after) {
             return Ok(false);
         }
+
         let mut faults = Vec::new();
         for status in self.context.consensus().statuses(false).await.members {
             let member = status.member;
@@ -89,26 +96,35 @@ impl Renewer {
             }
             match self.ask(&member, &identity).await.and_then(|key| open(&identity, &key, now)) {
                 Ok(renewed) => return self.apply(renewed, &member),
-                Err(why) => faults.push(format!("node {}: {why}", member.id)),
+                Err(reason) => faults.push(format!("node {}: {reason}", member.id)),
             }
         }
+
         if faults.is_empty() {
-            return Err("the cluster has no other server: add one, or issue a new certificate with `holdfast cert issue node`".to_owned());
+            return Err(
+                "the cluster has no other server: add one, or issue a new certificate with \
+                 `holdfast cert issue node`"
+                    .to_owned(),
+            );
         }
         Err(faults.join("; "))
     }
 
     async fn ask(&self, member: &Member, identity: &Identity) -> Result<RenewalKey, String> {
-        let (node_ca, cluster) = (self.tls.authorities().node(), self.config.cluster_id);
+        let node_ca = self.tls.authorities().node();
+        let cluster = self.config.cluster_id;
         let tls = renewal_client_config(&node_ca, identity, cluster, member.id);
         let connector = Connector::new(tls.map_err(|error| with_causes(&error))?, REQUEST_TIMEOUT);
+
         let endpoint = Endpoint::from_shared(format!("http://{}", member.peer_address));
         let endpoint = endpoint.map_err(|error| with_causes(&error))?;
         let mut client = RenewalServiceClient::new(endpoint.connect_with_connector_lazy(connector));
+
         let call = client.get_renewal_key(pb::GetRenewalKeyRequest {});
         let response = tokio::time::timeout(2 * REQUEST_TIMEOUT, call).await;
         let response = response.map_err(|_| "no response in time".to_owned())?;
         let response = response.map_err(|status| status.message().to_owned())?.into_inner();
+
         let key = RenewalKey::from_parts(response.period, &response.key);
         key.ok_or_else(|| "its renewal key is malformed".to_owned())
     }
@@ -131,6 +147,7 @@ impl Renewer {
             self.context.consensus().write_file(RENEWED_CERTIFICATE_FILE, pem.into()).await;
         stored
             .map_err(|error| format!("the new certificate is in use, but not stored: {error}"))?;
+
         if self.config.portal.as_ref().is_some_and(|portal| portal.cert == self.config.tls.cert) {
             self.tls.request_reload();
         }
@@ -147,7 +164,10 @@ fn open(identity: &Identity, key: &RenewalKey, now: Timestamp) -> Result<Identit
     if !identity.renewals().extends(key.period, identity.leaf().not_after) {
         return Err("its clock is behind".to_owned());
     }
+
     identity.renewed(key).ok_or_else(|| {
-        "its renewal key does not fit: its certificate is from another node CA, or this server's key file is damaged".to_owned()
+        "its renewal key does not fit: its certificate is from another node CA, or this server's \
+         key file is damaged"
+            .to_owned()
     })
 }

@@ -69,18 +69,26 @@ impl Retention {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut last_pass, mut location) = (None, self.location.clone());
+        let mut last_pass = None;
+        let mut location = self.location.clone();
+
         loop {
             tokio::select! {
                 _ = tick.tick() => {}
                 Ok(()) = location.changed() => last_pass = None,
             }
+
             let Err(error) = self.poll(&mut last_pass).await else { continue };
             if let ServiceError::Store(fault) = &error {
-                tracing::error!(error = %fault, event = "retention.read_failed", "the state can't be read for retention");
+                tracing::error!(
+                    error = %fault,
+                    event = "retention.read_failed",
+                    "the state can't be read for retention"
+                );
                 self.context.report_fault(fault);
                 return;
             }
+
             let error = with_causes(&error);
             tracing::warn!(
                 error,
@@ -97,9 +105,11 @@ impl Retention {
         last_pass: &mut Option<(Timestamp, Settings)>,
     ) -> Result<(), ServiceError> {
         if !self.context.applies_retention()? {
-            (*last_pass, *self.blocked.lock()) = (None, None);
+            *last_pass = None;
+            *self.blocked.lock() = None;
             return Ok(());
         }
+
         let is_new_day = self.context.count_waiting_day().await?;
         let now = self.context.now();
         let settings =
@@ -110,8 +120,10 @@ impl Retention {
         if !is_new_day && last_pass.as_ref().is_some_and(is_recent) {
             return Ok(());
         }
+
         *last_pass = None;
         self.context.advance_deletions().await?;
+
         let blocked = match settings.days("retention.audit_days") {
             Some(days) => {
                 let verified = self.context.consensus().current_meta().verified_days(now, days);
@@ -119,7 +131,9 @@ impl Retention {
             }
             None => None,
         };
-        (*last_pass, *self.blocked.lock()) = (Some((now, settings)), blocked);
+
+        *last_pass = Some((now, settings));
+        *self.blocked.lock() = blocked;
         Ok(())
     }
 
@@ -130,10 +144,12 @@ impl Retention {
         let Some(location) = &location else {
             tracing::warn!(
                 event = "retention.no_backup_location",
-                "retention.audit_days is set, but this server has no backup location, so no audit record is dropped: set backup.to"
+                "retention.audit_days is set, but this server has no backup location, so no audit \
+                 record is dropped: set backup.to"
             );
             return Ok(Some(Blocked::NoLocation));
         };
+
         // Records expire at midnight UTC, so that a day gives one archive and not one each hour.
         let midnight = Timestamp::from_millis(now.as_millis() / DAY_MS * DAY_MS);
         loop {
@@ -162,6 +178,7 @@ impl Retention {
                     return Ok(Some(Blocked::ArchiveFailed));
                 }
             }
+
             if prefix.records.len() < limits::MAX_ARCHIVED_RECORDS {
                 return Ok(prefix.blocker.map(report_blocker));
             }
@@ -172,14 +189,20 @@ impl Retention {
 fn report_blocker(blocker: ArchiveBlocker) -> Blocked {
     match blocker {
         ArchiveBlocker::Hold(device) => {
-            tracing::warn!(%device, event = "retention.stopped_at_hold", "archiving stopped at an audit record of a device under legal hold; all later records are kept too");
+            tracing::warn!(
+                %device,
+                event = "retention.stopped_at_hold",
+                "archiving stopped at an audit record of a device under legal hold; all later \
+                 records are kept too"
+            );
             Blocked::Hold
         }
         ArchiveBlocker::Feed(to) => {
             tracing::warn!(
                 to = to.as_str(),
                 event = "retention.stopped_at_feed",
-                "archiving stopped at an audit record that has not been forwarded: repair the destination"
+                "archiving stopped at an audit record that has not been forwarded: repair the \
+                 destination"
             );
             Blocked::Feed
         }

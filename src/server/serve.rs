@@ -25,6 +25,7 @@ use prost_types::FileDescriptorSet;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
+use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 
 use super::backups::{complete_rollbacks, keep_backup_key};
@@ -125,6 +126,14 @@ pub enum Outcome {
     Failed(String),
 }
 
+/// The API's routes, and the parts of its middleware that the client port and the portal share.
+#[derive(Clone)]
+struct SharedApi {
+    routes: Routes,
+    rpc: RpcMetrics,
+    bearer: BearerAuthLayer,
+}
+
 /// A Raft node together with the services that run on top of it.
 pub struct Server {
     config: Config,
@@ -144,16 +153,19 @@ impl Server {
             propose: Duration::from_millis(config.raft.propose_ms),
             ..Deadlines::default()
         };
-        let (cluster, id) = (config.cluster_id, config.node_id);
-        let own = Arc::clone(&clock);
-        let context = Context::new(node.clone(), own, cluster, id, deadlines)
+        let cluster = config.cluster_id;
+        let id = config.node_id;
+        let context_clock = Arc::clone(&clock);
+        let context = Context::new(node.clone(), context_clock, cluster, id, deadlines)
             .with_records_per_device(config.limits.records_per_device);
         let context = Arc::new(context);
+
         node.set_root_key_source(config.root_key_source());
         let key_file = config.auto_unseal_key_file.clone();
         let sealing = Sealing::new(cluster, key_file, config.data_dir.clone());
         let sealing = sealing.with_command(UnsealCommand::new(&config.auto_unseal_command));
         let sealing = Arc::new(sealing.asking_peers(config.peer_unseal));
+
         let reports = Arc::new(ReportService::new(Arc::clone(&context)));
         let fence = Fence::new(context.clone(), sealing.clone(), credentials.authorities.clone());
         Self { config, node, context, sealing, reports, fence, credentials, clock }
@@ -170,9 +182,11 @@ impl Server {
         let (drained, drain) = watch::channel(false);
         let descriptors =
             public_descriptors().map_err(|error| ServeError::Descriptors(error.to_string()))?;
-        let (reporter, rpc) = (HealthReporter::new(), RpcMetrics::new(method_names(&descriptors)));
+        let reporter = HealthReporter::new();
+        let rpc = RpcMetrics::new(method_names(&descriptors));
         let [client_port, peer_port] = <[Arc<ConnectionCounters>; 2]>::default();
         let [portal_port, self_service_port] = <[Arc<PortCounters>; 2]>::default();
+
         let mut background = JoinSet::new();
         let renewal = self.spawn_certificate_watchers(&mut background)?;
         let readiness = Readiness {
@@ -187,10 +201,13 @@ impl Server {
             service_names(&descriptors),
             drain.clone(),
         ));
+
         self.spawn_checkpoint_file(&mut background, &renewal).await;
         self.spawn_background_tasks(&mut background);
-        let (running, token_metrics) = (Arc::<RunningServices>::default(), TokenMetrics::default());
+        let running = Arc::<RunningServices>::default();
+        let token_metrics = TokenMetrics::default();
         background.spawn(self.former_server_watcher(&renewal, &running).run());
+
         let sources = metrics::Sources {
             context: Arc::clone(&self.context),
             sealing: Arc::clone(&self.sealing),
@@ -204,28 +221,25 @@ impl Server {
         };
         background.spawn(self.monitor(&sources, &rpc).run());
         let registry = metrics::registry(sources, &rpc);
+
         let peer = self.peer_routes(&mut background, &renewal);
-        let peer = self.peer_server((listeners.peer, peer), peer_port, &renewal);
+        let peer = self.peer_server(listeners.peer, peer, peer_port, &renewal);
         background.spawn_on(peer, self.node.runtime());
+
         let logins = self.login_services(listeners.portal.as_ref(), &renewal, &running);
-        let api = self.api(reporter, descriptors, &renewal, logins, Arc::clone(&running))?;
-        let bearer = self.bearer(&running, token_metrics);
+        let routes = self.api(reporter, descriptors, &renewal, logins, Arc::clone(&running))?;
+        let api = SharedApi { routes, rpc, bearer: self.bearer(&running, token_metrics) };
         let ports = [(listeners.portal, portal_port), (listeners.self_service, self_service_port)];
-        let shared = (api.clone(), rpc.clone());
         let (pages, portal) =
-            self.portal_server(ports, &renewal, shared, bearer.clone(), &running, drain.clone());
+            self.portal_server(ports, &renewal, api.clone(), &running, drain.clone());
+
         let mut settings = SettingsApplier::new(&self, Arc::clone(&renewal), running, pages);
         let stop = first_of(stop, self.fence.fenced()).shared();
         settings.apply_unless(stop.clone()).await;
+
         background
             .spawn(http::serve(listeners.http, http::MonitoringEndpoints { registry, readiness }));
-        let clients = self.client_server(
-            (listeners.client, &renewal),
-            client_port,
-            (rpc, bearer),
-            api,
-            drain,
-        );
+        let clients = self.client_server(listeners.client, &renewal, client_port, api, drain);
         let clients = tokio::spawn(futures::future::join(clients, portal).map(drop));
         self.announce();
 
@@ -241,15 +255,19 @@ impl Server {
         mut background: JoinSet<()>,
     ) -> Outcome {
         tokio::select! {
-            why = first_of(self.node.failed(), self.context.wait_for_fault()) => return Outcome::Failed(why),
+            reason = first_of(self.node.failed(), self.context.wait_for_fault()) => {
+                return Outcome::Failed(reason);
+            }
             () = closed => {}
             () = settings.run() => {}
         }
+
         // Stop the tasks that poll the state store before closing it. They would otherwise report
         // the closed store as a fault.
         settings.shutdown().await;
         background.shutdown().await;
         self.node.shutdown().await;
+
         tracing::info!("stopped");
         if self.fence.is_fenced() { Outcome::Fenced } else { Outcome::Stopped }
     }
@@ -262,7 +280,9 @@ impl Server {
         let renewal = Arc::new(TlsReloader::new(&self.config, &self.credentials)?);
         background.spawn(self.watch_tls_files(&renewal));
         background.spawn(self.watch_agent_cas(&renewal));
-        let (context, tls) = (|| Arc::clone(&self.context), || Arc::clone(&renewal));
+
+        let context = || Arc::clone(&self.context);
+        let tls = || Arc::clone(&renewal);
         background.spawn(Renewer::new(context(), tls(), self.config.clone()).run());
         background.spawn(expiry::watch(context(), tls()));
         background.spawn(operator_expiry::publish(context(), tls()));
@@ -272,14 +292,15 @@ impl Server {
 
     /// Returns the middleware that authenticates access tokens with the current provider.
     fn bearer(&self, running: &RunningServices, metrics: TokenMetrics) -> BearerAuthLayer {
-        let (context, authorities) =
-            (Arc::clone(&self.context), Arc::clone(&self.credentials.authorities));
+        let context = Arc::clone(&self.context);
+        let authorities = Arc::clone(&self.credentials.authorities);
         BearerAuthLayer::new(context, authorities, running.tokens.subscribe(), metrics)
     }
 
     /// Spawns the periodic background tasks.
     fn spawn_background_tasks(&self, background: &mut JoinSet<()>) {
-        let (context, sealing) = (&self.context, &self.sealing);
+        let context = &self.context;
+        let sealing = &self.sealing;
         background.spawn(background_tasks::keep_unsealed(Arc::clone(context), Arc::clone(sealing)));
         self.spawn_unseal_command(background);
         background.spawn(background_tasks::watch_root_key_source(
@@ -328,7 +349,8 @@ impl Server {
     }
 
     fn former_server_watcher(&self, tls: &Arc<TlsReloader>, running: &RunningServices) -> Watcher {
-        let (context, checks) = (Arc::clone(&self.context), Arc::clone(&running.former_servers));
+        let context = Arc::clone(&self.context);
+        let checks = Arc::clone(&running.former_servers);
         Watcher { context, tls: Arc::clone(tls), checks }
     }
 
@@ -353,22 +375,29 @@ impl Server {
     ) {
         tracing::info!("stopping: no new requests are accepted");
         stopping.send_replace(true);
+
         match tokio::time::timeout(REFUSAL_FLUSH_TIMEOUT, self.context.flush_refusals()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::warn!(%error, event = "shutdown.refusals_flush_failed", "recording the last refusals failed")
+                tracing::warn!(
+                    %error,
+                    event = "shutdown.refusals_flush_failed",
+                    "recording the last refusals failed"
+                )
             }
             Err(_) => tracing::warn!(
                 event = "shutdown.refusals_flush_timeout",
                 "recording the last refusals timed out"
             ),
         }
+
         if tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, self.node.drain()).await.is_err() {
             tracing::warn!(
                 event = "shutdown.leadership_transfer_timeout",
                 "transferring leadership timed out"
             );
         }
+
         drained.send_replace(true);
         let drain = Duration::from_millis(self.config.limits.drain_ms);
         if tokio::time::timeout(drain, &mut clients).await.is_err() {
@@ -407,10 +436,10 @@ impl Server {
     }
 }
 
-async fn first_of<T>(one: impl Future<Output = T>, other: impl Future<Output = T>) -> T {
+async fn first_of<T>(left: impl Future<Output = T>, right: impl Future<Output = T>) -> T {
     tokio::select! {
-        why = one => why,
-        why = other => why,
+        output = left => output,
+        output = right => output,
     }
 }
 

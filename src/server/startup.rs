@@ -45,6 +45,7 @@ pub(super) async fn load(sources: ConfigSources) -> Result<(Config, Credentials)
     let path = sources.config.clone().unwrap_or_default();
     let subject = format!("the configuration file {}", path.display());
     let layer = wait_for(&subject, move || sources.merge()).await?.map_err(invalid)?;
+
     for (key, path) in certificate_files(&layer) {
         let subject = format!("{key} ({})", path.display());
         let opened = wait_for(&subject, move || File::open(path).map(drop)).await?;
@@ -52,6 +53,7 @@ pub(super) async fn load(sources: ConfigSources) -> Result<(Config, Credentials)
             return Err(io::Error::other(format!("{subject}: {error}")).into());
         }
     }
+
     let loaded = wait_for("the certificate files", move || -> Result<_, LoadError> {
         let config = Config::without_key_file_check(layer).and_then(Config::require_credential);
         let config = config.map_err(invalid)?;
@@ -59,6 +61,7 @@ pub(super) async fn load(sources: ConfigSources) -> Result<(Config, Credentials)
         Ok((config, credentials))
     });
     let (config, credentials) = loaded.await??;
+
     check_key_file(&config).await?;
     Ok((config, credentials))
 }
@@ -70,6 +73,7 @@ pub(super) async fn wait_for<T: Send + 'static>(
 ) -> io::Result<T> {
     let thread = Bulkhead::new("startup", 1);
     let mut running = std::pin::pin!(thread.run(Duration::MAX, move || Ok(call())));
+
     loop {
         if let Ok(result) = tokio::time::timeout(MESSAGE_INTERVAL, &mut running).await {
             return result;
@@ -81,7 +85,7 @@ pub(super) async fn wait_for<T: Send + 'static>(
 
 fn certificate_files(layer: &Layer) -> Vec<(&'static str, PathBuf)> {
     let Layer { tls, portal, .. } = layer;
-    let all = [
+    let files = [
         ("tls.node_ca", &tls.node_ca),
         ("tls.agent_ca", &tls.agent_ca),
         ("tls.operator_ca", &tls.operator_ca),
@@ -90,7 +94,7 @@ fn certificate_files(layer: &Layer) -> Vec<(&'static str, PathBuf)> {
         ("portal.cert", &portal.cert),
         ("portal.key", &portal.key),
     ];
-    all.into_iter().filter_map(|(key, path)| Some((key, path.clone()?))).collect()
+    files.into_iter().filter_map(|(key, path)| Some((key, path.clone()?))).collect()
 }
 
 /// Returns true if a wrong path or wrong permissions explain the error, and not a failure of the
@@ -108,6 +112,7 @@ async fn check_key_file(config: &Config) -> Result<(), LoadError> {
     let Some(path) = config.auto_unseal_key_file.clone() else { return Ok(()) };
     let data_dir = config.data_dir.clone();
     let check = move || Ok(RootKey::load(&path, &data_dir).err());
+
     match Bulkhead::new("startup", 1).run(KEY_FILE_TIMEOUT, check).await {
         Err(_) | Ok(None | Some(CryptoError::RootKeyFile { fault: RootKeyFault::Io(_), .. })) => {
             Ok(())

@@ -119,6 +119,7 @@ impl SyslogSender {
         let spool_fault = faults.reporter(FaultKind::SyslogSpool);
         let mut count = self.spool.count();
         let mut backoff = DELIVERY_BACKOFF;
+
         // The sender lives as long as the spool.
         while count.wait_for(|waiting| *waiting > 0).await.is_ok() {
             let result = self.send_batch(renewal.identity(), &spool_fault).await;
@@ -130,6 +131,7 @@ impl SyslogSender {
                 }
                 Err(error) => spool_fault.report(error),
             }
+
             match result {
                 Ok(()) => backoff.reset(),
                 Err(_) => {
@@ -148,9 +150,11 @@ impl SyslogSender {
         identity: Identity,
         spool_fault: &FaultReporter,
     ) -> Result<(), CheckpointSendError> {
-        let (spool, dir) = (Arc::clone(&self.spool), self.spool.path());
+        let spool = Arc::clone(&self.spool);
+        let dir = self.spool.path();
         let oldest = move || spool.oldest(MAX_BATCH_CHECKPOINTS);
         let batch = access(&self.threads, spool_fault, dir, oldest).await?;
+
         let mut frames = Vec::new();
         for (_, checkpoint) in &batch {
             frames.extend(format::framed(&self.origin.message(checkpoint)?));
@@ -158,7 +162,9 @@ impl SyslogSender {
         if frames.is_empty() {
             return Ok(());
         }
+
         self.collector.send(&identity, &frames, || ()).await?;
+
         let numbers: Vec<u64> = batch.iter().map(|(number, _)| *number).collect();
         let count = u64::try_from(numbers.len()).unwrap_or(u64::MAX);
         let spool = Arc::clone(&self.spool);

@@ -92,21 +92,21 @@ struct TestServer {
 }
 
 fn config(bench: &Bench, max_requests: usize) -> Config {
-    let here = "127.0.0.1:0".parse().unwrap();
-    let none = std::path::PathBuf::new;
+    let any_port = "127.0.0.1:0".parse().unwrap();
+    let no_path = std::path::PathBuf::new;
     Config {
         node_id: NodeId::new(1),
         cluster_id: CLUSTER,
         data_dir: bench.dir.path().join("data"),
-        client_listen: here,
-        peer_listen: here,
-        http_listen: here,
+        client_listen: any_port,
+        peer_listen: any_port,
+        http_listen: any_port,
         public_addresses: Vec::new(),
         client_proxies: Vec::new(),
         client_proxies_for_users: Vec::new(),
         portal_listen: None,
         portal_self_service_listen: None,
-        network_unlock_listen: Some(here),
+        network_unlock_listen: Some(any_port),
         network_unlock_address: None,
         client_address: "localhost:1".into(),
         peer_address: "localhost:1".into(),
@@ -116,11 +116,11 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
         peer_unseal: false,
         lock_memory: false,
         tls: TlsPaths {
-            node_ca: none(),
-            agent_ca: none(),
-            operator_ca: none(),
-            cert: none(),
-            key: none(),
+            node_ca: no_path(),
+            agent_ca: no_path(),
+            operator_ca: no_path(),
+            cert: no_path(),
+            key: no_path(),
         },
         log: LogConfig { format: LogFormat::Text, level: "info".into() },
         raft: RaftConfig {
@@ -155,8 +155,8 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
     }
 }
 
-fn identity(made: TestCertificate) -> Identity {
-    Identity::new(vec![made.certificate], Secret::new(made.private_key)).unwrap()
+fn identity(issued: TestCertificate) -> Identity {
+    Identity::new(vec![issued.certificate], Secret::new(issued.private_key)).unwrap()
 }
 
 impl TestServer {
@@ -167,7 +167,8 @@ impl TestServer {
     }
 
     async fn start_with(bench: Bench, config: Config) -> Self {
-        let (agents, operators) = (TestCa::new("agent"), TestCa::new("operator"));
+        let agents = TestCa::new("agent");
+        let operators = TestCa::new("operator");
         let authorities =
             Authorities::new(bench.ca.authority(), agents.authority(), operators.authority());
         let authorities = Arc::new(authorities.unwrap());
@@ -176,17 +177,20 @@ impl TestServer {
             authorities: Arc::clone(&authorities),
             portal: crate::credentials::PortalTls::load(&config, &authorities).unwrap(),
         };
+
         let listeners = Listeners::bind(&config).await.unwrap();
         let port = listeners.client.local_addr().unwrap().port();
         let http = listeners.http.local_addr().unwrap().port();
         let [portal, self_service] = [&listeners.portal, &listeners.self_service]
             .map(|port| port.as_ref().map_or(0, |port| port.local_addr().unwrap().port()));
+
         let clock = bench.clock.clone();
         let server = Server::new(config, bench.node.clone(), credentials, clock);
         let (stop, stopped) = oneshot::channel();
         let ended = tokio::spawn(async move {
             server.serve(listeners, async move { stopped.await.unwrap() }).await.unwrap()
         });
+
         Self {
             bench,
             agents,
@@ -205,11 +209,12 @@ impl TestServer {
         self.connect_with(ca.issue(&CertificateSpec::actor(actor))).await
     }
 
-    async fn connect_with(&self, made: TestCertificate) -> Channel {
-        let identity = identity(made);
+    async fn connect_with(&self, issued: TestCertificate) -> Channel {
+        let identity = identity(issued);
         let config = client_config(&self.bench.ca.authority(), Some(&identity)).unwrap();
         let uri = format!("http://localhost:{}", self.port);
         let connector = Connector::new(config, WAIT_TIMEOUT);
+
         // Use a small flow control window, so that a long response is held back by its reader.
         let endpoint =
             holdfast_client::rpc::endpoint(uri).unwrap().initial_stream_window_size(64 * 1024);
@@ -240,6 +245,7 @@ async fn get(port: u16, path: &str) -> (u16, String) {
     let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
+
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
@@ -255,11 +261,12 @@ async fn health(client: &mut HealthClient<Channel>, service: &str, expected: Ser
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let request = HealthCheckRequest { service: service.to_owned() };
-        let found = client.check(request).await.unwrap().into_inner().status();
-        if found == expected {
+        let actual = client.check(request).await.unwrap().into_inner().status();
+        if actual == expected {
             return;
         }
-        assert!(Instant::now() < deadline, "{service:?} is {found:?}, not {expected:?}");
+
+        assert!(Instant::now() < deadline, "{service:?} is {actual:?}, not {expected:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -270,6 +277,7 @@ async fn callers_are_identified_by_certificate_and_request_ids_are_echoed() {
     let mut escrow = EscrowServiceClient::new(running.agent().await);
     let mut request = Request::new(v1::GetEscrowKeyRequest {});
     request.metadata_mut().insert("x-request-id", "call-7".parse().unwrap());
+
     let answer = escrow.get_escrow_key(request).await.unwrap();
     assert_eq!(answer.metadata().get("x-request-id").unwrap(), "call-7");
     assert_eq!(answer.get_ref().cluster_id, CLUSTER.to_string());
@@ -285,13 +293,16 @@ async fn callers_are_identified_by_certificate_and_request_ids_are_echoed() {
         (Code::PermissionDenied, "NOT_AN_OPERATOR")
     );
     assert!(refused.metadata().get("x-request-id").is_some());
+
     let mut recovery = RecoveryServiceClient::new(running.alice().await);
     let absent = recovery.find_keys(request).await.unwrap_err();
     assert_eq!((absent.code(), reason(&absent).as_str()), (Code::NotFound, "UNKNOWN_DEVICE"));
+
     let bad = v1::FindKeysRequest::default();
     let refused = recovery.find_keys(bad).await.unwrap_err();
     let fields = refused.get_details_bad_request().unwrap().field_violations;
     assert_eq!(fields[0].field, "request_id");
+
     assert_eq!(running.stop().await.1, Outcome::Stopped);
 }
 
@@ -299,10 +310,12 @@ async fn callers_are_identified_by_certificate_and_request_ids_are_echoed() {
 async fn operator_name_signed_by_the_agent_ca_is_unauthenticated() {
     let running = TestServer::start(100).await;
     let forged = running.connect(&running.agents, &operator("alice")).await;
+
     let refused = RecoveryServiceClient::new(forged)
         .list_reasons(v1::ListReasonsRequest {})
         .await
         .unwrap_err();
+
     assert_eq!(refused.code(), Code::Unauthenticated);
     assert_eq!(reason(&refused), "CERTIFICATE_INVALID");
 }
@@ -313,6 +326,7 @@ async fn a_message_above_one_mebibyte_is_refused() {
     let mut escrow = EscrowServiceClient::new(running.agent().await);
     let request =
         v1::EscrowRecoveryKeyRequest { host_name: "x".repeat(1024 * 1024), ..Default::default() };
+
     let refused = escrow.escrow_recovery_key(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::OutOfRange);
 }
@@ -321,21 +335,26 @@ async fn a_message_above_one_mebibyte_is_refused() {
 async fn health_and_readiness_follow_the_quorum() {
     let running = TestServer::start(100).await;
     let mut client = HealthClient::new(running.agent().await);
+
     for service in SERVICES {
         health(&mut client, service, ServingStatus::Serving).await;
     }
+
     let unknown = HealthCheckRequest { service: "holdfast.v1.NoService".to_owned() };
     assert_eq!(client.check(unknown).await.unwrap_err().code(), Code::NotFound);
     assert_eq!(running.get("/readyz").await.0, 200);
+
     *running.bench.staged().age.lock() = Some(SECOND * 2);
     for service in SERVICES {
         health(&mut client, service, ServingStatus::NotServing).await;
     }
     health(&mut client, "", ServingStatus::Serving).await;
+
     let (code, body) = running.get("/readyz").await;
     assert_eq!(code, 503);
     assert!(body.contains("no leader is known"), "{body}");
     assert_eq!(running.get("/livez").await.0, 200);
+
     *running.bench.staged().age.lock() = None;
     health(&mut client, "holdfast.v1.EscrowService", ServingStatus::Serving).await;
 }
@@ -346,6 +365,7 @@ async fn the_metrics_show_calls_consensus_and_ports() {
     let mut admin = AdminServiceClient::new(running.alice().await);
     let absent = v1::GetDeviceRequest { device_id: DEVICE.to_string(), stale: false };
     assert_eq!(admin.get_device(absent).await.unwrap_err().code(), Code::NotFound);
+
     let (code, page) = running.get("/metrics").await;
     assert_eq!(code, 200);
     for line in [
@@ -366,7 +386,7 @@ async fn the_metrics_show_calls_consensus_and_ports() {
         r#"holdfast_fault{kind="disk_low",severity="critical",node="1"} 0.0"#,
         "# EOF",
     ] {
-        assert!(page.lines().any(|found| found == line), "{line}\nis not in\n{page}");
+        assert!(page.lines().any(|actual| actual == line), "{line}\nis not in\n{page}");
     }
     assert!(page.contains("holdfast_unsealed "));
 }
@@ -377,20 +397,24 @@ async fn reflection_lists_only_the_public_api() {
     use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
     use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
     use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
+
     let running = TestServer::start(100).await;
     let mut client = ServerReflectionClient::new(running.alice().await);
-    let ask = ServerReflectionRequest {
+    let request = ServerReflectionRequest {
         host: String::new(),
         message_request: Some(MessageRequest::ListServices(String::new())),
     };
+
     let mut answers =
-        client.server_reflection_info(futures::stream::iter([ask])).await.unwrap().into_inner();
+        client.server_reflection_info(futures::stream::iter([request])).await.unwrap().into_inner();
     let answer = answers.message().await.unwrap().unwrap().message_response.unwrap();
     let MessageResponse::ListServicesResponse(list) = answer else { panic!("no list") };
+
     let mut names: Vec<_> = list.service.into_iter().map(|service| service.name).collect();
     names.sort();
-    let own: Vec<_> = names.iter().filter(|name| name.starts_with("holdfast")).cloned().collect();
-    assert_eq!(own, SERVICES, "every service of the API, and no other");
+    let public: Vec<_> =
+        names.iter().filter(|name| name.starts_with("holdfast")).cloned().collect();
+    assert_eq!(public, SERVICES, "every service of the API, and no other");
 }
 
 fn escrow_request(bench: &Bench) -> v1::EscrowRecoveryKeyRequest {
@@ -417,6 +441,7 @@ async fn calls_over_the_limit_are_shed_but_health_checks_are_answered() {
     let channel = running.agent().await;
     let mut client = HealthClient::new(channel.clone());
     health(&mut client, "holdfast.v1.EscrowService", ServingStatus::Serving).await;
+
     *running.bench.staged().log.lock() = Log::Stalls;
     let request = escrow_request(&running.bench);
     let before = running.bench.staged().proposed.lock().len();
@@ -424,15 +449,18 @@ async fn calls_over_the_limit_are_shed_but_health_checks_are_answered() {
         let mut escrow = EscrowServiceClient::new(channel.clone());
         async move { escrow.escrow_recovery_key(request).await }
     });
+
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while running.bench.staged().proposed.lock().len() == before {
         assert!(Instant::now() < deadline, "the first call was not proposed");
         tokio::task::yield_now().await;
     }
+
     let mut escrow = EscrowServiceClient::new(channel.clone());
     let shed = escrow.get_escrow_key(v1::GetEscrowKeyRequest {}).await.unwrap_err();
     assert_eq!((shed.code(), reason(&shed).as_str()), (Code::ResourceExhausted, "OVERLOADED"));
     health(&mut client, "holdfast.v1.EscrowService", ServingStatus::Serving).await;
+
     first.abort();
     // Once its caller cancels it, the first call releases its slot.
     loop {
@@ -447,25 +475,32 @@ async fn calls_over_the_limit_are_shed_but_health_checks_are_answered() {
 async fn graceful_shutdown_drains_the_node_and_closes_the_state_store() {
     let running = TestServer::start(100).await;
     let channel = running.agent().await;
+
     // A call that never ends may delay the shutdown only until the drain timeout.
     *running.bench.staged().log.lock() = Log::Stalls;
     let request = escrow_request(&running.bench);
     let mut escrow = EscrowServiceClient::new(channel.clone());
     let hanging = tokio::spawn(async move { escrow.escrow_recovery_key(request).await });
+
     let mut client = HealthClient::new(channel);
     health(&mut client, "", ServingStatus::Serving).await;
+
     let (bench, outcome) = running.stop().await;
+
     assert_eq!(outcome, Outcome::Stopped);
     assert_eq!(bench.node.check_running(), Err(RaftError::Refused(Refusal::Draining)));
     assert!(StateMeta::load(bench.node.state_store()).is_err(), "the state is closed");
+
     hanging.abort();
 }
 
 #[tokio::test]
 async fn node_failure_stops_the_server_immediately_without_closing_the_store() {
     let running = TestServer::start(100).await;
+
     running.bench.node.fail("fsync failed");
     let outcome = tokio::time::timeout(WAIT_TIMEOUT, running.ended).await.unwrap().unwrap();
+
     assert_eq!(outcome, Outcome::Failed("fsync failed".into()));
     assert!(StateMeta::load(running.bench.node.state_store()).is_ok());
     drop(running.stop);

@@ -26,24 +26,29 @@ impl Threads {
     pub(super) fn start() -> io::Result<Self> {
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
         let mut callers = Builder::new_multi_thread();
-        let (workers, started) = (cpus.saturating_sub(1).max(1), AtomicUsize::new(0));
+        let workers = cpus.saturating_sub(1).max(1);
+        let started = AtomicUsize::new(0);
         let callers = callers.worker_threads(workers);
         // With the LIFO slot, a connection writes each response separately as soon as it is ready.
         // Without it, a whole batch is written in one system call.
         #[cfg(tokio_unstable)]
         callers.disable_lifo_slot();
+
         // Tokio starts the workers first. The name shows whether a thread is allowed to block.
         let name = move || {
             let is_worker = started.fetch_add(1, Ordering::Relaxed) < workers;
             if is_worker { "callers" } else { "blocking" }.to_owned()
         };
         let callers = callers.thread_name_fn(name).enable_all().build()?;
+
         let runtime = Builder::new_current_thread().thread_name("apply").enable_all().build()?;
-        let (consensus, (running, ended)) = (runtime.handle().clone(), oneshot::channel());
+        let consensus = runtime.handle().clone();
+        let (running, ended) = oneshot::channel();
         std::thread::Builder::new().name("consensus".to_owned()).spawn(move || {
             drop::<Result<Infallible, _>>(runtime.block_on(ended));
             runtime.shutdown_background();
         })?;
+
         Ok(Self { callers, consensus, running })
     }
 

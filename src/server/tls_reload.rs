@@ -62,7 +62,11 @@ struct PortalSources {
 impl PortalSources {
     fn current(&self) -> Option<PortalTls> {
         let host = self.host.as_ref()?;
-        Some(self.replicated.as_ref().map_or_else(|| host.clone(), |own| host.presenting(own)))
+        Some(
+            self.replicated
+                .as_ref()
+                .map_or_else(|| host.clone(), |certificate| host.presenting(certificate)),
+        )
     }
 }
 
@@ -82,8 +86,10 @@ impl TlsMaterial {
         identity: &Identity,
         authorities: &Authorities,
     ) -> Result<Self, ServeError> {
-        let (agent, operator) = (authorities.agent(), authorities.operator());
+        let agent = authorities.agent();
+        let operator = authorities.operator();
         let signer = identity.node_signer(config.cluster_id, config.node_id);
+
         Ok(Self {
             client_port: client_port_config(&agent, &operator, identity)
                 .map_err(ServeError::Identity)?,
@@ -101,11 +107,12 @@ impl TlsReloader {
     pub(super) fn new(config: &Config, credentials: &Credentials) -> Result<Self, ServeError> {
         let Credentials { identity, authorities, portal } = credentials;
         let first = TlsMaterial::build(config, identity, authorities)?;
+
         Ok(Self {
             authorities: Arc::clone(authorities),
             identity: Mutex::new(identity.clone()),
-            portal: portal.as_ref().map(|own| watch::Sender::new(Arc::clone(&own.config))),
-            portal_fingerprint: portal.as_ref().map(|own| watch::Sender::new(own.fingerprint)),
+            portal: portal.as_ref().map(|tls| watch::Sender::new(Arc::clone(&tls.config))),
+            portal_fingerprint: portal.as_ref().map(|tls| watch::Sender::new(tls.fingerprint)),
             client_port: watch::Sender::new(first.client_port),
             peer_port: watch::Sender::new(first.peer_port),
             signer: watch::Sender::new(first.signer),
@@ -172,21 +179,23 @@ impl TlsReloader {
         config: &Config,
         authorities: &Authorities,
         node: &Node,
-        mut read: Credentials,
+        mut loaded: Credentials,
     ) -> Result<(), ServeError> {
         let mut identity = self.identity.lock();
         // A renewal that a full disk kept from being stored is newer than the files.
-        if extends(&identity, &read.identity) {
-            read.identity = identity.clone();
+        if extends(&identity, &loaded.identity) {
+            loaded.identity = identity.clone();
         }
-        TlsMaterial::build(config, &read.identity, &read.authorities)?;
+        TlsMaterial::build(config, &loaded.identity, &loaded.authorities)?;
+
         // Replace the trusted CAs first, so that no connection is accepted whose peer cannot be
         // identified.
-        authorities.replace(&read.authorities).map_err(ServeError::Authorities)?;
-        self.publish(TlsMaterial::build(config, &read.identity, authorities)?);
-        node.renew(authorities.node(), read.identity.clone());
-        *identity = read.identity;
-        self.update_portal(|sources| sources.host = read.portal);
+        authorities.replace(&loaded.authorities).map_err(ServeError::Authorities)?;
+        self.publish(TlsMaterial::build(config, &loaded.identity, authorities)?);
+        node.renew(authorities.node(), loaded.identity.clone());
+        *identity = loaded.identity;
+
+        self.update_portal(|sources| sources.host = loaded.portal);
         Ok(())
     }
 
@@ -205,6 +214,7 @@ impl TlsReloader {
             published.send_replace(fingerprint);
         }
         drop(sources);
+
         // The status report lists the certificates again when this watch is notified.
         self.leaf.send_modify(|_| ());
     }
@@ -221,6 +231,7 @@ impl TlsReloader {
         if !extends(&renewed, &identity) {
             return Ok(false);
         }
+
         self.publish(TlsMaterial::build(config, &renewed, &self.authorities)?);
         node.renew(self.authorities.node(), renewed.clone());
         *identity = renewed;
@@ -270,14 +281,21 @@ pub(super) async fn watch(
     node: Node,
 ) {
     let mut hangups = signal(SignalKind::hangup())
-        .inspect_err(|error| tracing::error!(%error, event = "tls.sighup_unavailable", "SIGHUP can't be received"))
+        .inspect_err(|error| {
+            tracing::error!(%error, event = "tls.sighup_unavailable", "SIGHUP can't be received");
+        })
         .ok();
-    let (thread, fault) =
-        (Bulkhead::new("certificates", 1), node.faults().reporter(FaultKind::CertificateFiles));
-    let (config, subject) = (Arc::new(config), "a file of tls.* or portal.*");
-    let own = Arc::clone(&config);
+
+    let thread = Bulkhead::new("certificates", 1);
+    let fault = node.faults().reporter(FaultKind::CertificateFiles);
+    let config = Arc::new(config);
+    let subject = "a file of tls.* or portal.*";
+
+    let thread_config = Arc::clone(&config);
     // After a failure the stamps are `None`, because a repair need not change the files.
-    let mut known = thread.run_to_end(&fault, subject, move || file_stamps(&own)).await.ok();
+    let mut known =
+        thread.run_to_end(&fault, subject, move || file_stamps(&thread_config)).await.ok();
+
     loop {
         if known.is_some() {
             fault.clear();
@@ -287,12 +305,15 @@ pub(super) async fn watch(
             () = wait_for_sighup(&mut hangups) => known = None,
             () = renewal.reload_requested.notified() => known = None,
         }
-        let (own, before) = (Arc::clone(&config), known.take());
+
+        let thread_config = Arc::clone(&config);
+        let before = known.take();
         let read = thread.run_to_end(&fault, subject, move || {
-            let stamps = file_stamps(&own);
+            let stamps = file_stamps(&thread_config);
             let is_changed = before.as_ref() != Some(&stamps);
-            (stamps, is_changed.then(|| Credentials::load(&own)))
+            (stamps, is_changed.then(|| Credentials::load(&thread_config)))
         });
+
         let reloaded = read.await.map_err(|error| error.to_string()).and_then(|(stamps, read)| {
             if let Some(read) = read {
                 let applied =
@@ -303,6 +324,7 @@ pub(super) async fn watch(
             }
             Ok(stamps)
         });
+
         match reloaded {
             Ok(stamps) => known = Some(stamps),
             Err(error) => fault.report(format!(
@@ -319,17 +341,29 @@ async fn wait_for_sighup(hangups: &mut Option<Signal>) {
     }
 }
 
-/// File metadata that reveals a write or a replacement: inode, size and modification time (seconds
-/// and nanoseconds). `None` if the metadata cannot be read.
-type FileStamp = Option<(u64, u64, i64, i64)>;
+/// File metadata that reveals a write or a replacement.
+#[derive(PartialEq)]
+struct FileStamp {
+    inode: u64,
+    size: u64,
+    modified_seconds: i64,
+    modified_nanos: i64,
+}
 
-fn file_stamps(config: &Config) -> Vec<FileStamp> {
+/// Returns the stamp of each file, or `None` where the metadata cannot be read.
+fn file_stamps(config: &Config) -> Vec<Option<FileStamp>> {
     let TlsPaths { node_ca, agent_ca, operator_ca, cert, key } = &config.tls;
-    let own = [node_ca, agent_ca, operator_ca, cert, key];
+    let tls = [node_ca, agent_ca, operator_ca, cert, key];
     let portal = config.portal.iter().flat_map(|portal| [&portal.cert, &portal.key]);
+
     let stamp = |path: &std::path::PathBuf| {
-        let found = std::fs::metadata(path).ok()?;
-        Some((found.ino(), found.size(), found.mtime(), found.mtime_nsec()))
+        let metadata = std::fs::metadata(path).ok()?;
+        Some(FileStamp {
+            inode: metadata.ino(),
+            size: metadata.size(),
+            modified_seconds: metadata.mtime(),
+            modified_nanos: metadata.mtime_nsec(),
+        })
     };
-    own.into_iter().chain(portal).map(stamp).collect()
+    tls.into_iter().chain(portal).map(stamp).collect()
 }

@@ -102,7 +102,9 @@ impl LongLivedCertificates {
         let cas: Vec<_> = self.cas.into_iter().map(known_ca).collect();
         let mut listed = Vec::new();
         for (status, known) in reported(members) {
-            let (id, name, kind) = (status.member.id, known.name.as_str(), known.kind());
+            let id = status.member.id;
+            let name = known.name.as_str();
+            let kind = known.kind();
             let name = if kind == CertificateKind::Server {
                 format!("server {id}")
             } else if usage_of(kind).is_none() && !cas.contains(known) {
@@ -110,15 +112,18 @@ impl LongLivedCertificates {
             } else {
                 continue;
             };
+
             let expiry = encode(kind, name, expiry_of(known), now);
             listed.push(v1::CertificateExpiry { node_id: id.get(), ..expiry });
         }
+
         // A signer that devices reject is listed as expired.
         let rejected = ValidityPeriod { begin: Timestamp::default(), end: Timestamp::default() };
         let signer = self.signer.map(|signer| signer.unwrap_or(rejected).long_lived());
         listed.extend(signer.map(|signer| {
             encode(CertificateKind::EscrowSigner, "escrow signer".to_owned(), signer, now)
         }));
+
         listed.extend(cas.iter().map(|ca| encode(ca.kind(), ca.name.clone(), expiry_of(ca), now)));
         listed
     }
@@ -135,12 +140,14 @@ impl LongLivedCertificates {
         ];
         let first = |ca: &Authority| first_to_expire(ca.certificates());
         let cas = configured.iter().filter_map(|(name, ca)| Some((*name, first(ca)?)));
-        let own = keyring.and_then(|keyring| keyring.agent_cas.last());
-        let own =
-            own.and_then(|ca| ValidityPeriod::of_ca(&CertificateDer::from(&*ca.certificate)).ok());
+
+        let enrolment_ca = keyring.and_then(|keyring| keyring.agent_cas.last());
+        let enrolment_ca = enrolment_ca
+            .and_then(|ca| ValidityPeriod::of_ca(&CertificateDer::from(&*ca.certificate)).ok());
+
         Self {
             signer: keyring.map(|keyring| accepted_signer(keyring, &trusted.node(), now)),
-            cas: cas.chain(own.map(|validity| (ENROLMENT_CA, validity))).collect(),
+            cas: cas.chain(enrolment_ca.map(|validity| (ENROLMENT_CA, validity))).collect(),
         }
     }
 }
@@ -148,23 +155,25 @@ impl LongLivedCertificates {
 /// Returns the certificates that this server lists in its status reports.
 pub(super) fn own_certificates(
     context: &Context,
-    own: &Leaf,
+    leaf: &Leaf,
     portal: Option<Expiry>,
     trusted: &Authorities,
 ) -> Vec<KnownCertificate> {
-    let own = known(
+    let server = known(
         CertificateKind::Server,
         "server".to_owned(),
-        Expiry::of_leaf(own.not_before, own.not_after),
+        Expiry::of_leaf(leaf.not_before, leaf.not_after),
     );
     let portal = portal.map(|expiry| known(CertificateKind::Portal, "portal".to_owned(), expiry));
     let cas = LongLivedCertificates::from_keyring(None, trusted, context.now()).cas;
+
     let users = context.operator_certificates().all().into_iter();
     let users = users.map(|((name, first, usage), expiry)| KnownCertificate {
         fingerprint: Bytes::copy_from_slice(first.as_bytes()),
         ..known(user_kind(usage), Actor::Operator(name).to_string(), expiry)
     });
-    [own].into_iter().chain(portal).chain(cas.into_iter().map(known_ca)).chain(users).collect()
+
+    [server].into_iter().chain(portal).chain(cas.into_iter().map(known_ca)).chain(users).collect()
 }
 
 /// Records the users' certificates that the members have listed in their status reports.
@@ -217,7 +226,8 @@ fn reported(members: &[MemberStatus]) -> impl Iterator<Item = (&MemberStatus, &K
 }
 
 fn known(kind: CertificateKind, name: String, expiry: Expiry) -> KnownCertificate {
-    let (not_after_ms, due_from_ms) = (expiry.not_after.as_millis(), expiry.due_from.as_millis());
+    let not_after_ms = expiry.not_after.as_millis();
+    let due_from_ms = expiry.due_from.as_millis();
     KnownCertificate {
         name,
         not_after_ms,
@@ -246,8 +256,8 @@ const fn expiry_of(known: &KnownCertificate) -> Expiry {
 /// Returns the validity of the CA that expires first. Malformed certificates were already rejected
 /// when they were loaded.
 fn first_to_expire(certificates: &[CertificateDer<'_>]) -> Option<ValidityPeriod> {
-    let lives = certificates.iter().filter_map(|der| ValidityPeriod::of_ca(der).ok());
-    lives.min_by_key(|validity| validity.end)
+    let periods = certificates.iter().filter_map(|der| ValidityPeriod::of_ca(der).ok());
+    periods.min_by_key(|validity| validity.end)
 }
 
 /// Verifies the escrow signer's certificate as a device would, and returns its validity.

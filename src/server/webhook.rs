@@ -46,7 +46,7 @@ enum Credential {
 impl Credential {
     /// Parses `audit.webhook_secret`. An error contains no part of the secret.
     fn parse(secret: &str) -> Result<Self, ConfigError> {
-        let invalid = |what: &str| invalid_setting("audit.webhook_secret", what);
+        let invalid = |problem: &str| invalid_setting("audit.webhook_secret", problem);
 
         // A signing secret that was truncated, or pasted with its quotes, must not be sent either.
         if WebhookKey::may_be_in(secret) {
@@ -114,6 +114,7 @@ impl Webhook {
             Err(FetchError::TooLarge(_)) => return Ok(()),
             Err(error) => return Err(error.into()),
         };
+
         match status {
             status if status.is_success() => Ok(()),
             status if status.is_redirection() => Err(WebhookError::Redirect(status)),
@@ -161,6 +162,7 @@ mod tests {
             secret: SIGNING_SECRET.to_owned().into(),
         };
         Webhook::new(&good).unwrap();
+
         for (bad, key) in [
             (WebhookConfig { ca: Vec::new(), ..good.clone() }, "audit.webhook_ca: "),
             (WebhookConfig { ca: vec![vec![1].into()], ..good.clone() }, "audit.webhook_ca: "),

@@ -51,17 +51,26 @@ pub(crate) struct BucketAccess {
     pub(crate) ca: Option<Vec<CertificateDer<'static>>>,
 }
 
+/// A value of [`BucketAccess`] that failed validation.
+pub(crate) struct InvalidAccess {
+    /// The name of the setting or the environment variable.
+    pub(crate) name: &'static str,
+    pub(crate) problem: &'static str,
+}
+
 impl BucketAccess {
     /// Reads and validates the standard environment variables.
     fn from_env() -> Result<Self, BackupLocationError> {
         let names =
             ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION", "AWS_ENDPOINT_URL"];
         let [id, secret, region, endpoint] = names;
-        let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        let optional = |name| set(name).map(|value| value.to_string_lossy().into_owned());
+
+        let non_empty = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+        let optional = |name| non_empty(name).map(|value| value.to_string_lossy().into_owned());
         let required =
             |name| optional(name).ok_or(BackupLocationError::Setting(name, "is not set"));
-        let ca = set("AWS_CA_BUNDLE").map(|path| read_pem_certificates(path.as_ref()));
+
+        let ca = non_empty("AWS_CA_BUNDLE").map(|path| read_pem_certificates(path.as_ref()));
         let access = Self {
             key_id: required(id)?,
             secret: required(secret)?.into(),
@@ -69,36 +78,42 @@ impl BucketAccess {
             endpoint: optional(endpoint),
             ca: ca.transpose().map_err(TlsError::from)?,
         };
-        access.check(names).map_err(|(name, what)| BackupLocationError::Setting(name, what))?;
+
+        access
+            .check(names)
+            .map_err(|invalid| BackupLocationError::Setting(invalid.name, invalid.problem))?;
         Ok(access)
     }
 
     /// Validates the key id, the secret, the region and the endpoint. The error has the name of the
     /// invalid one, from `names`, and its fault.
-    pub(crate) fn check(
-        &self,
-        names: [&'static str; 4],
-    ) -> Result<(), (&'static str, &'static str)> {
+    pub(crate) fn check(&self, names: [&'static str; 4]) -> Result<(), InvalidAccess> {
         let values =
             [Some(&self.key_id), Some(&*self.secret), self.region.as_ref(), self.endpoint.as_ref()];
         for (name, value) in names.into_iter().zip(values) {
             if value.is_some_and(|value| !value.chars().all(|letter| letter.is_ascii_graphic())) {
-                return Err((name, "contains a space, a line break or another invalid character"));
+                let problem = "contains a space, a line break or another invalid character";
+                return Err(InvalidAccess { name, problem });
             }
         }
+
         // The bucket and the object are appended to the endpoint, or to a host name that includes
         // the region. After `?` or `#`, they would no longer be part of the request's path.
         if self.region.as_ref().is_some_and(|region| region.contains(['/', '\\', '?', '#', '@'])) {
-            return Err((names[2], "must be the name of a region, such as eu-central-1"));
+            let problem = "must be the name of a region, such as eu-central-1";
+            return Err(InvalidAccess { name: names[2], problem });
         }
         if self.endpoint.as_ref().is_some_and(|url| url.contains(['?', '#'])) {
-            return Err((names[3], "must not have a query or a fragment"));
+            let problem = "must not have a query or a fragment";
+            return Err(InvalidAccess { name: names[3], problem });
         }
+
         let is_url =
             |url: Uri| matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some();
         match &self.endpoint {
             Some(url) if !url.parse().is_ok_and(is_url) => {
-                Err((names[3], "must be a URL, such as https://s3.example.org"))
+                let problem = "must be a URL, such as https://s3.example.org";
+                Err(InvalidAccess { name: names[3], problem })
             }
             Some(_) | None => Ok(()),
         }
@@ -108,9 +123,12 @@ impl BucketAccess {
 /// Splits `BUCKET/PREFIX`, or returns `None` if it is malformed.
 pub(crate) fn split(location: &str) -> Option<(&str, Key)> {
     let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-    let named = |letter: char| letter.is_ascii_alphanumeric() || ".-_".contains(letter);
-    let key = Key::parse(prefix).ok().filter(|_| !bucket.is_empty() && bucket.chars().all(named));
-    Some((bucket, key?))
+    let is_name_char = |letter: char| letter.is_ascii_alphanumeric() || ".-_".contains(letter);
+    if bucket.is_empty() || !bucket.chars().all(is_name_char) {
+        return None;
+    }
+
+    Some((bucket, Key::parse(prefix).ok()?))
 }
 
 /// The objects under a key prefix in an S3 bucket.
@@ -133,11 +151,13 @@ impl Bucket {
         let malformed = || BackupLocationError::Malformed(format!("s3://{location}"));
         let (bucket, prefix) = split(location).ok_or_else(malformed)?;
         let access = access.map_or_else(BucketAccess::from_env, Ok)?;
+
         let backoff = BackoffConfig {
             init_backoff: INITIAL_RETRY_DELAY,
             max_backoff: MAX_RETRY_DELAY,
             base: 2.0,
         };
+
         let http = Http::new(access.ca)?;
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
@@ -153,10 +173,12 @@ impl Bucket {
         if let Some(endpoint) = access.endpoint {
             builder = builder.with_endpoint(endpoint);
         }
+
         let retry = RetryConfig { backoff, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
         let store = builder.clone().with_retry(retry.clone()).build()?;
         let without_retries =
             builder.with_retry(RetryConfig { max_retries: 0, ..retry }).build()?;
+
         Ok(Self { store, without_retries, http, prefix })
     }
 
@@ -166,7 +188,8 @@ impl Bucket {
 
     /// Lists the objects directly under the key prefix whose names begin with `prefix`.
     pub(super) async fn list(&self, prefix: &str) -> Result<Listing, BackupLocationError> {
-        let (mut objects, mut listing) = (self.store.list(Some(&self.prefix)), Listing::new());
+        let mut objects = self.store.list(Some(&self.prefix));
+        let mut listing = Listing::new();
         while let Some(object) = objects.try_next().await? {
             let name = object.location.filename().unwrap_or_default();
             if name.starts_with(prefix) && self.key(name) == object.location {
@@ -174,13 +197,14 @@ impl Bucket {
                     .map_err(|error| BackupLocationError::io(self.prefix.to_string(), error))?;
             }
         }
+
         Ok(listing)
     }
 
     async fn head(&self, key: &Key) -> Result<Option<ObjectMeta>, BackupLocationError> {
         match self.store.head(key).await {
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            found => Ok(Some(found?)),
+            result => Ok(Some(result?)),
         }
     }
 
@@ -206,6 +230,7 @@ impl Bucket {
             sink.write_all(&chunk)
                 .map_err(|error| BackupLocationError::io(std::env::temp_dir(), error))?;
         }
+
         Ok(sink)
     }
 
@@ -218,6 +243,7 @@ impl Bucket {
         let failed = |error| E::from(BackupLocationError::Store(error));
         let upload = self.store.put_multipart(&self.key(name)).await.map_err(failed)?;
         let mut parts = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
+
         let filled = async {
             let mut chunks = pin!(chunks);
             while let Some(chunk) = chunks.try_next().await? {
@@ -230,6 +256,7 @@ impl Bucket {
             log_failed_abort(parts.abort().await);
             return Err(error);
         }
+
         parts.finish().await.map(drop).map_err(failed)
     }
 
@@ -246,16 +273,19 @@ impl Bucket {
     /// only hide the object behind a delete marker.
     pub(super) async fn remove(&self, name: &str) -> Result<(), BackupLocationError> {
         let key = self.key(name);
+
         let failed = |error| BackupLocationError::io(name, error);
         for _ in 0..MAX_DELETED_VERSIONS {
             let Some(object) = self.head(&key).await? else {
-                // Older versions may lie below a delete marker, as after the recovery from an attack.
+                // Older versions may lie below a delete marker, as after the recovery from an
+                // attack.
                 let Some(marker) = self.delete_marker(&key).await.map_err(failed)? else {
                     return Ok(());
                 };
                 self.delete(&key, Some(&marker)).await.map_err(failed)?;
                 continue;
             };
+
             let version = object.version.as_deref();
             let is_marker = self.delete(&key, version).await.map_err(failed)?;
             // An object from before versioning was enabled may have no version id in the response.
@@ -263,6 +293,7 @@ impl Bucket {
                 self.delete(&key, Some("null")).await.map_err(failed)?;
             }
         }
+
         Err(failed(io::Error::other(format!("it has {MAX_DELETED_VERSIONS} or more versions"))))
     }
 
@@ -272,6 +303,7 @@ impl Bucket {
         let request = Request::head(url.map_err(io::Error::other)?.as_str());
         let request = request.body(HttpRequestBody::empty()).map_err(io::Error::other)?;
         let response = self.http.call(request).await.map_err(io::Error::other)?;
+
         let header = |name| response.headers().get(name)?.to_str().ok();
         let is_marker = header("x-amz-delete-marker") == Some("true");
         Ok(header("x-amz-version-id").filter(|_| is_marker).map(str::to_owned))
@@ -283,17 +315,25 @@ impl Bucket {
         let options = SignedUrlOptions::new().with_query(version.map(|id| ("versionId", id)));
         let url = self.store.signed_url_opts(Method::DELETE, key, SIGNATURE_LIFETIME, &options);
         let url = url.await.map_err(io::Error::other)?;
+
         let request = Request::delete(url.as_str()).body(HttpRequestBody::empty());
         let response = self.http.call(request.map_err(io::Error::other)?).await;
         let (response, body) = response.map_err(io::Error::other)?.into_parts();
+
         if response.status.is_success() {
-            return Ok(response.headers.get("x-amz-delete-marker").is_some_and(|is| is == "true"));
+            return Ok(response
+                .headers
+                .get("x-amz-delete-marker")
+                .is_some_and(|value| value == "true"));
         }
+
         // The rest of the document may repeat the signed request.
         let body = body.bytes().await.map_err(io::Error::other)?;
         let body = String::from_utf8_lossy(&body);
         let message = body.split_once("<Message>").and_then(|(_, rest)| rest.split_once('<'));
-        let (status, message) = (response.status, message.unwrap_or_default().0);
+
+        let status = response.status;
+        let message = message.unwrap_or_default().0;
         Err(io::Error::other(format!("the object store responded with {status}: {message}")))
     }
 }
@@ -301,12 +341,17 @@ impl Bucket {
 fn file_info(object: &ObjectMeta) -> FileInfo {
     // A listing and a HEAD response differ in the quotes of the tag and the precision of the time.
     let tag = object.e_tag.as_deref().unwrap_or_default().trim_matches('"');
+
     let revision = format!("{} {} {tag}", object.size, object.last_modified.timestamp());
     FileInfo { bytes: object.size, revision }
 }
 
 fn log_failed_abort(aborted: object_store::Result<()>) {
     if let Err(error) = aborted {
-        tracing::warn!(%error, event = "backup.upload_abort_failed", "parts of an upload may be left in the bucket");
+        tracing::warn!(
+            %error,
+            event = "backup.upload_abort_failed",
+            "parts of an upload may be left in the bucket"
+        );
     }
 }

@@ -64,9 +64,9 @@ impl Progress {
     }
 
     /// Waits for the caller's next message, with the watchdog suspended.
-    fn receive<T>(&self, from: &mut mpsc::Receiver<T>) -> io::Result<T> {
+    fn receive<T>(&self, receiver: &mut mpsc::Receiver<T>) -> io::Result<T> {
         self.0.send_replace(true);
-        let received = from.blocking_recv();
+        let received = receiver.blocking_recv();
         self.tick()?;
         received.ok_or_else(|| io::Error::other("the content is incomplete"))
     }
@@ -83,8 +83,10 @@ async fn watchdog(mut progress: watch::Receiver<bool>) -> io::Error {
             Ok(Ok(())) | Err(_) => {}
         }
     }
-    let what = format!("the file system has not responded for {STALL_TIMEOUT:?}: check the mount");
-    io::Error::new(io::ErrorKind::TimedOut, what)
+
+    let problem =
+        format!("the file system has not responded for {STALL_TIMEOUT:?}: check the mount");
+    io::Error::new(io::ErrorKind::TimedOut, problem)
 }
 
 /// A directory that existed when it was opened.
@@ -98,9 +100,10 @@ impl Directory {
         check: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<Self, BackupLocationError> {
         let directory = Self(path.to_owned());
-        let found =
+        let metadata =
             directory.run(None, |path, _| check(path).and_then(|()| metadata(path))).await?;
-        if found.is_some_and(|found| found.is_dir()) {
+
+        if metadata.is_some_and(|metadata| metadata.is_dir()) {
             Ok(directory)
         } else {
             Err(BackupLocationError::Malformed(path.display().to_string()))
@@ -114,8 +117,10 @@ impl Directory {
         operation: impl FnOnce(&Path, &Progress) -> io::Result<T> + Send + 'static,
     ) -> Result<T, BackupLocationError> {
         let path = name.map_or_else(|| self.0.clone(), |name| self.0.join(name));
-        let (limit, target) = (self.thread_limit(), path.clone());
+        let limit = self.thread_limit();
+        let target = path.clone();
         let (sender, progress) = watch::channel(false);
+
         let finished = async move {
             let permit = limit.acquire_owned().await.map_err(io::Error::other)?;
             let call = move || {
@@ -124,6 +129,7 @@ impl Directory {
             };
             THREADS.run(Duration::MAX, call).await
         };
+
         let result = tokio::select! {
             result = finished => result,
             stalled = watchdog(progress) => Err(stalled),
@@ -134,6 +140,7 @@ impl Directory {
     fn thread_limit(&self) -> Arc<Semaphore> {
         let mut limits = LIMITS.lock();
         limits.retain(|_, limit| limit.strong_count() > 0);
+
         let limit = limits.get(&self.0).and_then(Weak::upgrade);
         let limit = limit.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_THREADS_PER_DIRECTORY)));
         limits.insert(self.0.clone(), Arc::downgrade(&limit));
@@ -153,6 +160,7 @@ impl Directory {
                     add_file(&mut listing, name, info)?;
                 }
             }
+
             Ok(listing)
         })
         .await
@@ -180,6 +188,7 @@ impl Directory {
                 buffer.clear();
                 progress.tick()?;
             }
+
             Ok(sink)
         })
         .await
@@ -196,6 +205,7 @@ impl Directory {
         let mut written = pin!(self.run(Some(name), move |path, progress| {
             write_new(path, progress, || progress.receive(&mut receiver))
         }));
+
         let sent = async move {
             let mut chunks = pin!(chunks);
             loop {
@@ -206,6 +216,7 @@ impl Directory {
                 }
             }
         };
+
         let sent = tokio::select! {
             biased;
             sent = sent => sent,
@@ -241,7 +252,7 @@ fn metadata(path: &Path) -> io::Result<Option<Metadata>> {
     let absent = [Errno::NOENT, Errno::NOTDIR, Errno::LOOP].map(Some);
     match path.metadata() {
         Err(error) if absent.contains(&Errno::from_io_error(&error)) => Ok(None),
-        found => found.map(Some),
+        result => result.map(Some),
     }
 }
 
@@ -267,7 +278,8 @@ fn write_new(
     let directory = holdfast_core::fs::parent(path);
     let partial = partial_path(directory);
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
-    let filled = || {
+
+    let fill = || {
         remove_abandoned(directory, file.metadata()?.mtime(), progress)?;
         let mut unsynced = 0;
         while let Some(chunk) = next()? {
@@ -281,17 +293,20 @@ fn write_new(
                 progress.tick()?;
             }
         }
+
         file.sync_all()?;
         // Some shares store a file only when it is closed.
         drop(file);
         progress.tick()?;
         rename_new(&partial, path)
     };
-    if let Err(error) = filled() {
+
+    if let Err(error) = fill() {
         // If this fails too, a later write removes the file as abandoned.
         drop(std::fs::remove_file(&partial));
         return Err(error);
     }
+
     progress.tick()?;
     match File::open(directory)?.sync_all() {
         Err(error) if Errno::from_io_error(&error).is_some_and(is_unsupported) => Ok(()),
@@ -331,6 +346,7 @@ fn remove_abandoned(directory: &Path, now: i64, progress: &Progress) -> io::Resu
             tracing::debug!(%error, "an abandoned partial file was not removed");
         }
     }
+
     Ok(())
 }
 
@@ -349,8 +365,10 @@ mod tests {
             let modified = std::time::UNIX_EPOCH + Duration::from_secs(seconds);
             File::create(path).unwrap().set_modified(modified).unwrap();
         }
+
         let (sender, _receiver) = watch::channel(false);
         remove_abandoned(dir.path(), 1000, &Progress(sender)).unwrap();
+
         assert!(!left.exists() && written.exists() && other.exists());
     }
 
@@ -359,10 +377,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory(dir.path().to_owned());
         let chunk = |text: &'static str| Ok::<_, BackupLocationError>(Bytes::from(text));
+
         let broken = [chunk("a"), Err(BackupLocationError::Setting("the source", "failed"))];
         let error = directory.put("file", futures::stream::iter(broken)).await.unwrap_err();
         assert_eq!(error.to_string(), "the source failed");
         assert!(directory.list("").await.unwrap().is_empty());
+
         directory.put("file", futures::stream::iter([chunk("a"), chunk("b")])).await.unwrap();
         directory.put("file", futures::stream::iter([chunk("c")])).await.unwrap_err();
         assert_eq!(directory.read("file", 9, Vec::new()).await.unwrap(), b"ab");
@@ -372,32 +392,39 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn watchdog_waits_for_a_slow_operation_and_ends_30_seconds_after_the_last_progress() {
         let (sender, progress) = watch::channel(false);
-        let (started, watchdog) = (tokio::time::Instant::now(), tokio::spawn(watchdog(progress)));
+        let started = tokio::time::Instant::now();
+        let watchdog = tokio::spawn(watchdog(progress));
+
         for (seconds, is_suspended) in [(29, false), (29, true), (100, false)] {
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             sender.send(is_suspended).unwrap();
         }
+
         assert_eq!(watchdog.await.unwrap().kind(), io::ErrorKind::TimedOut);
         assert_eq!(started.elapsed().as_secs(), 29 + 29 + 100 + 30);
     }
 
     #[tokio::test(start_paused = true)]
     async fn hung_directory_occupies_three_threads() {
-        let (gate, started) = (Arc::new(std::sync::RwLock::new(())), Arc::new(AtomicUsize::new(0)));
+        let gate = Arc::new(std::sync::RwLock::new(()));
+        let started = Arc::new(AtomicUsize::new(0));
         let hold = Arc::clone(&gate);
         let (release, released) = std::sync::mpsc::channel::<()>();
         let (locked, is_locked) = std::sync::mpsc::channel();
         std::thread::spawn(move || (hold.write(), locked.send(()), released.recv()).2);
         is_locked.recv().unwrap();
+
         let directory = Directory("/hung".into());
         for _ in 0..9 {
-            let (gate, started) = (Arc::clone(&gate), Arc::clone(&started));
+            let gate = Arc::clone(&gate);
+            let started = Arc::clone(&started);
             let hang = move |_: &Path, _: &Progress| {
                 started.fetch_add(1, Ordering::Relaxed);
                 Ok(gate.read().is_ok())
             };
             directory.run(None, hang).await.unwrap_err();
         }
+
         assert!(started.load(Ordering::Relaxed) <= 3);
         assert_eq!(directory.thread_limit().available_permits(), 0);
         drop(release);

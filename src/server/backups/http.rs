@@ -62,8 +62,10 @@ impl HttpService for Http {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_large = request.body().content_length() >= LARGE_BODY_BYTES;
         let timeout = if is_large { REQUEST_TIMEOUT } else { STALL_TIMEOUT };
+
         let response = tokio::time::timeout(timeout, self.0.stream(request)).await;
         let response = response.unwrap_or(Err(FetchError::Timeout(timeout))).map_err(http_error)?;
+
         Ok(response.map(|body| {
             let frames = BodyStream::new(body).timeout(STALL_TIMEOUT).map(|frame| {
                 frame.unwrap_or(Err(FetchError::Timeout(STALL_TIMEOUT))).map_err(http_error)

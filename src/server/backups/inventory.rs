@@ -30,13 +30,22 @@ pub(super) enum InventoryError {
     #[error("the stored backups and audit archives can't be read")]
     Unreadable(#[from] BackupLocationError),
     #[error(
-        "{count} of the stored backups and audit archives are missing or altered, and retention is suspended. A bucket with Object Lock still has the locked versions: see \"Protect backups in a bucket\" in the manual. The oldest: {oldest}"
+        "{count} of the stored backups and audit archives are missing or altered, and retention \
+         is suspended. A bucket with Object Lock still has the locked versions: see \"Protect \
+         backups in a bucket\" in the manual. The oldest: {oldest}"
     )]
     Lost { count: usize, oldest: String },
     #[error(
-        "backups are stored, but the expired backup {0} can't be deleted. Allow the deletion, or set backup.deleted_by to `store` and add a lifecycle rule"
+        "backups are stored, but the expired backup {0} can't be deleted. Allow the deletion, or \
+         set backup.deleted_by to `store` and add a lifecycle rule"
     )]
     NotDeleted(BackupName, #[source] BackupLocationError),
+}
+
+/// The result of reading one revision of a file.
+struct CheckedFile {
+    revision: String,
+    is_intact: bool,
 }
 
 /// One server's checks of one backup location.
@@ -46,7 +55,7 @@ pub(super) struct Inventory<'a> {
     config: &'a BackupConfig,
     /// The revision of each file that was read, and whether its checksum was right. A file is read
     /// again only if its revision changes, because downloads are slow and may cost money.
-    checked: BTreeMap<String, (String, bool)>,
+    checked: BTreeMap<String, CheckedFile>,
     /// The newest backup after which retention has been applied.
     retained_after: Option<Text>,
 }
@@ -66,9 +75,11 @@ impl<'a> Inventory<'a> {
         let state = self.context.consensus().state_store();
         let is_here = |file: &StoredFile| file.location == self.config.location_id;
         let backups = query::backups(state)?.map(|record| record.stored).unwrap_or_default();
+
         let newest =
             backups.last().filter(|file| is_here(file) && file.node == self.context.node());
         let newest = newest.map(|file| file.name.clone());
+
         let files = query::archive_files(state)?.into_iter().chain(backups).filter(is_here);
         Ok((files.collect(), newest))
     }
@@ -77,46 +88,53 @@ impl<'a> Inventory<'a> {
     /// wrote the newest backup, applies retention.
     pub(super) async fn check(&mut self) -> Result<(), InventoryError> {
         let (mut expected, newest) = self.recorded()?;
-        let own = self.context.node();
-        expected.retain(|file| newest.is_some() || file.node == own);
+        let this_node = self.context.node();
+        expected.retain(|file| newest.is_some() || file.node == this_node);
         if expected.is_empty() {
             return Ok(());
         }
+
         let location = self.config.open().await?;
         let files = location.files().await?;
+
         // Each server may have a directory of its own, in which the others' files never appear.
         let is_foreign =
-            |file: &StoredFile| file.node != own && files.contains_key(file.name.as_str());
+            |file: &StoredFile| file.node != this_node && files.contains_key(file.name.as_str());
         if !location.is_bucket() && !expected.iter().any(is_foreign) {
             let members = self.meta()?.members;
-            expected.retain(|file| file.node == own || !members.contains(&file.node));
+            expected.retain(|file| file.node == this_node || !members.contains(&file.node));
         }
+
         self.checked.retain(|name, _| files.contains_key(name));
-        let (mut lost, mut unreadable) = (Vec::new(), None);
+        let mut lost = Vec::new();
+        let mut unreadable = None;
         for file in expected {
-            let Some(found) = files.get(file.name.as_str()) else {
+            let Some(info) = files.get(file.name.as_str()) else {
                 lost.push((file, "missing"));
                 continue;
             };
-            if found.bytes != file.size_bytes {
+            if info.bytes != file.size_bytes {
                 lost.push((file, "altered"));
             } else if unreadable.is_none() {
-                match self.has_checksum(&location, &file, &found.revision).await {
+                match self.has_checksum(&location, &file, &info.revision).await {
                     Ok(true) => {}
                     Ok(false) => lost.push((file, "altered")),
                     Err(error) => unreadable = Some(error),
                 }
             }
         }
+
         self.report_losses(lost).await?;
         if let Some(error) = unreadable {
             return Err(error.into());
         }
+
         let is_clock_in_doubt = self.context.consensus().faults().is_failing(FaultKind::Clock);
         if newest.is_some() && newest != self.retained_after && !is_clock_in_doubt {
             self.apply_retention(&location, &files).await?;
             self.retained_after = newest;
         }
+
         Ok(())
     }
 
@@ -131,14 +149,17 @@ impl<'a> Inventory<'a> {
         revision: &str,
     ) -> Result<bool, BackupLocationError> {
         let name = file.name.as_str();
-        if let Some((checked, is_intact)) = self.checked.get(name)
-            && checked == revision
+        if let Some(checked) = self.checked.get(name)
+            && checked.revision == revision
         {
-            return Ok(*is_intact);
+            return Ok(checked.is_intact);
         }
+
         let read = location.read(name, file.size_bytes, Checksum::default()).await?;
         let is_intact = read.finish() == (file.size_bytes, file.sha256);
-        self.checked.insert(name.to_owned(), (revision.to_owned(), is_intact));
+
+        let checked = CheckedFile { revision: revision.to_owned(), is_intact };
+        self.checked.insert(name.to_owned(), checked);
         Ok(is_intact)
     }
 
@@ -151,11 +172,13 @@ impl<'a> Inventory<'a> {
         let (recorded, _) = self.recorded()?;
         // A clock that is ahead must not make a loss look expected, because forgetting is final.
         let now = self.context.now().min(self.context.consensus().current_meta().accepted_time());
+
         let mut unexpected = Vec::new();
-        for (file, how) in lost {
+        for (file, condition) in lost {
             if !recorded.contains(&file) {
                 continue;
             }
+
             let is_backup = file.name.as_str().parse::<BackupName>().is_ok();
             let age_ms = now.as_millis().saturating_sub(file.taken_at.as_millis());
             // After days without backups, retention covers older ones than a lifecycle rule keeps.
@@ -164,9 +187,10 @@ impl<'a> Inventory<'a> {
             if has_expired || self.config.accepts_loss(file.taken_at, now) {
                 self.service.forget(file.name).await?;
             } else {
-                unexpected.push(format!("{} is {how}", file.name));
+                unexpected.push(format!("{} is {condition}", file.name));
             }
         }
+
         let count = unexpected.len();
         unexpected.truncate(MAX_NAMED_FILES);
         if count == 0 {
@@ -192,14 +216,17 @@ impl<'a> Inventory<'a> {
         files: &Listing,
     ) -> Result<(), InventoryError> {
         let expired = self.expired(location, files).await?;
+
         for file in self.recorded()?.0 {
             if file.name.as_str().parse().is_ok_and(|name| expired.contains(&name)) {
                 self.service.forget(file.name).await?;
             }
         }
+
         if self.config.store_deletes {
             return Ok(());
         }
+
         let mut result = Ok(());
         for name in expired {
             match location.remove(&name, files).await {
@@ -208,6 +235,7 @@ impl<'a> Inventory<'a> {
                 Err(error) => result = result.and(Err(InventoryError::NotDeleted(name, error))),
             }
         }
+
         result
     }
 
@@ -224,7 +252,10 @@ impl<'a> Inventory<'a> {
     ) -> Result<Vec<BackupName>, InventoryError> {
         let key = self.service.key().await?;
         let root_key = RootKeyId::of(key.authority().root_check());
-        let (mut own, mut current, mut others) = (Vec::new(), Vec::new(), 0_u64);
+
+        let mut own_history = Vec::new();
+        let mut current = Vec::new();
+        let mut others = 0_u64;
         for name in backups_in(files) {
             if name.cluster != self.context.cluster() {
                 continue;
@@ -233,8 +264,9 @@ impl<'a> Inventory<'a> {
                 others += 1;
                 continue;
             }
+
             if name.root_key == root_key {
-                let why = match location.header(&name).await {
+                let reason = match location.header(&name).await {
                     Ok(header) => {
                         let verified = header.and_then(|header| header.verify(key.authority()));
                         verified.err().map(|error| with_causes(&error))
@@ -247,14 +279,21 @@ impl<'a> Inventory<'a> {
                     }
                     Err(error) => return Err(error.into()),
                 };
-                if let Some(why) = why {
-                    tracing::warn!(%name, why, event = "backup.not_authentic", "a file is named like a backup but cannot be authenticated; retention ignores it");
+                if let Some(reason) = reason {
+                    tracing::warn!(
+                        %name,
+                        why = reason,
+                        event = "backup.not_authentic",
+                        "a file is named like a backup but cannot be authenticated; retention \
+                         ignores it"
+                    );
                     continue;
                 }
                 current.push(name);
             }
-            own.push(name);
+            own_history.push(name);
         }
+
         if others > 0 {
             tracing::info!(
                 count = others,
@@ -262,16 +301,20 @@ impl<'a> Inventory<'a> {
                 "backups of another history of this cluster are exempt from retention"
             );
         }
-        let (policy, now) = (self.policy(), self.context.now());
-        let mut expired = policy.expired(own, now);
+
+        let policy = self.policy();
+        let now = self.context.now();
+        let mut expired = policy.expired(own_history, now);
         expired.retain(|name| name.root_key != root_key);
         expired.extend(policy.expired(current, now));
+
         // A file outside the inventory may be damaged after its header, so a backup that has been
         // read back expires only in favour of others that have been.
-        let intact = self.checked.iter().filter(|(_, (_, is_intact))| *is_intact);
+        let intact = self.checked.iter().filter(|(_, checked)| checked.is_intact);
         let intact: Vec<BackupName> = intact.filter_map(|(name, _)| name.parse().ok()).collect();
         let superseded = policy.expired(intact.clone(), now);
         expired.retain(|name| !intact.contains(name) || superseded.contains(name));
+
         Ok(expired)
     }
 
@@ -283,6 +326,7 @@ impl<'a> Inventory<'a> {
         if name.is_before_log(&meta) {
             return Ok(meta.members.contains(&name.node));
         }
+
         let since = meta.restored.map_or(0, |restored| restored.index);
         let record = name.record_in(self.context.consensus().state_store())?;
         Ok(record.is_some_and(|record| record.log_index >= since))

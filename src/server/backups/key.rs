@@ -15,14 +15,17 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Stores a backup key whenever this server is unsealed with a new root key, because it may be
 /// sealed again when the next backup is due. Runs until the state store fails.
 pub(crate) async fn keep_backup_key(context: Arc<Context>, service: BackupService) {
-    let (mut poller, mut stored_for) = (StatePoller::new(&context, POLL_INTERVAL), None);
+    let mut poller = StatePoller::new(&context, POLL_INTERVAL);
+    let mut stored_for = None;
     loop {
         poller.next().await;
+
         let key = match service.unlocked_root_check() {
             Ok(check) if check.is_none() || check == stored_for => continue,
             Ok(_) => service.key().await,
             Err(error) => Err(error),
         };
+
         match key {
             Ok(key) => stored_for = Some(*key.authority().root_check()),
             Err(ServiceError::Store(fault)) => return context.report_fault(&fault),

@@ -69,6 +69,7 @@ impl BackupLocation {
         let Some(rest) = text.strip_prefix(S3_SCHEME).map(str::to_owned) else {
             return Ok(Self(Backend::Directory(Directory::open(Path::new(text), check).await?)));
         };
+
         // The system's CAs are read from the local disk.
         let opened = holdfast_core::runtime::blocking(move || Bucket::open(&rest, access)).await;
         let bucket = opened.map_err(|error| BackupLocationError::io(text, io::Error::other(error)));
@@ -88,10 +89,12 @@ impl BackupLocation {
     ) -> Result<Checksum, E> {
         let mut checksum = Checksum::default();
         let chunks = chunks.inspect_ok(|chunk: &Bytes| checksum.update(chunk));
+
         match &self.0 {
             Backend::Directory(directory) => directory.put(name, chunks).await?,
             Backend::Bucket(bucket) => bucket.put(name, chunks).await?,
         }
+
         Ok(checksum)
     }
 
@@ -110,6 +113,7 @@ impl BackupLocation {
         if !self.has_file(name).await? {
             self.put_bytes(name, content.into()).await?;
         }
+
         self.read(name, limit, Vec::new()).await
     }
 
@@ -176,7 +180,9 @@ impl BackupLocation {
 
     /// Lists the backups of all clusters, each cluster's oldest first.
     pub async fn list(&self) -> Result<Vec<ListedBackup>, BackupLocationError> {
-        let (files, mut listed) = (self.files().await?, Vec::new());
+        let files = self.files().await?;
+
+        let mut listed = Vec::new();
         for name in backups_in(&files) {
             let Some(file) = files.get(&name.to_string()) else { continue };
             let marker = format!("{name}{VERIFIED_SUFFIX}");
@@ -190,8 +196,10 @@ impl BackupLocation {
                     }
                     read => read? == file.revision.as_bytes(),
                 };
+
             listed.push(ListedBackup { name, bytes: file.bytes, verified });
         }
+
         Ok(listed)
     }
 
@@ -208,6 +216,7 @@ impl BackupLocation {
                 Backend::Bucket(bucket) => bucket.remove(&file).await?,
             }
         }
+
         Ok(())
     }
 }
@@ -243,6 +252,7 @@ impl OpenedBackup {
         if let Backend::Directory(directory) = &self.location.0 {
             directory.remove(&marker).await?;
         }
+
         self.location.put_bytes(&marker, self.revision.clone().into()).await
     }
 
@@ -253,10 +263,11 @@ impl OpenedBackup {
             Backend::Directory(directory) => directory.list("").await?,
             Backend::Bucket(bucket) => bucket.list(NAME_PREFIX).await?,
         };
-        let mut found = Vec::new();
+
+        let mut siblings = Vec::new();
         for file in files.into_keys() {
             if let Ok(name) = file.parse() {
-                found.push((name, file));
+                siblings.push((name, file));
             } else if !self.location.is_bucket() && !file.starts_with(PARTIAL_PREFIX) {
                 let start = match self.location.read(&file, MAX_HEADER_BYTES as u64, vec![]).await {
                     // The directory may be shared with the files of other users.
@@ -267,12 +278,14 @@ impl OpenedBackup {
                     }
                     read => read?,
                 };
+
                 let header = BackupHeader::read(&mut start.as_slice()).ok();
                 let name = header.and_then(|header| BackupName::from_manifest(header.manifest()));
-                found.extend(name.map(|name| (name, file)));
+                siblings.extend(name.map(|name| (name, file)));
             }
         }
-        Ok(found)
+
+        Ok(siblings)
     }
 }
 
@@ -285,10 +298,13 @@ pub async fn open_backup(text: &str) -> Result<OpenedBackup, BackupLocationError
         holdfast_core::fs::parent(path).to_string_lossy().into_owned()
     };
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+
     let location = BackupLocation::open(&parent).await?;
     let revision = location.find(&name).await?.map(|file| file.revision).unwrap_or_default();
+
     let failed = |error| BackupLocationError::io(std::env::temp_dir(), error);
     let mut file = location.read(&name, u64::MAX, tempfile::tempfile().map_err(failed)?).await?;
     file.rewind().map_err(failed)?;
+
     Ok(OpenedBackup { file, location, name, revision })
 }

@@ -18,8 +18,8 @@ pub const fn is_in_future(time: Timestamp, now: Timestamp) -> bool {
     time.as_millis() > now.as_millis().saturating_add(MAX_CLOCK_SKEW_MS)
 }
 
-/// A backup's file name: `holdfast-CLUSTER-TIME-NODE-SEQUENCE-HASH-ROOTKEY.backup`. Sorting by name puts a
-/// cluster's backups in chronological order.
+/// A backup's file name: `holdfast-CLUSTER-TIME-NODE-SEQUENCE-HASH-ROOTKEY.backup`. Sorting by name
+/// puts a cluster's backups in chronological order.
 ///
 /// A restored cluster keeps its cluster id, so the id does not tell two histories apart. `SEQUENCE`
 /// and `HASH` do: they identify the head of the audit log when the backup was taken.
@@ -71,7 +71,9 @@ impl fmt::Display for BackupName {
         let Self { cluster, taken_at, audit_sequence, audit_hash, node, root_key } = self;
         let ms = i64::try_from(taken_at.as_millis()).map_err(|_| fmt::Error)?;
         let time = jiff::Timestamp::from_millisecond(ms).map_err(|_| fmt::Error)?;
-        let (time, hash) = (time.strftime(TIME_FORMAT), hex::encode(audit_hash));
+        let time = time.strftime(TIME_FORMAT);
+        let hash = hex::encode(audit_hash);
+
         write!(f, "holdfast-{cluster}-{time}-{node}-{audit_sequence}-{hash}-{root_key}.backup")
     }
 }
@@ -92,8 +94,10 @@ impl FromStr for BackupName {
             let (rest, sequence) = rest.rsplit_once('-')?;
             let (rest, node) = rest.rsplit_once('-')?;
             let (cluster, time) = rest.rsplit_once('-')?;
+
             let time = jiff::civil::DateTime::strptime(TIME_FORMAT, time).ok()?;
             let time = time.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok()?.timestamp();
+
             Some(Self {
                 cluster: cluster.parse().ok()?,
                 taken_at: Timestamp::from_millis(time.as_millisecond().try_into().ok()?),
@@ -103,6 +107,7 @@ impl FromStr for BackupName {
                 root_key: root_key.parse().ok()?,
             })
         };
+
         // Another spelling would be listed as a second copy, and retention would remove the first.
         parse().filter(|name: &Self| name.to_string() == text).ok_or(ParseBackupNameError)
     }
@@ -123,10 +128,12 @@ mod tests {
             root_key_id: "0123cdef".to_owned(),
             ..BackupManifest::default()
         };
+
         let name = BackupName::from_manifest(&manifest).unwrap();
         let text = "holdfast-11111111-1111-1111-1111-111111111111-20261226T160000Z-2-417-abababababababab-0123cdef.backup";
         assert_eq!(name.to_string(), text);
         assert_eq!(text.parse(), Ok(name));
+
         for other in [
             "",
             "holdfast.backup",

@@ -13,13 +13,14 @@ pub(crate) fn pieces(
 ) -> BoxStream<'static, Result<(Bytes, u64), ServiceError>> {
     let next = |mut backup: BackupStream| async move {
         let read = holdfast_core::runtime::blocking(move || {
-            Ok(backup
-                .next()
-                .transpose()?
-                .map(|piece| ((Bytes::from(piece), backup.done_bytes()), backup)))
+            let Some(piece) = backup.next().transpose()? else { return Ok(None) };
+            let item = (Bytes::from(piece), backup.done_bytes());
+            Ok(Some((item, backup)))
         });
+
         let read = read.await.map_err(std::io::Error::other).flatten();
         read.map_err(|_| ServiceError::Unexpected("a snapshot can't be read back"))
     };
+
     futures::stream::try_unfold(backup, next).boxed()
 }

@@ -31,9 +31,10 @@ impl RetentionPolicy {
         {
             backups.pop();
         }
+
         let times: Vec<_> = backups.iter().map(|name| name.taken_at).collect();
-        let all = backups.into_iter().zip(self.retained(&times));
-        all.filter_map(|(name, is_kept)| (!is_kept).then_some(name)).collect()
+        let decisions = backups.into_iter().zip(self.retained(&times));
+        decisions.filter_map(|(name, is_kept)| (!is_kept).then_some(name)).collect()
     }
 
     /// Returns the time that the policy covers if no backup fails, in milliseconds.
@@ -49,26 +50,31 @@ impl RetentionPolicy {
         if let Some(newest) = kept.last_mut() {
             *newest = true;
         }
+
         let dates: Vec<_> = times.iter().map(|time| date(*time)).collect();
-        let mut mark = |count: u64, of: fn(jiff::civil::Date) -> i32| {
-            let (mut last, mut left) = (None, count);
+        let mut mark = |count: u64, period_of: fn(jiff::civil::Date) -> i32| {
+            let mut last = None;
+            let mut left = count;
             for (date, kept) in dates.iter().zip(&mut kept).rev() {
-                let span = of(*date);
+                let period = period_of(*date);
                 if left == 0 {
                     return;
                 }
-                if last != Some(span) {
-                    (last, left) = (Some(span), left - 1);
+                if last != Some(period) {
+                    last = Some(period);
+                    left -= 1;
                     *kept = true;
                 }
             }
         };
+
         mark(self.days, |date| i32::from(date.year()) * 1000 + i32::from(date.day_of_year()));
         mark(self.weeks, |date| {
             let week = date.iso_week_date();
             i32::from(week.year()) * 100 + i32::from(week.week())
         });
         mark(self.months, |date| i32::from(date.year()) * 100 + i32::from(date.month()));
+
         kept
     }
 }
@@ -84,19 +90,21 @@ mod tests {
     use super::*;
 
     fn kept(keep: RetentionPolicy, times: &[&str]) -> Vec<String> {
-        let at = |text: &&str| {
+        let parse_time = |text: &&str| {
             let time: jiff::Timestamp = format!("{text}:00Z").parse().unwrap();
             Timestamp::from_millis(time.as_millisecond().try_into().unwrap())
         };
-        let kept = keep.retained(&times.iter().map(at).collect::<Vec<_>>());
+
+        let kept = keep.retained(&times.iter().map(parse_time).collect::<Vec<_>>());
         let kept = times.iter().zip(kept).filter(|(_, kept)| *kept);
         kept.map(|(time, _)| (*time).to_owned()).collect()
     }
 
     #[test]
     fn wrong_clock_makes_no_backup_expire_early() {
-        let name = |(day, sequence): (u32, u64)| -> BackupName {
-            let (cluster, hash) = (uuid::Uuid::max(), "ab".repeat(8));
+        let name = |day: u32, sequence: u64| -> BackupName {
+            let cluster = uuid::Uuid::max();
+            let hash = "ab".repeat(8);
             let time = format!("202612{day:02}T020000Z");
             format!("holdfast-{cluster}-{time}-1-{sequence}-{hash}-0123cdef.backup")
                 .parse()
@@ -104,10 +112,11 @@ mod tests {
         };
         let expired = |backups: &[(u32, u64)], today| {
             let policy = RetentionPolicy { days: 2, weeks: 0, months: 0 };
-            let backups = backups.iter().copied().map(name).collect();
-            let expired = policy.expired(backups, name((today, 0)).taken_at);
+            let backups = backups.iter().map(|&(day, sequence)| name(day, sequence)).collect();
+            let expired = policy.expired(backups, name(today, 0).taken_at);
             expired.iter().map(|name| name.audit_sequence).collect::<Vec<_>>()
         };
+
         assert_eq!(expired(&[(10, 1), (11, 2), (12, 3)], 12), [1]);
         assert_eq!(expired(&[(10, 1), (11, 2), (30, 3)], 30), [0; 0], "the clock is ahead");
         assert_eq!(expired(&[(10, 1), (11, 2), (30, 3), (12, 4)], 12), [1], "it is corrected");
@@ -127,11 +136,13 @@ mod tests {
             "2026-12-21T02:00",
             "2026-12-21T14:00",
         ];
+
         let keep = RetentionPolicy { days: 1, weeks: 2, months: 3 };
         assert_eq!(
             kept(keep, &times),
             ["2026-10-31T02:00", "2026-11-30T02:00", "2026-12-20T02:00", "2026-12-21T14:00"]
         );
+
         let none = RetentionPolicy { days: 0, weeks: 0, months: 0 };
         assert_eq!(kept(none, &times), ["2026-12-21T14:00"], "the newest is always kept");
         assert!(kept(keep, &[]).is_empty());

@@ -29,7 +29,11 @@ pub(crate) async fn complete_rollbacks(context: Arc<Context>, sealing: Arc<Seali
             Ok(()) | Err(ServiceError::Sealed(_)) => {}
             Err(ServiceError::Store(fault)) => return context.report_fault(&fault),
             Err(error) => {
-                tracing::warn!(%error, event = "backup.rollback_epoch_failed", "failed to rotate the escrow key after a rollback; retrying");
+                tracing::warn!(
+                    %error,
+                    event = "backup.rollback_epoch_failed",
+                    "failed to rotate the escrow key after a rollback; retrying"
+                );
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
@@ -45,12 +49,14 @@ pub(super) async fn newer_backup(
 ) -> Result<Option<BackupName>, InventoryError> {
     let location = config.open().await?;
     let names = backups_in(&location.files().await?);
+
     // The barrier follows the listing, so the state has every backup of its own history.
     context.consensus().read_barrier().await.map_err(ServiceError::from)?;
     for name in names.into_iter().rev() {
         if !is_newer(context, config, &name)? {
             continue;
         }
+
         // A file that cannot be authenticated counts, because the lost changes may include a new
         // root key. Only a proven forgery does not.
         if let Ok(key) = service.key().await
@@ -60,8 +66,10 @@ pub(super) async fn newer_backup(
         {
             continue;
         }
+
         return Ok(Some(name));
     }
+
     Ok(None)
 }
 
@@ -70,8 +78,10 @@ fn is_newer(
     config: &BackupConfig,
     name: &BackupName,
 ) -> Result<bool, ServiceError> {
-    let (state, now) = (context.consensus().state_store(), context.now());
+    let state = context.consensus().state_store();
+    let now = context.now();
     let meta = StateMeta::load(state)?;
+
     Ok(name.cluster == context.cluster()
         && !is_in_future(name.taken_at, now)
         && !config.accepts_loss(name.taken_at, now)

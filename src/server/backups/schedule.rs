@@ -32,11 +32,13 @@ const TURN_DELAY_MS: u64 = 60_000;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Timeout of a test write. `holdfast settings set` waits for the first one.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before a failed test write or check is repeated: the first and the longest.
-const CHECK_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
-/// Delay before a failed backup is repeated: the first and the longest. Each attempt takes a
-/// snapshot and writes audit records.
-const BACKUP_BACKOFF: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
+/// Delay before a failed test write or check is repeated.
+const CHECK_BACKOFF: BackoffBounds =
+    BackoffBounds { first: Duration::from_secs(2), longest: Duration::from_secs(30) };
+/// Delay before a failed backup is repeated. Each attempt takes a snapshot and writes audit
+/// records.
+const BACKUP_BACKOFF: BackoffBounds =
+    BackoffBounds { first: Duration::from_secs(30), longest: Duration::from_secs(600) };
 
 /// How long a request for a backup waits for the result. The backup continues afterwards.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,8 +87,16 @@ pub(crate) struct BackupScheduler {
 
 impl BackupScheduler {
     pub(crate) fn new(context: Arc<Context>, service: BackupService, config: BackupConfig) -> Self {
-        let (problems, is_tested, has_recovered, requests, requested) = Default::default();
-        Self { context, service, config, problems, is_tested, has_recovered, requests, requested }
+        Self {
+            context,
+            service,
+            config,
+            problems: Mutex::default(),
+            is_tested: AtomicBool::new(false),
+            has_recovered: AtomicBool::new(false),
+            requests: Mutex::default(),
+            requested: Notify::new(),
+        }
     }
 
     /// Returns the id of the location to which this scheduler writes.
@@ -104,6 +114,7 @@ impl BackupScheduler {
             requests.push(request);
         }
         self.requested.notify_one();
+
         let Ok(result) = tokio::time::timeout(REQUEST_TIMEOUT, result).await else {
             return Ok(false);
         };
@@ -116,12 +127,14 @@ impl BackupScheduler {
         if requests.is_empty() {
             return Ok(());
         }
+
         let consensus = self.context.consensus();
         let record = query::backups(consensus.state_store())?;
         let newest = record.as_ref().map_or(0, BackupRecord::newest_sequence);
-        let taken = record.iter().flat_map(|all| &all.stored).map(|file| file.taken_at);
+        let taken = record.iter().flat_map(|record| &record.stored).map(|file| file.taken_at);
         let is_at_limit = is_at_daily_limit(taken, self.context.now());
         let is_ahead = matches!(consensus.current_meta().clock_status(), ClockStatus::Ahead(_));
+
         let result = if is_ahead {
             Err("the servers' clocks are ahead, so the backup would have a wrong date".to_owned())
         } else if is_at_limit {
@@ -134,10 +147,12 @@ impl BackupScheduler {
                 result => result.map_err(|error| with_causes(&error)),
             }
         };
+
         for request in requests {
             // A caller that has stopped waiting finds the result in the replicated state.
             drop(request.send(result.clone()));
         }
+
         Ok(())
     }
 
@@ -157,6 +172,7 @@ impl BackupScheduler {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut delay = self.test_location(Duration::ZERO).await;
         self.is_tested.store(true, Ordering::Release);
+
         let tests = async {
             loop {
                 sleep(if delay.is_zero() { CHECK_INTERVAL } else { delay }).await;
@@ -169,12 +185,15 @@ impl BackupScheduler {
             fault = self.check_files() => fault,
             fault = self.check_for_newer_backups() => fault,
         };
+
         self.context.report_fault(&fault);
     }
 
     fn update_problems(&self, update: impl FnOnce(&mut Problems)) {
-        let (mut problems, faults) = (self.problems.lock(), self.context.consensus().faults());
+        let mut problems = self.problems.lock();
+        let faults = self.context.consensus().faults();
         update(&mut problems);
+
         match problems.test.as_ref().or(problems.attempt.as_ref()) {
             Some(problem) => faults.report(FaultKind::BackupLocation, problem),
             None => faults.clear(FaultKind::BackupLocation),
@@ -188,12 +207,15 @@ impl BackupScheduler {
             Ok(written) => written.err().map(|error| with_causes(&error)),
             Err(_) => Some(format!("{} hangs, or took more than {TEST_TIMEOUT:?}", self.config.to)),
         };
+
         let next = if error.is_some() { backoff(delay, CHECK_BACKOFF) } else { Duration::ZERO };
         let problem = error.map(|error| format!("the test write to backup.to failed: {error}"));
         self.update_problems(|problems| problems.test = problem);
+
         if next.is_zero() && !delay.is_zero() {
             self.has_recovered.store(true, Ordering::Relaxed);
         }
+
         next
     }
 
@@ -201,7 +223,10 @@ impl BackupScheduler {
     async fn check_files(&self) -> StoreError {
         let mut inventory = Inventory::new(&self.context, &self.service, &self.config);
         let faults = self.context.consensus().faults();
-        let (mut next_at, mut delay, mut checked_for) = (Instant::now(), Duration::ZERO, 0);
+        let mut next_at = Instant::now();
+        let mut delay = Duration::ZERO;
+        let mut checked_for = 0;
+
         loop {
             let newest = match query::backups(self.context.consensus().state_store()) {
                 Ok(record) => record.map_or(0, |record| record.newest_sequence()),
@@ -211,10 +236,12 @@ impl BackupScheduler {
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
+
             let checked = inventory.check().await;
             delay = if checked.is_ok() { Duration::ZERO } else { backoff(delay, CHECK_BACKOFF) };
             next_at = Instant::now() + if delay.is_zero() { CHECK_INTERVAL } else { delay };
             checked_for = newest;
+
             match checked {
                 Ok(()) => faults.clear(FaultKind::BackupFiles),
                 Err(InventoryError::Service(ServiceError::Store(fault))) => return fault,
@@ -232,6 +259,7 @@ impl BackupScheduler {
         let [newer, unlisted] =
             [FaultKind::NewerBackup, FaultKind::BackupFiles].map(|kind| faults.reporter(kind));
         let mut delay = Duration::ZERO;
+
         loop {
             // A location that hangs has few threads, which the test write and the backups need.
             while faults.is_failing(FaultKind::BackupLocation)
@@ -240,12 +268,14 @@ impl BackupScheduler {
                 unlisted.clear();
                 sleep(POLL_INTERVAL).await;
             }
+
             delay = backoff(delay, CHECK_BACKOFF);
-            let found = newer_backup(&self.context, &self.service, &self.config).await;
-            if found.is_ok() {
+            let result = newer_backup(&self.context, &self.service, &self.config).await;
+            if result.is_ok() {
                 unlisted.clear();
             }
-            match found {
+
+            match result {
                 Ok(None) => {
                     newer.clear();
                     delay = Duration::ZERO;
@@ -256,23 +286,28 @@ impl BackupScheduler {
                 Err(InventoryError::Service(_)) => {}
                 Err(error) => unlisted.report(with_causes(&error)),
             }
+
             sleep(if delay.is_zero() { CHECK_INTERVAL } else { delay }).await;
         }
     }
 
     async fn create_backups(&self) -> StoreError {
-        let (mut not_before, mut delay) = (Instant::now(), Duration::ZERO);
+        let mut not_before = Instant::now();
+        let mut delay = Duration::ZERO;
         // Two servers whose clocks disagree must not answer each other's backups endlessly.
         let mut done_for = None;
+
         loop {
             let due = self.config.schedule.due(self.context.now());
             let turn = match self.turn(due) {
                 Ok(turn) => turn,
                 Err(fault) => return fault,
             };
+
             if self.has_recovered.swap(false, Ordering::Relaxed) {
                 not_before = Instant::now();
             }
+
             match turn {
                 Turn::Own { newest } if done_for != Some(due) && Instant::now() >= not_before => {
                     match self.attempt(newest).await {
@@ -288,11 +323,13 @@ impl BackupScheduler {
                     }
                 }
                 Turn::NotDue if !delay.is_zero() => {
-                    (not_before, delay) = (Instant::now(), Duration::ZERO);
+                    not_before = Instant::now();
+                    delay = Duration::ZERO;
                     self.update_problems(|problems| problems.attempt = None);
                 }
                 Turn::Own { .. } | Turn::Waiting | Turn::NotDue => {}
             }
+
             if tokio::time::timeout(POLL_INTERVAL, self.requested.notified()).await.is_ok()
                 && let Err(fault) = self.serve_requests().await
             {
@@ -308,13 +345,16 @@ impl BackupScheduler {
             error,
             ScheduledBackupError::Service(Raft(_) | NoQuorumContact { .. } | CatchingUp)
         );
-        let (error, to) = (with_causes(error), &self.config.to);
+
+        let error = with_causes(error);
+        let to = &self.config.to;
         tracing::error!(
             error,
             to,
             event = "backup.scheduled_failed",
             "the scheduled backup failed"
         );
+
         if is_fault {
             let problem = format!("the scheduled backup failed: {error}");
             self.update_problems(|problems| problems.attempt = Some(problem));
@@ -324,24 +364,30 @@ impl BackupScheduler {
     /// Returns whether the backup of the time `due` is missing, and whose turn it is to create it.
     fn turn(&self, due: Timestamp) -> Result<Turn, StoreError> {
         let view = self.context.consensus().state_store();
-        let (meta, record) = (StateMeta::load(view)?, query::backups(view)?);
+        let meta = StateMeta::load(view)?;
+        let record = query::backups(view)?;
         let leader = NodeId::new(self.context.consensus().metrics().leader);
-        let (own, now) = (self.context.node(), self.context.now());
+        let this_node = self.context.node();
+        let now = self.context.now();
+
         // A restart or new settings can interrupt a requested backup, which no schedule repeats.
         let is_interrupted =
-            record.as_ref().is_some_and(|last| last.node == own && last.is_running(now));
+            record.as_ref().is_some_and(|last| last.node == this_node && last.is_running(now));
         if !is_interrupted && is_stored(record.as_ref(), self.config.location_id, due, now) {
             return Ok(Turn::NotDue);
         }
-        let start_time = start_time(record.as_ref(), (due, now), own, |node| {
+
+        let start_time = start_time(record.as_ref(), due, now, this_node, |node| {
             let before = |other: &&NodeId| (**other == leader, **other) < (node == leader, node);
             meta.members.iter().filter(before).count() as u64
         });
+
         // A backup with a date in the future would pass for the newest one when that date comes.
         let clock = self.context.consensus().current_meta().clock_status();
         let is_due = now >= start_time && !matches!(clock, ClockStatus::Ahead(_));
         // An attempt before the first election would fail and delay the next attempt.
         let is_ready = meta.cluster.is_some() && leader.get() != 0 && is_due;
+
         let newest = record.map_or(0, |record| record.newest_sequence());
         Ok(if is_ready { Turn::Own { newest } } else { Turn::Waiting })
     }
@@ -352,7 +398,9 @@ impl BackupScheduler {
         if !self.service.begin_scheduled(newest).await? {
             return Ok(false);
         }
-        let (started, stored) = (Instant::now(), self.store_backup(&key).await);
+
+        let started = Instant::now();
+        let stored = self.store_backup(&key).await;
         let file = match stored {
             Ok(file) => file,
             Err(error) => {
@@ -363,10 +411,12 @@ impl BackupScheduler {
                 return Err(error);
             }
         };
+
         let name = file.name.to_string();
         self.service.finish_scheduled(file).await?;
         let seconds = started.elapsed().as_secs_f32();
         tracing::info!(name, to = self.config.to, seconds, "a scheduled backup is stored");
+
         Ok(true)
     }
 
@@ -374,11 +424,15 @@ impl BackupScheduler {
         let location = self.config.open().await?;
         let taken = self.service.take(key).await?;
         let taken_at = Timestamp::from_millis(taken.manifest().created_at_ms);
+
         let name = BackupName::from_manifest(taken.manifest());
         let name = name.ok_or(ServiceError::Unexpected("a manifest is malformed"))?;
-        let (sequence, name) = (name.audit_sequence, name.to_string());
+        let sequence = name.audit_sequence;
+        let name = name.to_string();
+
         let chunks = pieces(taken).map_ok(|(piece, _)| piece).err_into::<ScheduledBackupError>();
         let (size_bytes, sha256) = location.put(&name, chunks).await?.finish();
+
         Ok(StoredFile {
             taken_at,
             name: Text::name("name", name).map_err(ServiceError::from)?,
@@ -401,9 +455,16 @@ enum Turn {
     Own { newest: u64 },
 }
 
+/// The first and the longest delay before a failed operation is repeated.
+#[derive(Clone, Copy)]
+struct BackoffBounds {
+    first: Duration,
+    longest: Duration,
+}
+
 /// Returns twice the previous delay, within the bounds.
-fn backoff(previous: Duration, (first, longest): (Duration, Duration)) -> Duration {
-    previous.saturating_mul(2).clamp(first, longest)
+fn backoff(previous: Duration, bounds: BackoffBounds) -> Duration {
+    previous.saturating_mul(2).clamp(bounds.first, bounds.longest)
 }
 
 /// Returns whether the location has a backup that was taken since `due`.
@@ -422,7 +483,8 @@ fn is_stored(record: Option<&BackupRecord>, location: u64, due: Timestamp, now: 
 /// to finish.
 fn start_time(
     record: Option<&BackupRecord>,
-    (due, now): (Timestamp, Timestamp),
+    due: Timestamp,
+    now: Timestamp,
     node: NodeId,
     place: impl Fn(NodeId) -> u64,
 ) -> Timestamp {
@@ -430,6 +492,7 @@ fn start_time(
     let begun = record.filter(|record| {
         record.is_running(now) || record.running && (due..=now).contains(&record.begun_at)
     });
+
     match begun {
         None => later(due, place(node) * TURN_DELAY_MS),
         Some(begun) if begun.node == node => due,
@@ -464,9 +527,10 @@ mod tests {
 
     /// Returns the start time of each of three servers. The first server is the leader.
     fn turns(record: Option<&BackupRecord>) -> [Option<u64>; 3] {
-        let (place, now) = (|node: NodeId| (node.get() + 1) % 3, at(10));
+        let place = |node: NodeId| (node.get() + 1) % 3;
+        let now = at(10);
         [1, 2, 3].map(|node| {
-            let start_time = start_time(record, (at(0), now), NodeId::new(node), place);
+            let start_time = start_time(record, at(0), now, NodeId::new(node), place);
             (!is_stored(record, 1, at(0), now)).then(|| start_time.as_millis() - DUE)
         })
     }
@@ -475,6 +539,7 @@ mod tests {
     fn requests_end_at_the_daily_limit() {
         let taken = |count| std::iter::repeat_n(Timestamp::from_millis(1), count);
         let [today, later] = [2, 86_400_001].map(Timestamp::from_millis);
+
         assert!(is_at_daily_limit(taken(MAX_BACKUPS_PER_DAY), today));
         assert!(!is_at_daily_limit(taken(MAX_BACKUPS_PER_DAY - 1), today));
         assert!(!is_at_daily_limit(taken(MAX_BACKUPS_PER_DAY), later));
@@ -485,6 +550,7 @@ mod tests {
         let month = 30 * 86_400_000;
         let mut future = record(2, month, true, Some(DUE + month));
         assert_eq!(turns(Some(&future)), turns(None));
+
         future.stored.push(stored_file("y", DUE));
         assert_eq!(turns(Some(&future)), [None; 3]);
         assert!(!is_stored(Some(&future), 2, at(0), at(10)));
@@ -494,8 +560,10 @@ mod tests {
     #[test]
     fn servers_take_turns_with_the_leader_last() {
         assert_eq!(turns(None), [Some(2 * TURN_DELAY_MS), Some(0), Some(TURN_DELAY_MS)]);
+
         let of_yesterday = record(2, 0, false, Some(DUE - 1));
         assert_eq!(turns(Some(&of_yesterday)), turns(None));
+
         let done = record(2, 0, false, Some(DUE));
         assert_eq!(turns(Some(&done)), [None; 3]);
     }

@@ -20,10 +20,12 @@ pub(crate) fn backup_status(
     now: Timestamp,
 ) -> Result<Option<v1::BackupStatus>, StoreError> {
     let Some(oldest) = query::audit_records(state, 1, u64::MAX, 1)?.pop() else { return Ok(None) };
+
     let settings = query::settings(state, &[SettingGroup::Backup])?;
     let (stored, failure) =
         query::backups(state)?.map(|record| (record.stored, record.failure)).unwrap_or_default();
     let newest = stored.into_iter().rfind(|file| !is_in_future(file.taken_at, now));
+
     let since = newest.as_ref().map_or(oldest.time, |newest| newest.taken_at);
     let location = settings.get("backup.to").unwrap_or_default().to_owned();
     let due_ms = match Schedule::read(&settings) {
@@ -33,6 +35,7 @@ pub(crate) fn backup_status(
     };
     let late_ms = now.as_millis().saturating_sub(due_ms);
     let overdue = late_ms > OVERDUE_MS && (!location.is_empty() || newest.is_some());
+
     Ok(Some(v1::BackupStatus {
         location,
         newest_ms: newest.as_ref().map_or(0, |newest| newest.taken_at.as_millis()),

@@ -76,9 +76,10 @@ pub(super) type Listing = BTreeMap<String, FileInfo>;
 /// Adds a file to a listing, unless the listing is full.
 pub(super) fn add_file(listing: &mut Listing, name: String, info: FileInfo) -> io::Result<()> {
     if listing.len() >= MAX_LISTED_FILES {
-        let what = format!("it has more than {MAX_LISTED_FILES} files: move some of them away");
-        return Err(io::Error::other(what));
+        let problem = format!("it has more than {MAX_LISTED_FILES} files: move some of them away");
+        return Err(io::Error::other(problem));
     }
+
     listing.insert(name, info);
     Ok(())
 }
@@ -119,10 +120,12 @@ mod tests {
 
     #[test]
     fn listing_has_at_most_200000_files() {
-        let (mut listing, info) = (Listing::new(), FileInfo { bytes: 0, revision: String::new() });
+        let mut listing = Listing::new();
+        let info = FileInfo { bytes: 0, revision: String::new() };
         for number in 0..200_000 {
             add_file(&mut listing, number.to_string(), info.clone()).unwrap();
         }
+
         add_file(&mut listing, "one more".to_owned(), info).unwrap_err();
     }
 }

@@ -43,27 +43,35 @@ impl CheckpointFile {
     fn open(&self) -> Result<(File, Option<Checkpoint>), CheckpointFileError> {
         let opened = open_or_create(&self.path);
         let (mut file, created) = opened.map_err(|source| self.io(source))?;
+
         // If another process is appending, fail rather than truncate its line. The next attempt
         // follows in a second.
         file.try_lock().map_err(|error| self.io(error.into()))?;
         if created {
             return Ok((file, None));
         }
+
         let (tail, length) = read_tail(&mut file).map_err(|source| self.io(source))?;
-        let whole =
+        let complete_bytes =
             tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at.saturating_add(1));
-        let (lines, torn) = tail.split_at_checked(whole).unwrap_or_default();
+        let (lines, torn) = tail.split_at_checked(complete_bytes).unwrap_or_default();
         let last = lines.strip_suffix(b"\n").and_then(|lines| lines.rsplit(|b| *b == b'\n').next());
         let last = last.map(|line| self.read(line)).transpose()?;
+
         if !torn.starts_with(LINE_PREFIX) && !LINE_PREFIX.starts_with(torn) {
             // The partial line is not a checkpoint, so it must not be truncated.
             return Err(self.content(EvidenceError::TruncatedLine));
         }
         if !torn.is_empty() {
-            tracing::warn!(path = %self.path.display(), event = "checkpoint.torn_line_removed", "removed an incomplete last checkpoint");
+            tracing::warn!(
+                path = %self.path.display(),
+                event = "checkpoint.torn_line_removed",
+                "removed an incomplete last checkpoint"
+            );
             let torn = u64::try_from(torn.len()).unwrap_or(0);
             file.set_len(length.saturating_sub(torn)).map_err(|source| self.io(source))?;
         }
+
         file.seek(SeekFrom::End(0)).map_err(|source| self.io(source))?;
         Ok((file, last))
     }
@@ -71,9 +79,11 @@ impl CheckpointFile {
     fn read(&self, line: &[u8]) -> Result<Checkpoint, CheckpointFileError> {
         let checkpoint = Checkpoint::from_line(line).map_err(|source| self.content(source))?;
         if checkpoint.cluster != self.cluster {
-            let (path, found) = (self.path.clone(), checkpoint.cluster);
+            let path = self.path.clone();
+            let found = checkpoint.cluster;
             return Err(CheckpointFileError::WrongCluster { path, found });
         }
+
         Ok(checkpoint)
     }
 
@@ -121,6 +131,7 @@ pub(in super::super) fn open_or_create(path: &Path) -> std::io::Result<(File, bo
         }
         created => (created?, true),
     };
+
     File::open(parent(path))?.sync_all()?;
     Ok(opened)
 }
@@ -130,6 +141,7 @@ pub(in super::super) fn open_or_create(path: &Path) -> std::io::Result<(File, bo
 fn read_tail(file: &mut File) -> std::io::Result<(Vec<u8>, u64)> {
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(MAX_LINE_BYTES.saturating_mul(2))))?;
+
     let mut tail = Vec::new();
     file.read_to_end(&mut tail)?;
     Ok((tail, length))
@@ -145,6 +157,7 @@ mod tests {
     fn file_that_two_threads_create_at_once_opens_for_both() {
         let directory = tempfile::tempdir().unwrap();
         let barrier = Barrier::new(2);
+
         let open_all = || {
             let open = |number: u32| {
                 barrier.wait();

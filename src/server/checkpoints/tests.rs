@@ -17,18 +17,19 @@ pub(crate) fn checkpoint(ca: &TestCa, sequence: u64) -> Checkpoint {
 }
 
 pub(crate) fn signed(ca: &TestCa, head: AuditPosition) -> Checkpoint {
-    let made = ca.issue(&CertificateSpec::node(2));
+    let issued = ca.issue(&CertificateSpec::node(2));
     let node = NodeId::new(2);
-    let signer = NodeSigner::new(CLUSTER, node, made.chain(), &made.private_key).unwrap();
-    let facts = CheckpointFields { head, term: 3, index: 99, time: now() };
-    let signature = signer.sign_checkpoint(&facts).unwrap();
-    Checkpoint { cluster: CLUSTER, fields: facts, node, signature, signer_chain: made.chain() }
+    let signer = NodeSigner::new(CLUSTER, node, issued.chain(), &issued.private_key).unwrap();
+
+    let fields = CheckpointFields { head, term: 3, index: 99, time: now() };
+    let signature = signer.sign_checkpoint(&fields).unwrap();
+    Checkpoint { cluster: CLUSTER, fields, node, signature, signer_chain: issued.chain() }
 }
 
 fn read(path: &Path, ca: &TestCa) -> Result<Vec<u64>, EvidenceError> {
     let bytes = std::fs::read(path).unwrap();
-    let read = Checkpoint::read_all(bytes.as_slice(), &ca.authority(), now())?;
-    Ok(read.iter().map(|checkpoint| checkpoint.fields.head.sequence).collect())
+    let checkpoints = Checkpoint::read_all(bytes.as_slice(), &ca.authority(), now())?;
+    Ok(checkpoints.iter().map(|checkpoint| checkpoint.fields.head.sequence).collect())
 }
 
 fn truncate_by(path: &Path, bytes: u64) {
@@ -39,27 +40,33 @@ fn truncate_by(path: &Path, bytes: u64) {
 
 #[test]
 fn restart_resumes_after_the_last_complete_checkpoint() {
-    let (ca, dir) = (TestCa::new("node"), tempfile::tempdir().unwrap());
+    let ca = TestCa::new("node");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("checkpoints.jsonl");
     let (file, last) = find(&path);
     assert_eq!(last, 0);
+
     for sequence in [3, 7, 12] {
         file.append(&checkpoint(&ca, sequence)).unwrap();
     }
     assert_eq!(find(&path).1, 12);
+
     // Wherever a crash truncated the last line, that line is removed and the others are kept.
     for bytes in [1, 10, 400] {
         truncate_by(&path, bytes);
         assert!(read(&path, &ca).is_err());
+
         let (file, last) = find(&path);
         assert_eq!(last, 7, "{bytes}");
         file.append(&checkpoint(&ca, 12)).unwrap();
         assert_eq!(read(&path, &ca).unwrap(), [3, 7, 12]);
     }
+
     // A file that was moved away is created again.
     std::fs::rename(&path, dir.path().join("checkpoints.1")).unwrap();
     file.append(&checkpoint(&ca, 15)).unwrap();
     assert_eq!(read(&path, &ca).unwrap(), [15]);
+
     truncate_by(&path, 1);
     let (_, last) = find(&path);
     assert_eq!(last, 0, "a first line that was cut off is none");
@@ -70,32 +77,39 @@ fn file_with_other_content_is_not_appended_to() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("other");
     let texts = [b"a log line\n".to_vec(), b"no newline".to_vec(), vec![b'x'; 200_000]];
+
     for text in texts {
         File::create(&path).unwrap().write_all(&text).unwrap();
         let error = CheckpointFile::load(&path, CLUSTER).unwrap_err();
         assert!(matches!(error, CheckpointFileError::Content { .. }), "{error}");
         assert_eq!(std::fs::read(&path).unwrap(), text, "it is as it was");
     }
+
     let line = checkpoint(&TestCa::new("node"), 3).to_line().unwrap();
     File::create(&path).unwrap().write_all(line.as_bytes()).unwrap();
     let error = CheckpointFile::load(&path, ClusterId::from_bytes([1; 16])).unwrap_err();
     assert!(matches!(error, CheckpointFileError::WrongCluster { .. }), "{error}");
+
     let nowhere = CheckpointFile::load(&dir.path().join("none/file"), CLUSTER).unwrap_err();
     assert!(nowhere.to_string().contains("none/file: No such file"), "{nowhere}");
 }
 
 #[test]
 fn line_being_appended_by_another_process_is_not_truncated() {
-    let (ca, dir) = (TestCa::new("node"), tempfile::tempdir().unwrap());
+    let ca = TestCa::new("node");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("checkpoints.jsonl");
     let (file, _) = find(&path);
+
     let mut other = OpenOptions::new().append(true).open(&path).unwrap();
     other.lock().unwrap();
     let line = checkpoint(&ca, 3).to_line().unwrap();
     let (half, rest) = line.split_at(100);
     other.write_all(half.as_bytes()).unwrap();
+
     let error = file.append(&checkpoint(&ca, 4)).unwrap_err();
     assert!(matches!(error, CheckpointFileError::Io { .. }), "{error}");
+
     other.write_all(rest.as_bytes()).unwrap();
     other.unlock().unwrap();
     file.append(&checkpoint(&ca, 4)).unwrap();
@@ -105,8 +119,9 @@ fn line_being_appended_by_another_process_is_not_truncated() {
 #[test]
 fn checkpoint_is_due_after_n_records_or_a_minute_after_any_record() {
     let begun = Instant::now();
-    let pace = CheckpointSchedule { records: 10, last: 5, written: begun };
+    let schedule = CheckpointSchedule { records: 10, last: 5, written: begun };
     let later = begun + MAX_CHECKPOINT_DELAY;
+
     for (head, now, due) in [
         (5, begun, false),
         (5, later, false),
@@ -116,6 +131,6 @@ fn checkpoint_is_due_after_n_records_or_a_minute_after_any_record() {
         (14, begun, false),
         (15, begun, true),
     ] {
-        assert_eq!(pace.is_due(head, now), due, "{head}");
+        assert_eq!(schedule.is_due(head, now), due, "{head}");
     }
 }

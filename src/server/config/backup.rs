@@ -61,9 +61,11 @@ impl BackupConfig {
         let keep_days = reader.number("backup.keep_days", 0..=10_000)?;
         let keep_weeks = reader.number("backup.keep_weeks", 0..=1000)?;
         let keep_months = reader.number("backup.keep_months", 0..=1000)?;
+
         if !reader.settings.has_section("backup") {
             return Ok(None);
         }
+
         let to = required("backup.to", reader.text("backup.to"))?;
         let access = match to.strip_prefix("s3://") {
             Some(location) if bucket::split(location).is_none() => {
@@ -79,11 +81,14 @@ impl BackupConfig {
                 None
             }
         };
-        let accepted = reader.text("backup.accept_loss_before").map(|text| parse_time(&text));
-        let accepted = accepted.transpose();
-        let accepted =
-            accepted.map_err(|what| invalid_setting("backup.accept_loss_before", what))?;
+
+        let key = "backup.accept_loss_before";
+        let accepted = match reader.text(key) {
+            Some(text) => Some(parse_time(&text).map_err(|problem| invalid_setting(key, problem))?),
+            None => None,
+        };
         let accepted_ms = accepted.and_then(|time| time.as_millisecond().try_into().ok());
+
         Ok(Some(Self {
             to,
             access,
@@ -130,10 +135,12 @@ impl Schedule {
     pub(crate) fn next_after(&self, time: Timestamp) -> Timestamp {
         let time = time.as_millis();
         let today = time - time % DAY_MS;
+
         let next = |at: &TimeOfDay| {
             let at = today.saturating_add(u64::from(at.0) * MINUTE_MS);
             if at > time { at } else { at.saturating_add(DAY_MS) }
         };
+
         Timestamp::from_millis(self.0.iter().map(next).min().unwrap_or_default())
     }
 
@@ -141,10 +148,12 @@ impl Schedule {
     pub(crate) fn due(&self, now: Timestamp) -> Timestamp {
         let now = now.as_millis();
         let today = now - now % DAY_MS;
+
         let last = |at: &TimeOfDay| {
             let at = today + u64::from(at.0) * MINUTE_MS;
             if at <= now { at } else { at.saturating_sub(DAY_MS) }
         };
+
         Timestamp::from_millis(self.0.iter().map(last).max().unwrap_or_default())
     }
 }
@@ -173,14 +182,18 @@ fn bucket_access(reader: SettingsReader<'_>) -> Result<BucketAccess, ConfigError
         endpoint: reader.text(endpoint),
         ca: reader.certificates(ca)?,
     };
+
     if access.endpoint.as_ref().is_some_and(|url| url.contains('@')) {
         return Err(invalid_setting(
             endpoint,
             "must not hold a user, because every role can read it",
         ));
     }
-    let checked = access.check([id, secret, region, endpoint]);
-    checked.map(|()| access).map_err(|(key, what)| invalid_setting(key, what))
+
+    access
+        .check([id, secret, region, endpoint])
+        .map_err(|invalid| invalid_setting(invalid.name, invalid.problem))?;
+    Ok(access)
 }
 
 #[cfg(test)]
@@ -192,6 +205,7 @@ mod tests {
     fn read(values: &[(&str, &str)]) -> Result<BackupConfig, String> {
         let edits = values.iter().map(|(key, value)| SettingEdit::new(key, value).unwrap());
         let settings = Settings::default().with(&edits.collect::<Vec<_>>());
+
         let reader = SettingsReader { settings: &settings, secrets: &Default::default() };
         let config = BackupConfig::read(reader, &ReservedPaths::data_dir(Path::new("/data")));
         config.map(Option::unwrap).map_err(|error| error.to_string())
@@ -206,10 +220,12 @@ mod tests {
         let config = config(&["02:30", "14:00"]).unwrap();
         let hour = 3_600_000;
         let due = |ms| config.schedule.due(Timestamp::from_millis(100 * DAY_MS + ms)).as_millis();
+
         assert_eq!(due(0), 99 * DAY_MS + 14 * hour);
         assert_eq!(due(2 * hour + hour / 2), 100 * DAY_MS + 2 * hour + hour / 2);
         assert_eq!(due(13 * hour), 100 * DAY_MS + 2 * hour + hour / 2);
         assert_eq!(due(23 * hour), 100 * DAY_MS + 14 * hour);
+
         let next = |ms| config.schedule.next_after(Timestamp::from_millis(ms)).as_millis();
         assert_eq!((next(3 * hour), next(14 * hour)), (14 * hour, DAY_MS + 2 * hour + hour / 2));
     }
@@ -219,12 +235,15 @@ mod tests {
         for wrong in [&["24:00"][..], &["2:30"], &["02:60"], &["night"], &[" "], &["02:00", ""]] {
             assert!(config(wrong).err().unwrap().starts_with("backup.at: "), "{wrong:?}");
         }
+
         for to in ["s3://", "s3:///x", "backups", "/data/backups", "/b/../data"] {
             let error = read(&[("backup.to", to)]).err().unwrap();
             assert!(error.starts_with("backup.to: "), "{to}: {error}");
         }
+
         assert_eq!(read(&[("backup.at", "03:00")]).err().unwrap(), "backup.to: is missing");
         assert!(read(&[("backup.keep_days", "x")]).err().unwrap().starts_with("backup.keep_days"));
+
         let error = read(&[("backup.to", "s3://keys")]).err().unwrap();
         assert_eq!(error, "backup.access_key_id: is missing");
     }

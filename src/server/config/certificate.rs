@@ -25,7 +25,9 @@ impl TlsPaths {
         let stored = read_pem_chain(stored).ok()?;
         let node_ca = Authority::from_pem_file("node", &self.node_ca).ok()?;
         let renewal = node_ca.verify(&stored, Purpose::Server, chain_not_before(&stored).ok()?);
-        let (renewal, issued) = (renewal.ok()?, read_pem_chain(&self.cert).ok()?);
+        let renewal = renewal.ok()?;
+
+        let issued = read_pem_chain(&self.cert).ok()?;
         let issued = issued.first()?;
         Some(
             renewal.renews? == first_fingerprint(issued).ok()?

@@ -19,6 +19,7 @@ pub(super) fn directory(
     if !reader.settings.has_section("directory") {
         return Ok(None);
     }
+
     let key = "directory.controllers";
     let controllers = reader.list(key);
     let is_url = |url: &String| {
@@ -26,24 +27,28 @@ pub(super) fn directory(
         host.is_some_and(|host| is_host_and_port(host) || is_host_and_port(&format!("{host}:636")))
     };
     if !(1..=MAX_CONTROLLERS).contains(&controllers.len()) || !controllers.iter().all(is_url) {
-        let what = format!("must be 1 to {MAX_CONTROLLERS} URLs such as ldaps://dc1.corp.example");
-        return Err(invalid_setting(key, what));
+        let problem =
+            format!("must be 1 to {MAX_CONTROLLERS} URLs such as ldaps://dc1.corp.example");
+        return Err(invalid_setting(key, problem));
     }
+
     if reader.settings.has_section("oidc") {
-        let what = "cannot be combined with oidc.issuer, because a person with both logins could \
-                    approve their own requests: turn one of the two logins off";
-        return Err(invalid_setting(key, what));
+        let problem = "cannot be combined with oidc.issuer, because a person with both logins \
+                       could approve their own requests: turn one of the two logins off";
+        return Err(invalid_setting(key, problem));
     }
+
     // The requirement outlasts the other `oidc.*` settings, and a password cannot meet it.
     for factor in ["oidc.second_factor_acr", "oidc.second_factor_amr"] {
         if reader.text(factor).is_some() {
-            let what = format!(
+            let problem = format!(
                 "cannot be combined with {factor}, because a login with Active Directory has no \
                  second factor: remove that value, or use an OIDC provider"
             );
-            return Err(invalid_setting(key, what));
+            return Err(invalid_setting(key, problem));
         }
     }
+
     let ca = required("directory.ca", reader.certificates("directory.ca")?)?;
     let rules = DirectoryRules {
         login_digest: reader.settings.login_digest(),
@@ -52,6 +57,7 @@ pub(super) fn directory(
         password: required("directory.password", reader.secret("directory.password")?)?,
         account_domains,
     };
+
     let client = Directory::new(rules, ca);
     client.map(Some).map_err(|error| invalid_setting("directory.ca", with_causes(&error)))
 }

@@ -33,11 +33,14 @@ impl RecordsFile {
     ) -> Result<Option<Self>, ConfigError> {
         let key = "audit.records_file";
         let Some(path) = reader.text(key).map(PathBuf::from) else { return Ok(None) };
+
         reserved.check_name(key, &path)?;
-        // An administrator of the cluster must not be able to append to a host's keys or configuration.
+        // An administrator of the cluster must not be able to append to a host's keys or
+        // configuration.
         if path.extension().is_none_or(|extension| extension != "jsonl") {
             return Err(invalid_setting(key, "must end in .jsonl"));
         }
+
         Ok(Some(Self { path, reserved: reserved.clone() }))
     }
 
@@ -45,12 +48,14 @@ impl RecordsFile {
     /// one of the server's own files, and has no other JSON lines, as an audit archive does.
     pub(crate) fn prepare(&self) -> io::Result<()> {
         self.reserved.check_target(&self.path)?;
+
         let mut start = Vec::new();
         open_or_create(&self.path)?.0.take(RECORD_START.len() as u64).read_to_end(&mut start)?;
         // A crash may have left a partial line or zeros.
         if start.starts_with(b"{") && !RECORD_START.starts_with(&start) {
             return Err(io::Error::other("it contains something other than forwarded records"));
         }
+
         Ok(())
     }
 }
@@ -68,17 +73,21 @@ impl SyslogConfig {
         if !reader.settings.has_group(SettingGroup::Syslog) {
             return Ok(None);
         }
+
         let target = required("audit.syslog", reader.text("audit.syslog"))?.parse::<SyslogTarget>();
-        let target = target.map_err(|what| invalid_setting("audit.syslog", what))?;
-        let invalid = |what: &str| invalid_setting("audit.syslog_ca", what);
+        let target = target.map_err(|problem| invalid_setting("audit.syslog", problem))?;
+
+        let invalid = |problem: &str| invalid_setting("audit.syslog_ca", problem);
         let ca = match (target.tls, reader.certificates("audit.syslog_ca")?) {
-            (true, Some(all)) => Some(
-                Authority::from_der("collector", all).map_err(|why| invalid(&why.to_string()))?,
+            (true, Some(certificates)) => Some(
+                Authority::from_der("collector", certificates)
+                    .map_err(|error| invalid(&error.to_string()))?,
             ),
             (true, None) => return Err(invalid("is missing: tls:// needs the syslog server's CA")),
             (false, Some(_)) => return Err(invalid("is only allowed with a tls:// syslog server")),
             (false, None) => None,
         };
+
         Ok(Some(Self { target, ca }))
     }
 }
@@ -100,10 +109,12 @@ impl WebhookConfig {
         if !reader.settings.has_group(SettingGroup::Webhook) {
             return Ok(None);
         }
+
         let url = required("audit.webhook", reader.text("audit.webhook"))?;
         if !Fetcher::accepts_url(&url) {
             return Err(invalid_setting("audit.webhook", "must be an https:// URL without a user"));
         }
+
         Ok(Some(Self {
             url,
             ca: required("audit.webhook_ca", reader.certificates("audit.webhook_ca")?)?,

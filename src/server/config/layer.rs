@@ -34,8 +34,8 @@ layer! {
         #[arg(long, env = "HOLDFAST_PORTAL_LISTEN")]
         portal_listen: SocketAddr,
         /// IP address and port on which to serve only the portal's self-service pages. This port
-        /// may be exposed to the internet. Requires portal_listen, and the setting portal.self_service_url.
-        /// Default: disabled.
+        /// may be exposed to the internet. Requires portal_listen, and the setting
+        /// portal.self_service_url. Default: disabled.
         #[arg(long, env = "HOLDFAST_PORTAL_SELF_SERVICE_LISTEN")]
         portal_self_service_listen: SocketAddr,
         /// IP address and port on which to serve network unlock. The port is open only while
@@ -141,16 +141,28 @@ layer! {
     RaftLayer {
         /// Interval between heartbeats, in milliseconds. An idle leader waits up to twice as
         /// long between heartbeats, but the interval never exceeds 200 ms. Default: 100.
-        #[arg(id = "raft-heartbeat-ms", long = "raft-heartbeat-ms", env = "HOLDFAST_RAFT_HEARTBEAT_MS")]
+        #[arg(
+            id = "raft-heartbeat-ms",
+            long = "raft-heartbeat-ms",
+            env = "HOLDFAST_RAFT_HEARTBEAT_MS"
+        )]
         heartbeat_ms: u64,
         /// Lower bound of the election timeout, the time without a heartbeat before a follower
         /// starts an election, in milliseconds. Must be at least twice raft.heartbeat_ms.
         /// Default: 200.
-        #[arg(id = "raft-election-min-ms", long = "raft-election-min-ms", env = "HOLDFAST_RAFT_ELECTION_MIN_MS")]
+        #[arg(
+            id = "raft-election-min-ms",
+            long = "raft-election-min-ms",
+            env = "HOLDFAST_RAFT_ELECTION_MIN_MS"
+        )]
         election_min_ms: u64,
         /// Upper bound of the election timeout, in milliseconds. Must be greater than
         /// raft.election_min_ms. Default: 350.
-        #[arg(id = "raft-election-max-ms", long = "raft-election-max-ms", env = "HOLDFAST_RAFT_ELECTION_MAX_MS")]
+        #[arg(
+            id = "raft-election-max-ms",
+            long = "raft-election-max-ms",
+            env = "HOLDFAST_RAFT_ELECTION_MAX_MS"
+        )]
         election_max_ms: u64,
         /// Timeout for committing a write, in milliseconds. After it, the outcome of the write is
         /// reported as unknown. Default: 5000.
@@ -163,30 +175,58 @@ layer! {
     /// Storage sizes on disk and in memory.
     StorageLayer {
         /// Size of one segment of the write-ahead log (WAL), in bytes. Default: 67108864 (64 MiB).
-        #[arg(id = "storage-wal-segment-bytes", long = "storage-wal-segment-bytes", env = "HOLDFAST_STORAGE_WAL_SEGMENT_BYTES")]
+        #[arg(
+            id = "storage-wal-segment-bytes",
+            long = "storage-wal-segment-bytes",
+            env = "HOLDFAST_STORAGE_WAL_SEGMENT_BYTES"
+        )]
         wal_segment_bytes: u64,
         /// Number of WAL entries retained after a snapshot, so that a follower that was briefly
         /// offline can catch up from the log. Default: 10000.
-        #[arg(id = "storage-wal-keep-entries", long = "storage-wal-keep-entries", env = "HOLDFAST_STORAGE_WAL_KEEP_ENTRIES")]
+        #[arg(
+            id = "storage-wal-keep-entries",
+            long = "storage-wal-keep-entries",
+            env = "HOLDFAST_STORAGE_WAL_KEEP_ENTRIES"
+        )]
         wal_keep_entries: u64,
         /// Size of the in-memory cache of recent WAL entries, in bytes. Default: 16777216 (16 MiB).
-        #[arg(id = "storage-wal-cache-bytes", long = "storage-wal-cache-bytes", env = "HOLDFAST_STORAGE_WAL_CACHE_BYTES")]
+        #[arg(
+            id = "storage-wal-cache-bytes",
+            long = "storage-wal-cache-bytes",
+            env = "HOLDFAST_STORAGE_WAL_CACHE_BYTES"
+        )]
         wal_cache_bytes: u64,
         /// Maximum size of the applied changes held in memory before they are written to the state
         /// store's database, in bytes. Default: 67108864 (64 MiB).
-        #[arg(id = "storage-overlay-bytes", long = "storage-overlay-bytes", env = "HOLDFAST_STORAGE_OVERLAY_BYTES")]
+        #[arg(
+            id = "storage-overlay-bytes",
+            long = "storage-overlay-bytes",
+            env = "HOLDFAST_STORAGE_OVERLAY_BYTES"
+        )]
         overlay_bytes: u64,
         /// Maximum time before an applied change is written to the state store's database, in
         /// milliseconds. Default: 5000.
-        #[arg(id = "storage-overlay-age-ms", long = "storage-overlay-age-ms", env = "HOLDFAST_STORAGE_OVERLAY_AGE_MS")]
+        #[arg(
+            id = "storage-overlay-age-ms",
+            long = "storage-overlay-age-ms",
+            env = "HOLDFAST_STORAGE_OVERLAY_AGE_MS"
+        )]
         overlay_age_ms: u64,
         /// Size of the state store's caches, in bytes. Default: 67108864 (64 MiB).
-        #[arg(id = "storage-state-store-cache-bytes", long = "storage-state-store-cache-bytes", env = "HOLDFAST_STORAGE_STATE_STORE_CACHE_BYTES")]
+        #[arg(
+            id = "storage-state-store-cache-bytes",
+            long = "storage-state-store-cache-bytes",
+            env = "HOLDFAST_STORAGE_STATE_STORE_CACHE_BYTES"
+        )]
         state_store_cache_bytes: u64,
         /// Minimum growth of the WAL between snapshots, in bytes. If the last snapshot is larger,
         /// its size applies instead. An idle server takes a snapshot earlier. Default: 268435456
         /// (256 MiB).
-        #[arg(id = "storage-snapshot-floor-bytes", long = "storage-snapshot-floor-bytes", env = "HOLDFAST_STORAGE_SNAPSHOT_FLOOR_BYTES")]
+        #[arg(
+            id = "storage-snapshot-floor-bytes",
+            long = "storage-snapshot-floor-bytes",
+            env = "HOLDFAST_STORAGE_SNAPSHOT_FLOOR_BYTES"
+        )]
         snapshot_floor_bytes: u64,
     }
 }
@@ -195,22 +235,42 @@ layer! {
     /// Limits on connections and requests.
     LimitsLayer {
         /// Maximum number of concurrent connections to the client port. Default: 4096.
-        #[arg(id = "limits-max-connections", long = "limits-max-connections", env = "HOLDFAST_LIMITS_MAX_CONNECTIONS")]
+        #[arg(
+            id = "limits-max-connections",
+            long = "limits-max-connections",
+            env = "HOLDFAST_LIMITS_MAX_CONNECTIONS"
+        )]
         max_connections: usize,
         /// Maximum number of concurrent connections from one IPv4 address or one IPv6 /64 network.
         /// Default: 1024.
-        #[arg(id = "limits-max-connections-per-address", long = "limits-max-connections-per-address", env = "HOLDFAST_LIMITS_MAX_CONNECTIONS_PER_ADDRESS")]
+        #[arg(
+            id = "limits-max-connections-per-address",
+            long = "limits-max-connections-per-address",
+            env = "HOLDFAST_LIMITS_MAX_CONNECTIONS_PER_ADDRESS"
+        )]
         max_connections_per_address: usize,
         /// Maximum number of concurrent requests. Default: 1024.
-        #[arg(id = "limits-max-requests", long = "limits-max-requests", env = "HOLDFAST_LIMITS_MAX_REQUESTS")]
+        #[arg(
+            id = "limits-max-requests",
+            long = "limits-max-requests",
+            env = "HOLDFAST_LIMITS_MAX_REQUESTS"
+        )]
         max_requests: usize,
         /// Maximum number of permanent records (keys, certificate renewals and refusals) that one
         /// device may create per day on this server. A value above the default also raises the
         /// limit on the work of a device. Default: 200.
-        #[arg(id = "limits-records-per-device", long = "limits-records-per-device", env = "HOLDFAST_LIMITS_RECORDS_PER_DEVICE")]
+        #[arg(
+            id = "limits-records-per-device",
+            long = "limits-records-per-device",
+            env = "HOLDFAST_LIMITS_RECORDS_PER_DEVICE"
+        )]
         records_per_device: u64,
         /// TLS handshake timeout, in milliseconds. Default: 5000.
-        #[arg(id = "limits-handshake-ms", long = "limits-handshake-ms", env = "HOLDFAST_LIMITS_HANDSHAKE_MS")]
+        #[arg(
+            id = "limits-handshake-ms",
+            long = "limits-handshake-ms",
+            env = "HOLDFAST_LIMITS_HANDSHAKE_MS"
+        )]
         handshake_ms: u64,
         /// Time allowed for running requests to finish during shutdown, in milliseconds.
         /// Default: 10000.
@@ -220,20 +280,33 @@ layer! {
 }
 
 layer! {
-    /// This server's files for audit checkpoints. The destinations of the audit log are replicated settings.
+    /// This server's files for audit checkpoints. The destinations of the audit log are replicated
+    /// settings.
     AuditLayer {
         /// File to which signed audit checkpoints are appended. Must be an absolute path outside
         /// the data directory. Default: no checkpoint file is written.
-        #[arg(id = "audit-checkpoint-file", long = "audit-checkpoint-file", env = "HOLDFAST_AUDIT_CHECKPOINT_FILE")]
+        #[arg(
+            id = "audit-checkpoint-file",
+            long = "audit-checkpoint-file",
+            env = "HOLDFAST_AUDIT_CHECKPOINT_FILE"
+        )]
         checkpoint_file: PathBuf,
         /// Number of audit records after which a checkpoint is written. A checkpoint is also
         /// written within a minute of any new record. Default: 1000.
-        #[arg(id = "audit-checkpoint-records", long = "audit-checkpoint-records", env = "HOLDFAST_AUDIT_CHECKPOINT_RECORDS")]
+        #[arg(
+            id = "audit-checkpoint-records",
+            long = "audit-checkpoint-records",
+            env = "HOLDFAST_AUDIT_CHECKPOINT_RECORDS"
+        )]
         checkpoint_records: u64,
         /// Spool directory for checkpoints that have not reached the syslog server yet, created if
-        /// it is needed. Must be an absolute path outside the data directory. Default: the directory
-        /// syslog next to data_dir.
-        #[arg(id = "audit-syslog-spool", long = "audit-syslog-spool", env = "HOLDFAST_AUDIT_SYSLOG_SPOOL")]
+        /// it is needed. Must be an absolute path outside the data directory. Default: the
+        /// directory syslog next to data_dir.
+        #[arg(
+            id = "audit-syslog-spool",
+            long = "audit-syslog-spool",
+            env = "HOLDFAST_AUDIT_SYSLOG_SPOOL"
+        )]
         syslog_spool: PathBuf,
     }
 }
@@ -251,7 +324,12 @@ layer! {
         key: PathBuf,
         /// IP addresses of trusted reverse proxies in front of the portal. X-Forwarded-For is
         /// honoured only from these addresses. Default: none.
-        #[arg(id = "portal-proxies", long = "portal-proxies", env = "HOLDFAST_PORTAL_PROXIES", value_delimiter = ',')]
+        #[arg(
+            id = "portal-proxies",
+            long = "portal-proxies",
+            env = "HOLDFAST_PORTAL_PROXIES",
+            value_delimiter = ','
+        )]
         proxies: Vec<IpAddr>,
     }
 }

@@ -26,6 +26,7 @@ impl LoginConfig {
         let claims = account_claims(reader)?;
         let directory = directory(reader, claims.keys().cloned().collect())?;
         let tokens = oidc(reader, claims)?;
+
         let secret = reader.secret("portal.client_secret")?;
         let max_login_age_s = reader.number("portal.max_login_age_s", 300..=28_800)?;
         let key = "portal.reauthentication";
@@ -39,10 +40,12 @@ impl LoginConfig {
             max_login_age_s,
             reauthentication,
         });
+
         if client.is_some() && tokens.is_none() {
-            let what = "requires oidc.issuer: set that, or remove this value";
-            return Err(invalid_setting("portal.client_id", what));
+            let problem = "requires oidc.issuer: set that, or remove this value";
+            return Err(invalid_setting("portal.client_id", problem));
         }
+
         Ok(Self { tokens, client, directory })
     }
 
@@ -51,9 +54,10 @@ impl LoginConfig {
         let is_set = |key| reader.settings.get(key).is_some();
         if (is_set("portal.client_id") || is_set("directory.controllers")) && !is_set("portal.url")
         {
-            let what = "is missing: portal.client_id and directory.controllers require it";
-            return Err(invalid_setting("portal.url", what));
+            let problem = "is missing: portal.client_id and directory.controllers require it";
+            return Err(invalid_setting("portal.url", problem));
         }
+
         Ok(())
     }
 }

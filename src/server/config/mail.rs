@@ -38,14 +38,14 @@ pub(crate) fn administrator_addresses(settings: &Settings) -> Result<Vec<Address
     let key = "mail.administrators";
     let entries = settings.list(key);
     if entries.len() > MAX_ADMINISTRATOR_ADDRESSES {
-        let what =
+        let problem =
             format!("has more than {MAX_ADMINISTRATOR_ADDRESSES} addresses: use a mailing list");
-        return Err(invalid_setting(key, what));
+        return Err(invalid_setting(key, problem));
     }
 
     let parse = |entry: &str| {
-        let what = format!("{entry:?} is not a mail address such as ruth@example.org");
-        entry.parse().map_err(|_| invalid_setting(key, what))
+        let problem = format!("{entry:?} is not a mail address such as ruth@example.org");
+        entry.parse().map_err(|_| invalid_setting(key, problem))
     };
     entries.into_iter().map(parse).collect()
 }
@@ -70,31 +70,39 @@ impl MailConfig {
         if !reader.settings.has_group(SettingGroup::Mail) {
             return Ok(None);
         }
+
         let server = required("mail.server", reader.text("mail.server"))?;
         let authority = server.split_once("://").map_or("", |(_, rest)| rest);
         if authority.split('/').next().unwrap_or_default().contains('@') {
-            let what = "must not hold a user: see mail.user, mail.password";
-            return Err(invalid_setting("mail.server", what));
+            let problem = "must not hold a user: see mail.user, mail.password";
+            return Err(invalid_setting("mail.server", problem));
         }
-        let (user, password) = (reader.text("mail.user"), reader.secret("mail.password")?);
+
+        let user = reader.text("mail.user");
+        let password = reader.secret("mail.password")?;
         if user.is_some() != password.is_some() {
             return Err(invalid_setting("mail.password", "must be set together with mail.user"));
         }
         if user.is_some() && !is_encrypted(&server) {
-            let what = "would receive the password of mail.user without TLS: use smtps://HOST or smtp://HOST?tls=required, or remove mail.user if the server needs no password";
-            return Err(invalid_setting("mail.server", what));
+            let problem = "would receive the password of mail.user without TLS: use smtps://HOST \
+                 or smtp://HOST?tls=required, or remove mail.user if the server needs no password";
+            return Err(invalid_setting("mail.server", problem));
         }
-        let addresses = Some(reader.settings.table("mail.addresses")).filter(|all| !all.is_empty());
+
+        let addresses =
+            Some(reader.settings.table("mail.addresses")).filter(|templates| !templates.is_empty());
         let addresses = required("mail.addresses", addresses)?;
         if let Some(rule) = addresses.values().find(|rule| !rule.contains(NAME_PLACEHOLDER)) {
-            let what =
+            let problem =
                 format!("{rule:?} has no {NAME_PLACEHOLDER}: all mail would go to one address");
-            return Err(invalid_setting("mail.addresses", what));
+            return Err(invalid_setting("mail.addresses", problem));
         }
+
         let from = required("mail.from", reader.text("mail.from"))?;
         let cas = TrustedCas::new(reader.certificates("mail.ca")?);
         let administrators = administrator_addresses(reader.settings)?;
         let credentials = user.zip(password);
+
         Ok(Some(Self { server, cas, from, credentials, addresses, administrators }))
     }
 }

@@ -16,19 +16,21 @@ use super::reader::{SettingsReader, name};
 /// Timeout for a request to the OIDC provider.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Creates the token verifier, or returns `None` if no provider is set. `accounts` maps each account
-/// domain to the claim that holds the account name.
+/// Creates the token verifier, or returns `None` if no provider is set. `accounts` maps each
+/// account domain to the claim that holds the account name.
 pub(super) fn oidc(
     reader: SettingsReader<'_>,
     accounts: BTreeMap<String, String>,
 ) -> Result<Option<TokenVerifier>, ConfigError> {
     let names = |key| reader.list(key).into_iter().map(|text| name(key, text)).collect();
     let second_factor_acr: Result<_, ConfigError> = names("oidc.second_factor_acr");
-    let (second_factor_acr, second_factor_amr) =
-        (second_factor_acr?, names("oidc.second_factor_amr")?);
+    let second_factor_acr = second_factor_acr?;
+    let second_factor_amr = names("oidc.second_factor_amr")?;
+
     if !reader.settings.has_section("oidc") {
         return Ok(None);
     }
+
     let invalid = |key| move |error: FieldError| invalid_setting(key, error.what);
     let claim = |key| name(key, reader.settings.get_or_default(key).to_owned());
     let issuer = required("oidc.issuer", reader.text("oidc.issuer"))?;
@@ -50,14 +52,17 @@ pub(super) fn oidc(
         max_age_s: reader.number("oidc.max_age_s", 60..=MAX_ACCESS_TOKEN_AGE_S)?,
         leeway_s: reader.number("oidc.leeway_s", 0..=120)?,
     };
+
     let refresh = reader.number("oidc.keys_refresh_s", 1..=3600)?;
     let max_age = reader.number("oidc.keys_max_age_s", 1..=86_400)?;
     if max_age < refresh {
         return Err(invalid_setting("oidc.keys_max_age_s", "must be at least oidc.keys_refresh_s"));
     }
     let times = KeyRefreshTimes::new(Duration::from_secs(refresh), Duration::from_secs(max_age));
+
     let cas = TrustedCas::new(reader.certificates("oidc.ca")?);
     let fetcher = Fetcher::trusting(&cas, FetchOptions::with_timeout(PROVIDER_TIMEOUT));
     let fetcher = fetcher.map_err(|error| invalid_setting("oidc.ca", with_causes(&error)))?;
+
     Ok(Some(TokenVerifier::new(rules, fetcher, times)))
 }

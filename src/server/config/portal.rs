@@ -28,6 +28,7 @@ impl PortalConfig {
     pub fn read(reader: SettingsReader<'_>) -> Result<Self, ConfigError> {
         let url = |key| reader.text(key).map(|url| public_url(key, &url)).transpose();
         let invalid = |key| move |error: FieldError| invalid_setting(key, error.what);
+
         let mut branding = Branding::default();
         if let Some(color) = reader.settings.get("portal.color") {
             branding = branding.colored(color).map_err(invalid("portal.color"))?;
@@ -35,6 +36,7 @@ impl PortalConfig {
         if let Some(logo) = reader.settings.file("portal.logo") {
             branding = branding.with_logo(logo).map_err(invalid("portal.logo"))?;
         }
+
         Ok(Self {
             url: url("portal.url")?,
             self_service_url: url("portal.self_service_url")?,
@@ -49,10 +51,12 @@ impl PortalConfig {
 /// later compared with the host that browsers request.
 fn public_url(key: &'static str, url: &str) -> Result<String, ConfigError> {
     let host = url.strip_prefix("https://").unwrap_or_default();
-    let named = |port| is_host_and_port(&format!("{host}{port}"));
-    if Fetcher::accepts_url(url) && (named("") || named(":443")) {
+    let is_host_with = |port| is_host_and_port(&format!("{host}{port}"));
+    if Fetcher::accepts_url(url) && (is_host_with("") || is_host_with(":443")) {
         return Ok(url.to_ascii_lowercase());
     }
-    let what = "must be https:// and a name, with the port if it is not 443, such as https://keys.example.org";
-    Err(invalid_setting(key, what))
+
+    let problem = "must be https:// and a name, with the port if it is not 443, such as \
+         https://keys.example.org";
+    Err(invalid_setting(key, problem))
 }

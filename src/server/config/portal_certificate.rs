@@ -30,14 +30,19 @@ impl PortalCertificate {
     /// Validates the certificate and its key. Returns `None` if neither is set.
     pub(crate) fn read(reader: SettingsReader<'_>) -> Result<Option<Self>, ConfigError> {
         let Some(chain) = Self::chain(reader)? else { return Ok(None) };
+
         let leaf = chain.first().ok_or_else(malformed)?;
         let (not_before, not_after) = validity_period(leaf).map_err(|_| malformed())?;
         let fingerprint = Fingerprint::of(leaf);
+
         let key = reader.secret(PRIVATE_KEY)?.and_then(|pem| browser_signing_key(pem.as_bytes()));
-        let what = "must be one RSA, ECDSA or Ed25519 key in PEM format, without a passphrase";
-        let key = CertifiedKey::new(chain, key.ok_or_else(|| invalid_setting(PRIVATE_KEY, what))?);
-        let what = "does not belong to the first certificate of the chain";
-        key.keys_match().map_err(|_| invalid_setting(PRIVATE_KEY, what))?;
+        let problem = "must be one RSA, ECDSA or Ed25519 key in PEM format, without a passphrase";
+        let key =
+            CertifiedKey::new(chain, key.ok_or_else(|| invalid_setting(PRIVATE_KEY, problem))?);
+
+        let problem = "does not belong to the first certificate of the chain";
+        key.keys_match().map_err(|_| invalid_setting(PRIVATE_KEY, problem))?;
+
         let expiry = Expiry::of_leaf(not_before, not_after);
         Ok(Some(Self { key: Arc::new(key), fingerprint, expiry, not_before }))
     }
@@ -61,7 +66,9 @@ impl PortalCertificate {
         }
 
         match Self::read(new).map_err(field_error)? {
-            Some(own) if !(own.not_before..own.expiry.not_after).contains(&now) => {
+            Some(certificate)
+                if !(certificate.not_before..certificate.expiry.not_after).contains(&now) =>
+            {
                 Err(FieldError::new(CERTIFICATE, "has expired or is not valid yet"))
             }
             Some(_) | None => Ok(()),
@@ -79,8 +86,10 @@ impl PortalCertificate {
             (Some(_), None) => return Err(invalid_setting(PRIVATE_KEY, "is missing")),
             (Some(chain), Some(_)) => chain,
         };
+
         let leaf = chain.first().and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
         let leaf = leaf.ok_or_else(malformed)?;
+
         let missing = || invalid_setting("portal.url", "is required with a certificate");
         let url = settings.get("portal.url").ok_or_else(missing)?;
         for url in [url].into_iter().chain(settings.get("portal.self_service_url")) {
@@ -88,10 +97,11 @@ impl PortalCertificate {
             let host = uri.as_ref().and_then(http::Uri::host).unwrap_or(url);
             let name = ServerName::try_from(host.trim_matches(['[', ']']));
             if !name.is_ok_and(|name| verify_server_name(&leaf, &name).is_ok()) {
-                let what = format!("must begin with a certificate that is valid for {host}");
-                return Err(invalid_setting(CERTIFICATE, what));
+                let problem = format!("must begin with a certificate that is valid for {host}");
+                return Err(invalid_setting(CERTIFICATE, problem));
             }
         }
+
         Ok(Some(chain))
     }
 }

@@ -33,8 +33,10 @@ impl SettingsReader<'_> {
         key: &'static str,
         range: RangeInclusive<u64>,
     ) -> Result<u64, ConfigError> {
-        let (least, most) = (*range.start(), *range.end());
+        let least = *range.start();
+        let most = *range.end();
         let invalid = |_| invalid_setting(key, format!("must be a number from {least} to {most}"));
+
         let number = self.settings.get_or_default(key).parse().map_err(invalid)?;
         between(key, None, number, range)
     }
@@ -45,7 +47,7 @@ impl SettingsReader<'_> {
         key: &'static str,
     ) -> Result<Option<Vec<CertificateDer<'static>>>, ConfigError> {
         let parsed = self.settings.file(key).map(|text| parse_pem_certificates(&text));
-        parsed.transpose().map_err(|what| invalid_setting(key, what))
+        parsed.transpose().map_err(|problem| invalid_setting(key, problem))
     }
 
     /// Returns a secret, or `None` if it is not set.
@@ -53,8 +55,9 @@ impl SettingsReader<'_> {
         &self,
         key: &'static str,
     ) -> Result<Option<Zeroizing<String>>, ConfigError> {
-        let what = "is not decrypted: unseal this server, or else set the secret again";
-        let opened = |_| self.secrets.get(key).cloned().ok_or_else(|| invalid_setting(key, what));
+        let problem = "is not decrypted: unseal this server, or else set the secret again";
+        let opened =
+            |_| self.secrets.get(key).cloned().ok_or_else(|| invalid_setting(key, problem));
         self.settings.get(key).map(opened).transpose()
     }
 }

@@ -11,24 +11,35 @@ use holdfast_core::settings::{ConfigError, invalid_setting};
 
 use super::Config;
 
-/// A server's own files and directories, each with the key of its configuration that names it.
+/// One of a server's own files or directories.
+#[derive(Debug, Clone)]
+struct ReservedPath {
+    /// The key of the server's configuration that names the path.
+    key: &'static str,
+    path: PathBuf,
+}
+
+/// A server's own files and directories.
 #[derive(Debug, Clone, Default)]
-pub struct ReservedPaths(Vec<(&'static str, PathBuf)>);
+pub struct ReservedPaths(Vec<ReservedPath>);
 
 impl ReservedPaths {
     /// Returns the data directory, the spool and the checkpoint file of a server.
     pub(crate) fn of(config: &Config) -> Self {
-        let mut all = Self::data_dir(&config.data_dir);
-        all.0.push(("audit.syslog_spool", config.audit.syslog_spool.clone()));
-        let checkpoints = config.audit.checkpoint_file.clone();
-        all.0.extend(checkpoints.map(|path| ("audit.checkpoint_file", path)));
-        all
+        let mut reserved = Self::data_dir(&config.data_dir);
+        let spool = config.audit.syslog_spool.clone();
+        reserved.0.push(ReservedPath { key: "audit.syslog_spool", path: spool });
+        if let Some(path) = config.audit.checkpoint_file.clone() {
+            reserved.0.push(ReservedPath { key: "audit.checkpoint_file", path });
+        }
+
+        reserved
     }
 
     /// Returns only a data directory. Replacing it with an old copy must not roll back checkpoints,
     /// forwarded audit records or backups too.
     pub(super) fn data_dir(path: &Path) -> Self {
-        Self(vec![("data_dir", path.to_owned())])
+        Self(vec![ReservedPath { key: "data_dir", path: path.to_owned() }])
     }
 
     /// Checks that the value of `key` is an absolute path outside the reserved ones. No file is
@@ -37,8 +48,9 @@ impl ReservedPaths {
         if !path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
             return Err(invalid_setting(key, "must be an absolute path without `..` in it"));
         }
-        match self.0.iter().find(|(_, reserved)| path.starts_with(reserved)) {
-            Some((name, _)) => Err(invalid_setting(key, format!("must not be in {name}"))),
+
+        match self.0.iter().find(|reserved| path.starts_with(&reserved.path)) {
+            Some(reserved) => Err(invalid_setting(key, format!("must not be in {}", reserved.key))),
             None => Ok(()),
         }
     }
@@ -48,8 +60,8 @@ impl ReservedPaths {
     /// as the file system of `path` hangs, so never call it on an async thread.
     pub(super) fn check_target(&self, path: &Path) -> io::Result<()> {
         let target = resolve(path);
-        match self.0.iter().find(|(_, reserved)| target.starts_with(resolve(reserved))) {
-            Some((name, _)) => Err(io::Error::other(format!("it leads into {name}"))),
+        match self.0.iter().find(|reserved| target.starts_with(resolve(&reserved.path))) {
+            Some(reserved) => Err(io::Error::other(format!("it leads into {}", reserved.key))),
             None => Ok(()),
         }
     }

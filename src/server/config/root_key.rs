@@ -51,11 +51,13 @@ fn check_command(words: &[String], data_dir: &Path) -> Result<(), ConfigError> {
     if !words.first().is_some_and(|program| Path::new(program).is_absolute()) {
         return Err(invalid_setting(COMMAND_KEY, "must begin with the absolute path of a program"));
     }
+
     match words.iter().find(|word| Path::new(word).starts_with(data_dir)) {
         Some(path) => Err(invalid_setting(
             COMMAND_KEY,
             format!(
-                "{path} lies inside the data directory, and so in every copy of the data: keep it elsewhere"
+                "{path} lies inside the data directory, and so in every copy of the data: keep it \
+                 elsewhere"
             ),
         )),
         None => Ok(()),
@@ -79,9 +81,11 @@ impl Config {
     /// now rather than on first use.
     pub(crate) fn check_key_file(&self) -> Result<(), ConfigError> {
         let path = self.auto_unseal_key_file.as_deref();
-        let path = path.filter(|path| credential_name(path).is_none());
-        let loaded = path.map(|path| RootKey::load(path, &self.data_dir)).transpose();
-        loaded.map(drop).map_err(|error| invalid_setting(FILE_KEY, error.to_string()))
+        let Some(path) = path.filter(|path| credential_name(path).is_none()) else { return Ok(()) };
+
+        RootKey::load(path, &self.data_dir)
+            .map(drop)
+            .map_err(|error| invalid_setting(FILE_KEY, error.to_string()))
     }
 
     /// Returns the name of the systemd credential that holds the root key, if this process runs
@@ -107,9 +111,11 @@ impl Config {
         if self.inaccessible_credential().is_none() {
             return Ok(self);
         }
-        let what = format!(
-            "${CREDENTIALS_ENV} is not set: systemd sets it for a service with LoadCredential= or LoadCredentialEncrypted="
+
+        let problem = format!(
+            "${CREDENTIALS_ENV} is not set: systemd sets it for a service with LoadCredential= or \
+             LoadCredentialEncrypted="
         );
-        Err(invalid_setting(FILE_KEY, what))
+        Err(invalid_setting(FILE_KEY, problem))
     }
 }

@@ -19,21 +19,26 @@ pub(super) fn account_claims(
         let parsed = group.parse::<GroupName>();
         parsed.map_err(|error| invalid_setting("self_service.without", error.what))?;
     }
+
     let key = "self_service.claims";
     let claims = reader.settings.table(key);
     let has_directory = reader.settings.has_section("directory");
+
     if !claims.is_empty() && !reader.settings.has_section("oidc") && !has_directory {
-        let what = "requires oidc.issuer or directory.controllers: set up a login, or turn self-service off";
-        return Err(invalid_setting(key, what));
+        let problem = "requires oidc.issuer or directory.controllers: set up a login, or turn \
+             self-service off";
+        return Err(invalid_setting(key, problem));
     }
     if has_directory && claims.values().any(|claim| claim != "sAMAccountName") {
         return Err(invalid_setting(key, "with a directory, every value must be sAMAccountName"));
     }
+
     if claims.len() > MAX_DOMAINS {
         return Err(invalid_setting(key, format!("must be for at most {MAX_DOMAINS} domains")));
     }
     if claims.keys().chain(claims.values()).any(|text| Text::name(key, text).is_err()) {
         return Err(invalid_setting(key, "has a domain or a claim that is too long"));
     }
+
     Ok(claims)
 }

@@ -18,8 +18,8 @@ use super::reserved::ReservedPaths;
 use crate::mailer::Mailer;
 use crate::webhook::Webhook;
 
-/// A value that is valid for every secret. It replaces the secrets that a change leaves alone, which
-/// were validated when they were set, so that a sealed server can validate a change too.
+/// A value that is valid for every secret. It replaces the secrets that a change leaves alone,
+/// which were validated when they were set, so that a sealed server can validate a change too.
 const PLACEHOLDER_SECRET: &str = "whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
 /// Checks that a server could apply the `groups` of `new`, in which `secrets` are new. The other
@@ -30,10 +30,12 @@ pub fn check_change(
     mut secrets: SettingSecrets,
     reserved: &ReservedPaths,
 ) -> Result<(), FieldError> {
-    for set in new.entries().filter(|set| set.definition().kind == SettingKind::Secret) {
+    for setting in new.entries().filter(|setting| setting.definition().kind == SettingKind::Secret)
+    {
         let placeholder = || Zeroizing::new(PLACEHOLDER_SECRET.to_owned());
-        secrets.entry(set.definition().name).or_insert_with(placeholder);
+        secrets.entry(setting.definition().name).or_insert_with(placeholder);
     }
+
     let reader = SettingsReader { settings: new, secrets: &secrets };
     for group in groups {
         new.check_size(*group)?;
@@ -42,6 +44,7 @@ pub fn check_change(
         }
         check_group(reader, *group, reserved).map_err(field_error)?;
     }
+
     Ok(())
 }
 

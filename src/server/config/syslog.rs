@@ -27,6 +27,7 @@ impl FromStr for SyslogTarget {
             }
             _ => return Err("must be tls://host:port or tcp://host:port"),
         };
+
         let parts = address.rsplit_once(':').filter(|_| is_host_and_port(address));
         let (host, port) = parts.ok_or("must end in host:port, such as logs.example.org:6514")?;
         let port = port.parse().map_err(|_| "must end in a port")?;

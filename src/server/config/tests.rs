@@ -31,6 +31,7 @@ fn valid() -> (tempfile::TempDir, String) {
         write(&path, "");
         tls += &format!("{name} = {path:?}\n");
     }
+
     let text = format!("node_id = 1\ncluster_id = \"{CLUSTER}\"\ndata_dir = \"/d\"\n[tls]\n{tls}");
     (dir, text)
 }
@@ -38,6 +39,7 @@ fn valid() -> (tempfile::TempDir, String) {
 fn load(dir: &tempfile::TempDir, text: &str, flags: &[&str]) -> Result<Config, ConfigError> {
     let path = dir.path().join("holdfast.toml");
     write(&path, text);
+
     let mut args = vec!["x", "--config", path.to_str().unwrap()];
     args.extend(flags);
     Flags::try_parse_from(args).unwrap().sources.load()
@@ -62,9 +64,11 @@ fn portal_settings_without_a_listen_address_are_refused() {
 fn portal_presents_the_servers_certificate_unless_it_has_its_own() {
     let (dir, text) = valid();
     let listen = ["--portal-listen", "127.0.0.1:7404"];
+
     let config = load(&dir, &text, &listen).unwrap();
     let portal = config.portal.unwrap();
     assert_eq!((&portal.cert, &portal.key), (&config.tls.cert, &config.tls.key));
+
     let without_key = [&listen[..], &["--portal-cert", portal.cert.to_str().unwrap()]].concat();
     assert_eq!(key_at_fault(load(&dir, &text, &without_key)), "portal.key");
 }
@@ -73,8 +77,8 @@ fn portal_presents_the_servers_certificate_unless_it_has_its_own() {
 fn optional_port_needs_an_address_of_its_own() {
     let (dir, text) = valid();
     for taken in ["127.0.0.1:7401", "127.0.0.1:7402", "127.0.0.1:7403", "224.0.0.1:7404"] {
-        let found = load(&dir, &text, &["--portal-listen", taken]);
-        assert_eq!(key_at_fault(found), "portal_listen", "{taken}");
+        let loaded = load(&dir, &text, &["--portal-listen", taken]);
+        assert_eq!(key_at_fault(loaded), "portal_listen", "{taken}");
     }
 }
 
@@ -85,8 +89,10 @@ fn network_unlock_follows_the_client_port_and_only_its_explicit_keys_are_validat
     assert_eq!(config.unlock_listen(), config.client_listen);
     assert_eq!(config.unlock_address(9), "[::1]:9");
     assert!(!config.to_toml().unwrap().contains("network_unlock"));
+
     let config = load(&dir, &text, &["--network-unlock-address=192.0.2.1:80"]).unwrap();
     assert_eq!(config.unlock_address(9), "192.0.2.1:80");
+
     for (flag, key) in [
         ("--network-unlock-listen=127.0.0.1:7401", "network_unlock_listen"),
         ("--network-unlock-address=192.0.2.1", "network_unlock_address"),
@@ -102,16 +108,19 @@ fn public_addresses_need_a_port_and_proxies_are_matched_in_canonical_form() {
     let config = load(&dir, &text, &flags).unwrap();
     assert_eq!(config.public_hosts().collect::<Vec<_>>(), ["a.example", "::1"]);
     assert_eq!(config.client_proxies, [std::net::IpAddr::from([10, 0, 0, 1])]);
+
     let unlisted = load(&dir, &text, &["--client-proxies-for-users=10.0.0.1"]);
     assert_eq!(key_at_fault(unlisted), "client_proxies_for_users");
-    let found = load(&dir, &text, &["--public-addresses", "a.example"]);
-    assert_eq!(key_at_fault(found), "public_addresses");
+
+    let loaded = load(&dir, &text, &["--public-addresses", "a.example"]);
+    assert_eq!(key_at_fault(loaded), "public_addresses");
 }
 
 #[test]
 fn a_minimal_file_gets_the_documented_defaults() {
     let (dir, text) = valid();
     let config = load(&dir, &text, &[]).unwrap();
+
     assert_eq!(config.client_listen, "127.0.0.1:7401".parse().unwrap());
     assert_eq!(config.client_address, "127.0.0.1:7401");
     assert_eq!(config.raft.heartbeat_ms, 100);
@@ -135,7 +144,9 @@ fn an_unknown_key_is_refused_at_the_top_and_in_a_table() {
 fn a_flag_wins_over_the_file_and_the_file_over_the_default() {
     let (dir, text) = valid();
     let text = format!("{text}\n[raft]\nheartbeat_ms = 60\n[log]\nformat = \"json\"\n");
+
     let config = load(&dir, &text, &["--raft-heartbeat-ms", "70", "--node-id", "3"]).unwrap();
+
     assert_eq!(config.raft.heartbeat_ms, 70);
     assert_eq!(config.node_id.get(), 3);
     assert_eq!(config.log.format, LogFormat::Json);
@@ -152,6 +163,7 @@ fn every_flag_has_the_environment_variable_of_its_name() {
         assert_eq!(arg.get_env().unwrap().to_str().unwrap(), expected);
         seen += 1;
     }
+
     assert_eq!(seen, 51);
 }
 
@@ -182,9 +194,10 @@ fn missing_file_is_reported_with_its_key() {
         assert!(error.to_string().contains("/nowhere/file"), "{error}");
         assert_eq!(key_at_fault(Err(error)), key);
     }
-    let error =
+
+    let sources =
         ConfigSources { config: Some("/nowhere/holdfast.toml".into()), ..ConfigSources::default() };
-    assert!(matches!(error.load(), Err(ConfigError::Read { .. })));
+    assert!(matches!(sources.load(), Err(ConfigError::Read { .. })));
 }
 
 #[test]
@@ -214,13 +227,16 @@ fn values_out_of_range_are_refused_with_their_key() {
 fn unseal_command_is_absolute_exclusive_and_outside_the_data_directory() {
     let (dir, text) = valid();
     let with = |lines: &str| load(&dir, &format!("{lines}\n{text}"), &[]);
+
     let config = with("auto_unseal_command = ['/not/installed', 'a,b']").unwrap();
     assert_eq!(config.auto_unseal_command, ["/not/installed", "a,b"]);
     assert_eq!(load(&dir, &config.to_toml().unwrap(), &[]).unwrap(), config);
+
     for bad in ["[]", "['vault']", "['/p', '/d/wrapped']", "['/p']\nauto_unseal_key_file = '/k'"] {
         let loaded = with(&format!("auto_unseal_command = {bad}"));
         assert_eq!(key_at_fault(loaded), "auto_unseal_command", "{bad}");
     }
+
     assert_eq!(key_at_fault(with("root_key_copy_check = 'yes'")), "root_key_copy_check");
 }
 
@@ -238,10 +254,12 @@ fn the_file_for_checkpoints_is_absolute_and_outside_the_data_directory() {
         let flags = ["--audit-checkpoint-file", bad];
         assert_eq!(key_at_fault(load(&dir, &text, &flags)), "audit.checkpoint_file", "{bad}");
     }
+
     let text = format!("{text}\n[audit]\ncheckpoint_file = \"/e/checkpoints\"\n");
     let config = load(&dir, &text, &[]).unwrap();
     assert_eq!(config.audit.checkpoint_file.as_deref(), Some(Path::new("/e/checkpoints")));
     assert_eq!(config.audit.checkpoint_records, 1000);
+
     let text = format!("{text}checkpoint_records = 0\n");
     assert_eq!(key_at_fault(load(&dir, &text, &[])), "audit.checkpoint_records");
 }
@@ -249,10 +267,13 @@ fn the_file_for_checkpoints_is_absolute_and_outside_the_data_directory() {
 #[test]
 fn configuration_reference_is_current() {
     let introduction = "# Server configuration\n\n\
-        A flag takes precedence over its environment variable, which takes precedence over the TOML\n\
-        file that `--config` names. Unknown keys are rejected. `holdfast server show-config` prints the\n\
+        A flag takes precedence over its environment variable, which takes precedence over \
+        the TOML\n\
+        file that `--config` names. Unknown keys are rejected. `holdfast server show-config` \
+        prints the\n\
         effective configuration. Logins, audit destinations, mail and backups are [replicated\n\
         settings](settings.md) instead.\n";
+
     let tables = reference::settings::<Layer>(&Layer::tables(""));
     reference::assert_current("configuration.md", &format!("{introduction}{tables}"));
 }

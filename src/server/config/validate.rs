@@ -42,11 +42,13 @@ fn advertised(
         None if listen.ip().is_unspecified() || listen.port() == 0 => {
             return Err(invalid_setting(
                 key,
-                "is missing, and the listen address can't be advertised (wildcard address or port 0)",
+                "is missing, and the listen address can't be advertised (wildcard address or port \
+                 0)",
             ));
         }
         None => listen.to_string(),
     };
+
     if is_host_and_port(&address) {
         Ok(address)
     } else {
@@ -101,14 +103,17 @@ impl Config {
             required("cluster_id", layer.cluster_id)?.parse().map_err(|_| {
                 invalid_setting("cluster_id", "must be a UUID, as `cert init-pki` prints it")
             })?;
+
         let data_dir = required("data_dir", layer.data_dir)?;
         if data_dir.as_os_str().is_empty() {
             return Err(invalid_setting("data_dir", "must not be empty"));
         }
+
         let client_listen = listen("client_listen", layer.client_listen, 7401)?;
         let peer_listen = listen("peer_listen", layer.peer_listen, 7402)?;
         let http_listen = listen("http_listen", layer.http_listen, 7403)?;
         check_distinct(client_listen, peer_listen, http_listen)?;
+
         let mut taken = vec![client_listen, peer_listen, http_listen];
         let portal_listen = optional_listen("portal_listen", layer.portal_listen, &mut taken)?;
         let self_service_listen = optional_listen(
@@ -118,15 +123,17 @@ impl Config {
         )?;
         let network_unlock_listen =
             optional_listen("network_unlock_listen", layer.network_unlock_listen, &mut taken)?;
+
         let client_address = advertised("client_address", layer.client_address, client_listen)?;
-        let [client_proxies, client_proxies_for_users] =
-            proxies([layer.client_proxies, layer.client_proxies_for_users])?;
+        let proxies = proxies(layer.client_proxies, layer.client_proxies_for_users)?;
         let peer_address = advertised("peer_address", layer.peer_address, peer_listen)?;
+
         let (auto_unseal_key_file, auto_unseal_command) =
             root_key::source(layer.auto_unseal_key_file, layer.auto_unseal_command, &data_dir)?;
         let audit = audit(layer.audit, &data_dir)?;
         let tls = tls(layer.tls)?;
-        let portal = portal([portal_listen, self_service_listen], layer.portal, &tls)?;
+        let portal = portal(portal_listen, self_service_listen, layer.portal, &tls)?;
+
         Ok(Self {
             node_id: NodeId::new(node_id),
             cluster_id,
@@ -140,8 +147,8 @@ impl Config {
             network_unlock_address: unlock_address(layer.network_unlock_address)?,
             client_address,
             public_addresses: public_addresses(layer.public_addresses.unwrap_or_default())?,
-            client_proxies,
-            client_proxies_for_users,
+            client_proxies: proxies.all,
+            client_proxies_for_users: proxies.for_users,
             peer_address,
             auto_unseal_key_file,
             auto_unseal_command,
@@ -159,16 +166,27 @@ impl Config {
     }
 }
 
+/// The TCP proxies in front of the client port.
+struct ClientProxies {
+    all: Vec<IpAddr>,
+    /// The proxies through which users may call too.
+    for_users: Vec<IpAddr>,
+}
+
 /// Validates `client_proxies` and `client_proxies_for_users`, and returns them in canonical form.
-fn proxies(lists: [Option<Vec<IpAddr>>; 2]) -> Result<[Vec<IpAddr>; 2], ConfigError> {
+fn proxies(
+    all: Option<Vec<IpAddr>>,
+    for_users: Option<Vec<IpAddr>>,
+) -> Result<ClientProxies, ConfigError> {
     let [all, for_users]: [Vec<_>; 2] =
-        lists.map(|list| list.iter().flatten().map(IpAddr::to_canonical).collect());
+        [all, for_users].map(|list| list.iter().flatten().map(IpAddr::to_canonical).collect());
+
     match for_users.iter().find(|proxy| !all.contains(proxy)) {
         Some(proxy) => {
-            let what = format!("{proxy} must be in client_proxies too");
-            Err(invalid_setting("client_proxies_for_users", what))
+            let problem = format!("{proxy} must be in client_proxies too");
+            Err(invalid_setting("client_proxies_for_users", problem))
         }
-        None => Ok([all, for_users]),
+        None => Ok(ClientProxies { all, for_users }),
     }
 }
 
@@ -183,6 +201,7 @@ fn check_distinct(
     if http.port() != 0 && (http == client || http == peer) {
         return Err(invalid_setting("http_listen", "is the same as client_listen or peer_listen"));
     }
+
     Ok(())
 }
 
@@ -194,10 +213,12 @@ fn optional_listen(
     taken: &mut Vec<SocketAddr>,
 ) -> Result<Option<SocketAddr>, ConfigError> {
     let Some(address) = address else { return Ok(None) };
+
     let address = listen(key, Some(address), 0)?;
     if address.port() != 0 && taken.contains(&address) {
         return Err(invalid_setting(key, "is the same as another port of this server"));
     }
+
     taken.push(address);
     Ok(Some(address))
 }
@@ -224,6 +245,7 @@ fn raft(layer: RaftLayer) -> Result<RaftConfig, ConfigError> {
     let election_min_ms = between("raft.election_min_ms", layer.election_min_ms, 200, 10..=60_000)?;
     let election_max_ms =
         between("raft.election_max_ms", layer.election_max_ms, 350, 11..=120_000)?;
+
     if election_min_ms < heartbeat_ms.saturating_mul(2) {
         return Err(invalid_setting(
             "raft.election_min_ms",
@@ -236,6 +258,7 @@ fn raft(layer: RaftLayer) -> Result<RaftConfig, ConfigError> {
             "must be greater than raft.election_min_ms",
         ));
     }
+
     Ok(RaftConfig {
         heartbeat_ms,
         election_min_ms,
@@ -288,12 +311,14 @@ fn audit(layer: AuditLayer, data_dir: &Path) -> Result<AuditConfig, ConfigError>
     if let Some(path) = &layer.checkpoint_file {
         reserved.check_name("audit.checkpoint_file", path)?;
     }
+
     let key = "audit.syslog_spool";
     let syslog_spool = match layer.syslog_spool {
         Some(dir) => reserved.check_name(key, &dir).map(|()| dir)?,
         None => std::path::absolute(data_dir.with_file_name("syslog"))
             .map_err(|error| invalid_setting(key, error.to_string()))?,
     };
+
     Ok(AuditConfig {
         checkpoint_file: layer.checkpoint_file,
         checkpoint_records: between(
@@ -308,15 +333,17 @@ fn audit(layer: AuditLayer, data_dir: &Path) -> Result<AuditConfig, ConfigError>
 
 /// Validates this server's part of the portal. Returns `None` if the portal has no listen address.
 fn portal(
-    [listen, self_service_listen]: [Option<SocketAddr>; 2],
+    listen: Option<SocketAddr>,
+    self_service_listen: Option<SocketAddr>,
     layer: PortalLayer,
     tls: &TlsPaths,
 ) -> Result<Option<PortalHostConfig>, ConfigError> {
     if listen.is_none() {
-        let what = "is missing, but other portal settings are set";
+        let problem = "is missing, but other portal settings are set";
         let is_off = layer.is_empty() && self_service_listen.is_none();
-        return if is_off { Ok(None) } else { Err(invalid_setting("portal_listen", what)) };
+        return if is_off { Ok(None) } else { Err(invalid_setting("portal_listen", problem)) };
     }
+
     let (cert, key) = match (layer.cert, layer.key) {
         (None, None) => (tls.cert.clone(), tls.key.clone()),
         (cert, key) => (readable("portal.cert", cert)?, readable("portal.key", key)?),

@@ -14,11 +14,19 @@ use holdfast_state::query;
 
 use crate::grpc::encode;
 
+/// The provider's redirect that completes a login.
+pub(super) struct LoginCallback {
+    /// The secret of the login that is completed.
+    pub(super) secret: LoginSecret,
+    /// The query of the redirect.
+    pub(super) query: String,
+}
+
 /// The input of a login test besides the settings.
 #[derive(Default)]
 pub(crate) struct LoginInput {
-    /// The secret of the login that is completed, and the query of the provider's redirect.
-    pub(super) callback: Option<(LoginSecret, String)>,
+    /// The redirect, if a login is completed.
+    pub(super) callback: Option<LoginCallback>,
     /// The name to look up in Active Directory; may be empty.
     pub(super) account: String,
 }
@@ -29,13 +37,16 @@ impl LoginInput {
         if request.login_callback.is_empty() {
             return Ok(Self { callback: None, account });
         }
+
         if !request.login_secret.starts_with(LoginSecret::TEST_PREFIX) {
             return Err(FieldError::new("login_secret", "is not that of a test: begin it again"));
         }
-        let what = "must be the whole address at which the login ended";
+
+        let problem = "must be the whole address at which the login ended";
         let query = request.login_callback.split(['?', '#']).nth(1);
-        let query = query.ok_or(FieldError::new("login_callback", what))?.to_owned();
-        Ok(Self { callback: Some((LoginSecret::from_text(&request.login_secret), query)), account })
+        let query = query.ok_or(FieldError::new("login_callback", problem))?.to_owned();
+        let secret = LoginSecret::from_text(&request.login_secret);
+        Ok(Self { callback: Some(LoginCallback { secret, query }), account })
     }
 }
 
@@ -63,22 +74,27 @@ pub(super) async fn at_provider(
         report.warnings.extend(login.advice_beforehand());
         return Ok(None);
     };
+
     let code = login.code(&query)?;
+
     report.steps.push("Client secret and ID token".into());
-    let found = login.redeem(tokens.fetcher(), &code, now).await?;
-    report.warnings = login.warnings(&found);
+    let provider_login = login.redeem(tokens.fetcher(), &code, now).await?;
+    report.warnings = login.warnings(&provider_login);
+
     let tested = report.login.get_or_insert_default();
     tested.claims =
-        found.claims().iter().map(|(name, value)| format!("{name} = {value}")).collect();
-    if let Err(error) = login.check_age(&found, LoginKind::New, now) {
+        provider_login.claims().iter().map(|(name, value)| format!("{name} = {value}")).collect();
+    if let Err(error) = login.check_age(&provider_login, LoginKind::New, now) {
         tested.problems.push(problem("portal.reauthentication", error));
     }
-    let caller = login.caller(&found, now).ok();
+
+    let caller = login.caller(&provider_login, now).ok();
     if caller.is_none() {
         let text = "the claims identify nobody. Set oidc.subject_claim to a claim that never \
                     changes, and has 1 to 255 visible ASCII characters";
         tested.problems.push(problem("oidc.subject_claim", text));
     }
+
     Ok(caller)
 }
 
@@ -95,9 +111,10 @@ pub(super) async fn at_directory(
         report.warnings.push("no account was named, so no groups and roles were checked".into());
         return Ok(None);
     }
+
     report.steps.push("Lookup of the account".into());
     match directory.find(AccountQuery::Name(name), now).await.map_err(|error| error.to_string())? {
-        Some(found) if found.account.is_enabled => Ok(Some(found.account.caller)),
+        Some(entry) if entry.account.is_enabled => Ok(Some(entry.account.caller)),
         Some(_) => Err("the account is disabled or has expired".to_owned()),
         None => Err("the domain has no person with this name".to_owned()),
     }
@@ -114,13 +131,16 @@ pub(super) fn describe_access(
     tested.display_name = caller.claims().display_name.to_string();
     tested.groups = caller.claims().groups.iter().map(ToString::to_string).collect();
     tested.accounts = caller.accounts().iter().map(ToString::to_string).collect();
-    let (caller, store) = (context.resolve_groups(caller)?, context.consensus().state_store());
+
+    let caller = context.resolve_groups(caller)?;
+    let store = context.consensus().state_store();
     let grants = query::granted(store, caller.actor(), caller.claims())?;
     tested.roles.extend(grants.iter().map(|(role, scope)| v1::Grant {
         role: encode::role(role).into(),
         groups: encode::names(scope.groups()),
         ..Default::default()
     }));
+
     if grants.is_empty() {
         tested.problems.push(match caller.no_role_error() {
             Some(omitted @ TokenError::GroupsOmitted) => problem("", omitted),
@@ -138,14 +158,17 @@ pub(super) fn describe_access(
     } else if grants.iter().all(|(role, _)| role != Role::Administrator) {
         report.warnings.push("this person is no administrator, and cannot change settings".into());
     }
+
     if caller.claims().lacks_second_factor {
         let text = "this login proves no second factor, so it can only read. Log in with one, and \
                     copy its value from the claim amr to oidc.second_factor_amr, or from the claim \
                     acr to oidc.second_factor_acr";
         tested.problems.push(problem("oidc.second_factor_amr", text));
     }
+
     if query::denial_of(store, caller.actor(), None)?.is_some() {
         tested.problems.push(problem("", "this person is denied. Allow the person first"));
     }
+
     Ok(())
 }

@@ -51,8 +51,8 @@ impl Probe {
                 BackupConfig::read(reader, reserved)?.map(Box::new).map(Self::Backup)
             }
             SettingGroup::Mail => {
-                let mailer = MailConfig::read(reader)?.as_ref().map(Mailer::new).transpose()?;
-                mailer.map(|mailer| Self::Mail(Box::new(mailer), mail_recipients))
+                let Some(config) = MailConfig::read(reader)? else { return Ok(None) };
+                Some(Self::Mail(Box::new(Mailer::new(&config)?), mail_recipients))
             }
             SettingGroup::Login => {
                 let LoginConfig { tokens, client, directory } = LoginConfig::read(reader)?;
@@ -61,11 +61,10 @@ impl Probe {
                 provider.or(directory.map(Self::Directory))
             }
             SettingGroup::Syslog => SyslogConfig::read(reader)?
-                .map(|own| Self::Syslog(SyslogClient::new(own.target, own.ca))),
+                .map(|config| Self::Syslog(SyslogClient::new(config.target, config.ca))),
             SettingGroup::Webhook => {
-                let webhook =
-                    WebhookConfig::read(reader)?.as_ref().map(Webhook::new).transpose()?;
-                webhook.map(Box::new).map(Self::Webhook)
+                let Some(config) = WebhookConfig::read(reader)? else { return Ok(None) };
+                Some(Self::Webhook(Box::new(Webhook::new(&config)?)))
             }
             _ => None,
         })
@@ -103,10 +102,12 @@ impl Probe {
                 if let Err(WebhookError::Fetch(error)) = &posted {
                     return Err(describe(error));
                 }
+
                 steps.push("Delivery of an empty list of records".into());
                 posted.map_err(|error| error.to_string())
             }
         };
+
         result.map(|()| None)
     }
 }
@@ -127,13 +128,16 @@ async fn test_location(config: &BackupConfig, steps: &mut Vec<String>) -> Result
             "earlier tests still wait for a file system; repair that mount first".to_owned()
         );
     }
+
     let location = config.open().await.map_err(|error| error.to_string())?;
     let written = location.test_write().await;
+
     let first = written.as_ref().err().map(|error| error as &(dyn Error + 'static));
     let mut causes = std::iter::successors(first, |&error| error.source());
     if let Some(error) = causes.find_map(|cause| cause.downcast_ref()) {
         return Err(describe(error));
     }
+
     steps.push("Test write".into());
     written.map_err(|error| match error {
         BackupLocationError::Store(error) => match advice(&error) {
@@ -152,7 +156,9 @@ async fn test_provider(
     report: &mut v1::TestSettingsResponse,
     now: Timestamp,
 ) -> Result<Option<Caller>, String> {
-    let (fetcher, rules, steps) = (tokens.fetcher(), tokens.rules(), &mut report.steps);
+    let fetcher = tokens.fetcher();
+    let rules = tokens.rules();
+    let steps = &mut report.steps;
     let problem = |error| match error {
         ProviderError::Fetch { source, .. } => describe(&source),
         ProviderError::Metadata { url, .. } => {
@@ -160,6 +166,7 @@ async fn test_provider(
         }
         ProviderError::Keys { .. } => "the provider publishes no usable key".to_owned(),
     };
+
     steps.push(CONNECTION.into());
     let metadata = Metadata::discover(fetcher, &rules.issuer).await;
     if let Err(ProviderError::Fetch { source, .. }) = &metadata
@@ -167,25 +174,32 @@ async fn test_provider(
     {
         return Err(describe(source));
     }
+
     steps.push("Discovery document".into());
     let metadata = metadata.map_err(problem)?;
+
     // The portal alone can do without keys, if the client secret signs its ID tokens.
     if rules.audience.is_some() || client.is_none_or(|client| client.secret.is_none()) {
         steps.push("Signing keys".into());
         metadata.signer(fetcher).await.map_err(problem)?;
     }
+
     let Some(client) = client else {
         report.warnings.push("without portal.client_id, nobody can log in at the portal".into());
         return Ok(None);
     };
+
     let redirect_uri = format!("{portal_url}{}", crate::CALLBACK_PATH);
-    let (secret, query) = input.callback.unzip();
-    let secret = secret.unwrap_or_else(LoginSecret::generate_for_test);
+    let (secret, query) = match input.callback {
+        Some(callback) => (callback.secret, Some(callback.query)),
+        None => (LoginSecret::generate_for_test(), None),
+    };
     let login = Login { rules, client, metadata: &metadata, redirect_uri, secret };
     if query.is_none() && login.is_client_refused(fetcher).await {
         report.steps.push("Request with the client ID and secret".into());
         return Err("the provider does not accept the client ID or the secret".to_owned());
     }
+
     at_provider(&login, tokens, query, report, now).await.map_err(|error| match error {
         LoginError::Fetch(error) => describe(&error),
         other => other.to_string(),

@@ -20,8 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a file system that does not respond is a fault.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Loads the configuration periodically, as the next start would. `active` is the configuration with
-/// which the server has started. Never returns.
+/// Loads the configuration periodically, as the next start would. `active` is the configuration
+/// with which the server has started. Never returns.
 pub(crate) async fn watch_configuration(sources: ConfigSources, active: Config, faults: Faults) {
     let thread = Bulkhead::new("configuration", 1);
     loop {
@@ -39,8 +39,8 @@ pub(crate) async fn watch_configuration(sources: ConfigSources, active: Config, 
     }
 }
 
-/// Repeats the checks of a start, except that of `active_key_file`, which has its own fault. Returns
-/// the configuration of the next start.
+/// Repeats the checks of a start, except that of `active_key_file`, which has its own fault.
+/// Returns the configuration of the next start.
 fn check_files(
     sources: ConfigSources,
     active_key_file: Option<&Path>,
@@ -73,10 +73,11 @@ fn check_ports(next: &Config, active: &Config) -> io::Result<()> {
     for address in next.required_addresses() {
         let Err(error) = net::listen(address) else { continue };
 
-        let is_own_port = active.required_addresses().any(|own| own.port() == address.port());
+        let is_own_port = active.required_addresses().any(|bound| bound.port() == address.port());
         if !is_own_port || error.kind() != io::ErrorKind::AddrInUse {
             return Err(io::Error::other(format!("can't listen on {address}: {error}")));
         }
     }
+
     Ok(())
 }

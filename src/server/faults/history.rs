@@ -51,6 +51,7 @@ fn faults_of(list: &FaultList) -> Due {
             faults.extend(entry.nodes.iter().map(|node| ((*kind, *node), [*node].into())));
         }
     }
+
     faults
 }
 
@@ -62,6 +63,7 @@ impl FaultHistory {
         for key in present.keys().chain(open) {
             self.0.entry(*key).or_insert_with(|| Episode::new(key.1));
         }
+
         for (key, episode) in &mut self.0 {
             // A server that does not answer reports no faults, which is no evidence of their end.
             let is_silent = |node: &u64| list.silent.contains(node);
@@ -71,29 +73,36 @@ impl FaultHistory {
                 }
                 _ => !episode.nodes.is_empty() && episode.nodes.iter().all(is_silent),
             };
+
             if let Some(nodes) = present.get(key) {
-                (episode.absent_since, episode.nodes) = (None, nodes.clone());
+                episode.absent_since = None;
+                episode.nodes.clone_from(nodes);
             } else if open.contains(key) && (is_hidden || !list.has_leader) {
                 episode.absent_since = None;
             } else {
                 episode.absent_since.get_or_insert_with(Instant::now);
             }
         }
+
         self.0.retain(|key, episode| open.contains(key) || !episode.has_ended());
         present.retain(|key, _| !open.contains(key));
+
         let has_lasted =
-            |key| self.0.get(key).is_some_and(|one| one.since.elapsed() >= START_DELAY);
+            |key| self.0.get(key).is_some_and(|episode| episode.since.elapsed() >= START_DELAY);
         // Servers notice a common cause at slightly different times, which is worth only one mail.
         let kinds: Vec<_> =
             present.keys().filter(|key| has_lasted(*key)).map(|key| key.0).collect();
         present.retain(|(kind, _), _| kinds.contains(kind));
+
         let ended = self.0.iter().filter(|(_, episode)| episode.has_ended());
         [present, ended.map(|(key, episode)| (*key, episode.nodes.clone())).collect()]
     }
 
     /// Extends the durations in `list` to the time for which this server has seen each fault.
     pub(crate) fn add_durations(&self, list: &mut FaultList) {
-        for ((kind, _), episode) in self.0.iter().filter(|(_, one)| one.absent_since.is_none()) {
+        for ((kind, _), episode) in
+            self.0.iter().filter(|(_, episode)| episode.absent_since.is_none())
+        {
             if let Some(entry) = list.entries.get_mut(kind) {
                 entry.duration = entry.duration.max(episode.since.elapsed());
             }

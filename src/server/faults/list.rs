@@ -30,6 +30,7 @@ impl Entry {
             let address = addresses.get(id).map_or("", String::as_str);
             format!("server {}", server(*id, address))
         };
+
         let lines = self.details.iter().map(|(text, from)| {
             let from: Vec<_> = from.iter().map(named).collect();
             if from.is_empty() { text.clone() } else { format!("{}: {text}", from.join(", ")) }
@@ -80,7 +81,9 @@ impl FaultList {
 
     /// Returns whether `node`, or the whole cluster, has this fault.
     pub(crate) fn has(&self, kind: FaultKind, node: u64) -> bool {
-        self.entries.get(&kind).is_some_and(|one| one.nodes.is_empty() || one.nodes.contains(&node))
+        self.entries
+            .get(&kind)
+            .is_some_and(|entry| entry.nodes.is_empty() || entry.nodes.contains(&node))
     }
 
     /// Returns whether a fault keeps `node` from taking over from another server.
@@ -95,6 +98,7 @@ impl FaultList {
             || self.voters.is_empty()
             || self.voters.iter().any(|node| self.has(kind, *node));
         let serving = self.voters.iter().filter(|node| !self.is_impaired(**node)).count();
+
         match kind.definition().stop {
             StopEffect::Allows => false,
             StopEffect::Impairs => concerns_voter && serving <= self.voters.len() / 2 + 1,
@@ -111,6 +115,7 @@ impl FaultList {
     /// whose predecessors cannot. Without any leader, every server does.
     pub(super) fn is_sender(&self, node: u64, leader: Option<u64>) -> bool {
         let Some(leader) = leader else { return !self.has_leader };
+
         let has_no_mail = |id: u64| self.has(FaultKind::MailServer, id);
         let cannot_send = |id: &u64| has_no_mail(*id) || self.silent.contains(id);
         leader == node || has_no_mail(leader) && self.voters.range(..node).all(cannot_send)
@@ -119,7 +124,8 @@ impl FaultList {
     /// Encodes the list for the API, with the most urgent fault first.
     pub(crate) fn encode(&self) -> Vec<v1::ClusterFault> {
         let encode = |(kind, entry): (&FaultKind, &Entry)| {
-            let (definition, node_ids) = (kind.definition(), Vec::from_iter(entry.nodes.clone()));
+            let definition = kind.definition();
+            let node_ids = Vec::from_iter(entry.nodes.clone());
             v1::ClusterFault {
                 kind: kind.to_string(),
                 severity: mirror!(definition.severity, Severity => v1::FaultSeverity).into(),
@@ -132,6 +138,7 @@ impl FaultList {
                 forbids_stop: self.forbids_stop(*kind),
             }
         };
+
         self.entries.iter().map(encode).collect()
     }
 }

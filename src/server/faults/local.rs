@@ -35,6 +35,7 @@ impl RecentEvents {
             self.times.push_front(Instant::now());
         }
         self.times.truncate(limit + 1);
+
         self.times.get(limit).is_some_and(|oldest| oldest.elapsed() < window)
     }
 }
@@ -53,9 +54,11 @@ pub(crate) struct LocalFaults {
 impl LocalFaults {
     /// Returns the present faults. The consensus thread calls this, so it reads only memory.
     pub(super) fn current(&self) -> Vec<Fault> {
-        let (counters, blocked) = (self.context.counters(), self.retention.blocked());
-        let blocked = Blocked::LABELS.into_iter().find(|(why, _)| blocked == Some(*why));
+        let counters = self.context.counters();
+        let blocked = self.retention.blocked();
+        let blocked = Blocked::LABELS.into_iter().find(|(reason, _)| blocked == Some(*reason));
         let refusal = self.context.check_local_disclosure(&self.sealing).err();
+
         let conditions = [
             (FaultKind::AuditChainConflict, self.context.chain_conflict().map(str::to_owned)),
             (FaultKind::SelfTestFailed, counters.self_test_failed().then(String::new)),
@@ -63,7 +66,9 @@ impl LocalFaults {
             (FaultKind::AuditRetentionBlocked, blocked.map(|(_, label)| label.to_owned())),
             (FaultKind::CannotDisclose, refusal.map(|error| error.to_string())),
         ];
-        let present = conditions.into_iter().filter_map(|(kind, why)| Some(Fault::new(kind, why?)));
+
+        let present =
+            conditions.into_iter().filter_map(|(kind, detail)| Some(Fault::new(kind, detail?)));
         present.chain(self.frequent_events()).collect()
     }
 
@@ -71,7 +76,9 @@ impl LocalFaults {
         let syslog = self.running.syslog.lock().clone();
         let lost = syslog.map_or(0, |sender| sender.lost());
         let elections = self.context.consensus().elections();
-        let (mut events, mut faults) = (self.events.lock(), Vec::new());
+
+        let mut events = self.events.lock();
+        let mut faults = Vec::new();
         for (kind, total, limit, window) in [
             (FaultKind::FrequentElections, elections, MAX_ELECTIONS_PER_HOUR, HOUR),
             (FaultKind::Overload, self.shed.get(), 0, MINUTE),
@@ -81,17 +88,20 @@ impl LocalFaults {
                 faults.push(Fault::new(kind, ""));
             }
         }
+
         faults
     }
 
     /// Reports the destinations for which audit records have been waiting too long.
     pub(super) fn check_forwarding(&self) -> Result<(), ServiceError> {
-        let (forwarders, mut late) = (self.running.forwarders.lock().clone(), Vec::new());
+        let forwarders = self.running.forwarders.lock().clone();
+        let mut late = Vec::new();
         for forwarder in forwarders.values() {
             if forwarder.lag()? > MAX_FORWARDING_LAG {
                 late.push(forwarder.destination().as_str());
             }
         }
+
         let result = if late.is_empty() { Ok(()) } else { Err(late.join(", ")) };
         self.context.consensus().faults().record(FaultKind::AuditNotForwarded, &result);
         Ok(())

@@ -19,38 +19,47 @@ impl FaultList {
         let ids = |has: fn(&v1::MemberStatus) -> bool| -> BTreeSet<u64> {
             members.iter().filter(|member| has(member)).map(id_of).collect()
         };
-        let (voters, reachable) = (ids(|one| one.voter), ids(|one| one.reachable));
-        let (count, answering) = (voters.len(), voters.intersection(&reachable).count());
+        let voters = ids(|member| member.voter);
+        let reachable = ids(|member| member.reachable);
+        let voter_count = voters.len();
+        let answering = voters.intersection(&reachable).count();
+
         let reaches_leader =
-            knows_leader || members.iter().any(|one| one.role() == v1::MemberRole::Leader);
+            knows_leader || members.iter().any(|member| member.role() == v1::MemberRole::Leader);
         // Only this server's link to the leader may have failed.
-        let follows =
-            |one: &v1::MemberStatus| one.role() == v1::MemberRole::Follower && !one.lagging;
+        let follows = |member: &v1::MemberStatus| {
+            member.role() == v1::MemberRole::Follower && !member.lagging
+        };
         let has_leader = reaches_leader || members.iter().any(follows);
 
-        let silent = ids(|one| !one.reachable);
+        let silent = ids(|member| !member.reachable);
         let addresses = server_addresses(members);
         let mut list = Self { voters, addresses, silent, has_leader, ..Self::default() };
         for member in members {
             list.add_member(member, &reachable);
         }
-        if answering <= count / 2 {
-            // A minority cannot tell whether the others have failed, or serve without it. The errors
-            // of its calls therefore become the details of its own fault.
+
+        if answering <= voter_count / 2 {
+            // A minority cannot tell whether the others have failed, or serve without it. The
+            // errors of its calls therefore become the details of its own fault.
             let mut entry = list.entries.remove(&FaultKind::ServerUnreachable).unwrap_or_default();
             entry.nodes = reachable;
             list.entries.insert(FaultKind::NoQuorum, entry);
         } else if !has_leader && !list.entries.contains_key(&FaultKind::DiskCopiesWaiting) {
             list.add_for_cluster(FaultKind::NoLeader, "");
         }
-        if count < MIN_REDUNDANT_VOTERS {
-            let detail = format!("the cluster has {count} of the {MIN_REDUNDANT_VOTERS} voters");
+
+        if voter_count < MIN_REDUNDANT_VOTERS {
+            let detail =
+                format!("the cluster has {voter_count} of the {MIN_REDUNDANT_VOTERS} voters");
             list.add_for_cluster(FaultKind::NoRedundancy, &detail);
         }
+
         // A server does not unseal without a leader.
         if reaches_leader && !members.iter().any(|member| member.unsealed) {
             list.add_for_cluster(FaultKind::AllSealed, "");
         }
+
         list
     }
 
@@ -58,7 +67,8 @@ impl FaultList {
     pub(super) fn add_upgrade(&mut self, members: &[v1::MemberStatus], active: u32) {
         if members.iter().any(|member| member.newest_state_version > active) {
             for member in members.iter().filter(|member| member.reachable) {
-                let (id, newest) = (id_of(member), member.newest_state_version);
+                let id = id_of(member);
+                let newest = member.newest_state_version;
                 let detail = format!("the program supports state versions up to {newest}");
                 self.add(FaultKind::UpgradeUnfinished, id).detail(Some(id), &detail);
             }
@@ -70,6 +80,7 @@ impl FaultList {
         if !member.reachable {
             return self.add(FaultKind::ServerUnreachable, id).detail(Some(id), &member.error);
         }
+
         for (kind, is_present, detail) in [
             (FaultKind::StateDiverged, !member.divergence.is_empty(), &*member.divergence),
             (FaultKind::DiskLow, member.disk_low, ""),
@@ -87,6 +98,7 @@ impl FaultList {
                 self.add(kind, id).detail(Some(id), detail);
             }
         }
+
         for fault in &member.faults {
             let kind = FaultKind::from_name(&fault.kind);
             let subject = if fault.peer_id == 0 { id } else { fault.peer_id };
@@ -96,6 +108,7 @@ impl FaultList {
                 FaultKind::TooDistant => !member.voter,
                 _ => !reachable.contains(&subject),
             };
+
             if !is_omitted {
                 let entry = self.add(kind, subject);
                 entry.detail(Some(id), &fault.detail);

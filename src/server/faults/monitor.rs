@@ -34,6 +34,7 @@ pub(crate) fn assess(
 ) -> Result<FaultList, ServiceError> {
     let members: Vec<_> = view.members.iter().map(encode_member).collect();
     let mut list = FaultList::of_members(&members, view.leader.is_some());
+
     list.add_upgrade(&members, view.state_version.get());
     list.add_backups(context)?;
     list.add_syncs(context)?;
@@ -41,6 +42,7 @@ pub(crate) fn assess(
     list.add_orphaned_tokens(context)?;
     list.add_due_tokens(context)?;
     list.add_certificates(context, trusted, &view.members)?;
+
     list.restrict_if_isolated();
     Ok(list)
 }
@@ -59,10 +61,12 @@ impl Monitor {
     /// Creates the monitor, and adds the faults of `local` to the node's checked reports.
     pub(crate) fn new(local: LocalFaults, trusted: Arc<Authorities>) -> Self {
         let local = Arc::new(local);
+
         // A strong reference would form a cycle, and the node would never release its directory.
         let weak = Arc::downgrade(&local);
         let source = move || weak.upgrade().map(|local| local.current()).unwrap_or_default();
         local.context.consensus().set_fault_source(Box::new(source));
+
         Self { local, trusted, due: watch::Sender::new(None), mailed: Notify::new() }
     }
 
@@ -82,16 +86,20 @@ impl Monitor {
 
     async fn check(&self) -> Result<(), ServiceError> {
         let LocalFaults { context, running, .. } = &*self.local;
+
         // The connections run on the node's own thread, from which the calls wake no other one.
         let node = context.consensus().clone();
         let view = context.consensus().runtime().spawn(async move { node.check_cluster().await });
         let view = view.await.map_err(|error| RaftError::Stopped(error.to_string()))?;
+
         learn_operators(context, &view.members);
         context.forget_former_operators()?;
         self.local.check_forwarding()?;
+
         let list = assess(context, &self.trusted, &view)?;
         let open = context.consensus().announcements().open();
         let due = running.fault_history.lock().observe(&list, &open);
+
         // A server that the members reject is no longer part of the cluster.
         let is_rejected = view.leader.is_none() && view.rejection_reason.is_some();
         let is_sender = list.is_sender(context.node().get(), view.leader.map(NodeId::get));
@@ -119,22 +127,26 @@ impl Monitor {
             *outbox = FaultOutbox::new(context.consensus().faults());
             return Ok(());
         };
+
         outbox.prepare(&mailer, context, due.is_some()).await?;
         let announcements = context.consensus().announcements();
         for (mut faults, is_start) in due.into_iter().flatten().zip([true, false]) {
             // The check may have ended while the previous mail was being sent.
             let open = announcements.open();
             faults.retain(|key, _| open.contains(key) != is_start);
+
             let mut by_kind = BTreeMap::<FaultKind, Vec<u64>>::new();
             for ((kind, _), nodes) in &faults {
                 by_kind.entry(*kind).or_default().extend(nodes);
             }
+
             let Some(mail) = FaultMail::compose(context, &by_kind, is_start)? else { continue };
             if outbox.send(&mailer, &mail).await {
                 faults.keys().for_each(|key| announcements.record(*key, is_start));
                 self.mailed.notify_one();
             }
         }
+
         outbox.finish(&mailer).await;
         Ok(())
     }
@@ -148,6 +160,7 @@ impl Monitor {
         };
         let mut stored = read.inspect_err(log_file_error).unwrap_or_default();
         node.announcements().merge(stored.clone());
+
         let mut checks = self.due.subscribe();
         while checks.changed().await.is_ok() {
             let current = node.announcements().export();

@@ -47,7 +47,9 @@ pub(super) fn is_token_due(token: &Token, now: Timestamp) -> bool {
 
 impl FaultList {
     pub(super) fn add_backups(&mut self, context: &Context) -> Result<(), ServiceError> {
-        let (store, now) = (context.consensus().state_store(), context.now());
+        let store = context.consensus().state_store();
+        let now = context.now();
+
         let backups = backup_status(store, now)?.unwrap_or_default();
         if backups.overdue {
             let hours = backups.late_ms / 3_600_000;
@@ -57,8 +59,10 @@ impl FaultList {
         if backups.location.is_empty() && backups.late_ms > OVERDUE_MS {
             self.add_for_cluster(FaultKind::BackupNotScheduled, "");
         }
+
         let meta = context.state_meta()?;
-        let oldest = query::audit_records(store, 1, u64::MAX, 1)?.pop().map_or(now, |one| one.time);
+        let oldest =
+            query::audit_records(store, 1, u64::MAX, 1)?.pop().map_or(now, |record| record.time);
         let rehearsal_due_ms = match meta.rehearsed_at.as_millis() {
             0 => oldest.as_millis().saturating_add(FIRST_REHEARSAL_DELAY_MS),
             last => last.saturating_add(REHEARSAL_INTERVAL_MS),
@@ -66,6 +70,7 @@ impl FaultList {
         if rehearsal_due_ms < now.as_millis() {
             self.add_for_cluster(FaultKind::RehearsalOverdue, "");
         }
+
         if let Some(restore) = meta.unconfirmed_restore() {
             let since = time(restore.state_time.as_millis());
             let detail = format!("the changes after {since} may be lost");
@@ -74,6 +79,7 @@ impl FaultList {
         if let count @ 1.. = meta.unplaced {
             self.add_for_cluster(FaultKind::UnplacedDevices, &format!("devices: {count}"));
         }
+
         Ok(())
     }
 
@@ -89,6 +95,7 @@ impl FaultList {
     pub(super) fn add_orphaned_tokens(&mut self, context: &Context) -> Result<(), ServiceError> {
         let store = context.consensus().state_store();
         let tokens = query::orphaned_tokens(store, context.cluster_time())?;
+
         let service = tokens
             .service
             .iter()
@@ -96,6 +103,7 @@ impl FaultList {
         let enrolment = tokens.enrolment.iter().map(|token| {
             format!("enrolment token {} for the group {}", token.id, token.binding.group)
         });
+
         self.add_tokens(FaultKind::OrphanedTokens, service.chain(enrolment));
         Ok(())
     }
@@ -113,6 +121,7 @@ impl FaultList {
                 time(token.expires_at.as_millis()),
             )
         });
+
         self.add_tokens(FaultKind::EnrolmentTokenDue, details);
         Ok(())
     }
@@ -122,6 +131,7 @@ impl FaultList {
         for detail in details.by_ref().take(MAX_NAMED_TOKENS) {
             self.add_for_cluster(kind, &detail);
         }
+
         if let unnamed @ 1.. = details.count() {
             self.add_for_cluster(kind, &format!("tokens in total: {}", MAX_NAMED_TOKENS + unnamed));
         }
@@ -143,6 +153,7 @@ impl FaultList {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -152,8 +163,9 @@ impl FaultList {
         trusted: &Authorities,
         members: &[MemberStatus],
     ) -> Result<(), ServiceError> {
-        let all = LongLivedCertificates::load(context, trusted)?.status(members, context.now());
-        for due in all.iter().filter(|certificate| certificate.renewal_due) {
+        let certificates =
+            LongLivedCertificates::load(context, trusted)?.status(members, context.now());
+        for due in certificates.iter().filter(|certificate| certificate.renewal_due) {
             let kind = match due.kind() {
                 CertificateKind::EscrowSigner if due.not_after_ms == 0 => {
                     self.add_for_cluster(FaultKind::EscrowSignerRefused, "");
@@ -165,13 +177,16 @@ impl FaultList {
                 CertificateKind::EnrolmentCa => FaultKind::EnrolmentCaDue,
                 _ => FaultKind::CaDue,
             };
+
             let detail = format!("{} is valid until {}", due.name, time(due.not_after_ms));
             self.add(kind, due.node_id).detail(None, &detail);
         }
+
         // The users are not named, because not every reader of the list may list them.
         if !context.due_operators()?.is_empty() {
             self.add_for_cluster(FaultKind::UserCertificateDue, "");
         }
+
         Ok(())
     }
 }

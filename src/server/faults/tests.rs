@@ -41,16 +41,16 @@ fn kinds(list: &FaultList) -> Vec<FaultKind> {
 
 #[test]
 fn a_stop_needs_servers_that_can_take_over_and_can_come_back() {
-    let own = |kind, is_safe| (reporting(2, kind, 0), kind, is_safe);
+    let local_fault = |kind, is_safe| (reporting(2, kind, 0), kind, is_safe);
     for (second, kind, is_safe) in [
-        own(MailServer, true),
-        own(NameResolution, true),
-        own(DiskStalled, false),
-        own(CannotDisclose, false),
-        own(AuditChainConflict, false),
-        own(RootKeySource, false),
-        own(CertificateFiles, false),
-        own(ConfigurationFile, false),
+        local_fault(MailServer, true),
+        local_fault(NameResolution, true),
+        local_fault(DiskStalled, false),
+        local_fault(CannotDisclose, false),
+        local_fault(AuditChainConflict, false),
+        local_fault(RootKeySource, false),
+        local_fault(CertificateFiles, false),
+        local_fault(ConfigurationFile, false),
         (reporting(2, PeerConnection, 3), PeerConnection, false),
         (reporting(2, TooDistant, 3), TooDistant, false),
         (reporting(2, "of_a_newer_version", 0), Unknown, false),
@@ -81,7 +81,9 @@ fn a_dead_learner_or_one_dead_voter_of_five_permits_a_stop() {
 fn a_dead_server_comes_first_and_no_fault_is_listed_twice() {
     let mut first = reporting(1, BackupLocation, 0);
     first.faults.extend(reporting(1, PeerConnection, 3).faults);
+
     let faults = list(&[first, reporting(2, BackupLocation, 0), dead(3)]).encode();
+
     let summaries: Vec<_> = faults.iter().map(|fault| &fault.summary).collect();
     assert_eq!(
         summaries,
@@ -104,7 +106,9 @@ fn an_upgrade_is_unfinished_from_the_first_new_program_and_permits_a_stop() {
         let member = |(id, newest)| MemberStatus { newest_state_version: newest, ..healthy(id) };
         let members: Vec<_> = (1..).zip(supported).map(member).collect();
         let mut list = list(&members);
+
         list.add_upgrade(&members, active);
+
         assert_eq!((kinds(&list), list.is_safe_to_stop()), (expected, true));
     }
 }
@@ -113,14 +117,15 @@ fn an_upgrade_is_unfinished_from_the_first_new_program_and_permits_a_stop() {
 fn the_reason_for_a_missing_leader_is_named() {
     let leader = MemberStatus { role: v1::MemberRole::Leader.into(), ..healthy(2) };
     let follower = MemberStatus { role: v1::MemberRole::Follower.into(), ..healthy(2) };
+
     for (second, expected) in [
         (healthy(2), [NoLeader, ServerUnreachable]),
         (follower, [ServerUnreachable, CatchingUp]),
         (reporting(2, DiskCopiesWaiting, 0), [DiskCopiesWaiting, ServerUnreachable]),
         (leader, [ServerUnreachable, CatchingUp]),
     ] {
-        let own = MemberStatus { lagging: true, ..healthy(1) };
-        assert_eq!(kinds(&FaultList::of_members(&[own, second, dead(3)], false)), expected);
+        let this_server = MemberStatus { lagging: true, ..healthy(1) };
+        assert_eq!(kinds(&FaultList::of_members(&[this_server, second, dead(3)], false)), expected);
     }
 }
 
@@ -128,13 +133,14 @@ fn the_reason_for_a_missing_leader_is_named() {
 fn an_isolated_server_reports_only_its_own_faults() {
     let silent = |id| MemberStatus { error: "timed out".into(), ..dead(id) };
     for voter in [true, false] {
-        let own = MemberStatus { voter, ..reporting(1, LogOutput, 0) };
-        let mut list = FaultList::of_members(&[own, silent(2), silent(3)], false);
+        let this_server = MemberStatus { voter, ..reporting(1, LogOutput, 0) };
+        let mut list = FaultList::of_members(&[this_server, silent(2), silent(3)], false);
         list.add_for_cluster(BackupOverdue, "");
         list.restrict_if_isolated();
 
         assert_eq!(kinds(&list), [NoQuorum, LogOutput]);
         assert!(!list.is_safe_to_stop());
+
         let faults = list.encode();
         assert!(faults.iter().all(|fault| fault.node_ids == [1]), "{faults:?}");
         assert_eq!(faults[0].details, ["server 2 (keys2), server 3 (keys3): timed out"]);
@@ -145,6 +151,7 @@ fn an_isolated_server_reports_only_its_own_faults() {
 fn one_follower_sends_the_mail_that_the_leader_cannot() {
     let senders = |list: FaultList, leader| [1, 2, 3].map(|id| list.is_sender(id, leader));
     assert_eq!(senders(list(&[1, 2, 3].map(healthy)), Some(2)), [false, true, false]);
+
     let with = |first| list(&[first, reporting(2, MailServer, 0), healthy(3)]);
     assert_eq!(senders(with(healthy(1)), Some(2)), [true, true, false]);
     assert!(with(dead(1)).is_sender(3, Some(2)));
@@ -168,6 +175,7 @@ impl Sender {
                 faults.keys().for_each(|key| self.mailed.record(*key, is_start));
                 mails.extend(faults.keys().map(|key| (second, *key, is_start)));
             }
+
             tokio::time::advance(Duration::from_secs(10)).await;
         }
         mails
@@ -176,8 +184,11 @@ impl Sender {
 
 #[tokio::test(start_paused = true)]
 async fn a_fault_is_mailed_after_three_minutes_and_its_end_after_one() {
-    let (well, sick) = (list(&[1, 2, 3].map(healthy)), list(&[healthy(1), healthy(2), dead(3)]));
-    let (mut sender, key) = (Sender::default(), (ServerUnreachable, 3));
+    let well = list(&[1, 2, 3].map(healthy));
+    let sick = list(&[healthy(1), healthy(2), dead(3)]);
+    let mut sender = Sender::default();
+    let key = (ServerUnreachable, 3);
+
     assert_eq!([sender.run(&sick, 180).await, sender.run(&well, 600).await], [[], []]);
     for _ in 0..2 {
         assert_eq!(sender.run(&sick, 3600).await, [(180, key, true)]);
@@ -188,12 +199,17 @@ async fn a_fault_is_mailed_after_three_minutes_and_its_end_after_one() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_mails_only_the_end_even_if_the_fault_has_moved_to_it() {
-    let (mut old, mut new, key) = (Sender::default(), Sender::default(), (Webhook, 0));
+    let mut old = Sender::default();
+    let mut new = Sender::default();
+    let key = (Webhook, 0);
     let on = |id| list(&[reporting(id, Webhook, 0), healthy(3 - id), healthy(3)]);
+
     assert_eq!(old.run(&on(1), 600).await, [(180, key, true)]);
+
     new.mailed.merge(old.mailed.export());
     assert_eq!(new.run(&on(2), 600).await, []);
     assert_eq!(new.run(&list(&[1, 2, 3].map(healthy)), 600).await, [(60, key, false)]);
+
     new.mailed.merge(old.mailed.export());
     assert!(new.mailed.open().is_empty(), "an outdated record does not reopen a fault");
 }
@@ -202,8 +218,10 @@ async fn a_new_leader_mails_only_the_end_even_if_the_fault_has_moved_to_it() {
 async fn the_death_of_a_server_does_not_end_its_faults_and_a_second_death_is_mailed() {
     let mut sender = Sender::default();
     sender.run(&list(&[healthy(1), healthy(2), reporting(3, LogOutput, 0)]), 600).await;
+
     let mails = sender.run(&list(&[healthy(1), healthy(2), dead(3)]), 600).await;
     assert_eq!(mails, [(180, (ServerUnreachable, 3), true)]);
+
     let mails =
         sender.run(&FaultList::of_members(&[healthy(1), dead(2), dead(3)], false), 600).await;
     assert_eq!(mails, [(180, (NoQuorum, 1), true)]);
@@ -214,14 +232,17 @@ fn another_servers_announcements_are_limited() {
     let mailed = Announcements::default();
     mailed.merge([("new".to_owned(), 1, 1), (Sealed.to_string(), 1, u64::MAX)]);
     assert_eq!(mailed.export(), []);
+
     mailed.merge((0..5000).map(|node| (Sealed.to_string(), node, 1)));
     assert_eq!(mailed.open().len(), 4096);
 }
 
 #[tokio::test(start_paused = true)]
 async fn events_are_a_fault_only_above_the_limit_and_within_the_window() {
-    let (mut events, hour) = (RecentEvents::default(), Duration::from_secs(3600));
+    let mut events = RecentEvents::default();
+    let hour = Duration::from_secs(3600);
     assert_eq!([10, 11].map(|total| events.exceed(total, 10, hour)), [false, true]);
+
     tokio::time::advance(hour).await;
     assert_eq!(
         [11, 21, u64::MAX].map(|total| events.exceed(total, 10, hour)),
@@ -296,6 +317,7 @@ fn token_is_due_only_if_it_is_in_use_and_near_its_end() {
             revoked: false,
         };
         let now = commands::at(day * DAY_MS);
+
         assert_eq!(is_token_due(&token, now), is_due, "{token:?} on day {day}");
         assert!(!is_token_due(&Token { revoked: true, ..token }, now));
     }
@@ -304,22 +326,25 @@ fn token_is_due_only_if_it_is_in_use_and_near_its_end() {
 #[test]
 fn faults_reference_is_current() {
     let mut page = "# Faults\n\nThese are all kinds in the cluster's [list of faults](../operate/\
-                    monitoring.md#check-the-cluster),\nwith the most urgent first. `holdfast cluster \
-                    status` names the servers, and shows their errors.\n"
+                    monitoring.md#check-the-cluster),\nwith the most urgent first. \
+                    `holdfast cluster status` names the servers, and shows their errors.\n"
         .to_owned();
     assert!(FaultKind::ALL.is_sorted_by_key(|kind| kind.definition().severity));
+
     for kind in FaultKind::ALL {
         let row = kind.definition();
         // Exit code 0 must imply that a server may be stopped.
         assert!(row.severity != Severity::Info || row.stop == StopEffect::Allows, "{kind}");
+
         let stop = if row.stop == StopEffect::Allows { "" } else { " Do not stop a server." };
-        let (severity, summary, remedy) =
-            (row.severity, kind.summary(&[], &Default::default()), row.remedy);
-        let remedy = remedy.replace(". ", ".\n");
+        let severity = row.severity;
+        let summary = kind.summary(&[], &Default::default());
+        let remedy = row.remedy.replace(". ", ".\n");
         page += &format!("\n## {kind}\n\n**Severity: {severity}.{stop}**\n{summary}\n\n{remedy}\n");
-        page.extend(
-            (!row.command.is_empty()).then(|| format!("The command is `{}`.\n", row.command)),
-        );
+        if !row.command.is_empty() {
+            page += &format!("The command is `{}`.\n", row.command);
+        }
     }
+
     assert_current("faults.md", &page);
 }

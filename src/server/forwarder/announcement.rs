@@ -37,14 +37,18 @@ impl Forwarder {
     ) {
         // The faults of a destination end with its settings.
         let fault = holdfast_core::faults::Faults::default().reporter(self.transport.fault_kind());
-        let (context, transport) = (Arc::clone(&self.context), self.transport.clone());
+        let context = Arc::clone(&self.context);
+        let transport = self.transport.clone();
         let old = Self { context, transport, fault };
+
         // The new forwarder has not started yet, so this is how far the old one has come.
         let progress = query::forwarded(self.context.consensus().state_store());
+
         while tasks.try_join_next().is_some() {}
         if tasks.len() >= MAX_ANNOUNCEMENTS {
             return log_failure(group, "too many earlier changes are still being announced");
         }
+
         tasks.spawn(async move {
             let deadline = Instant::now() + TAKEOVER_WINDOW;
             while !old.context.consensus().is_leader() {
@@ -53,12 +57,14 @@ impl Forwarder {
                 }
                 sleep(POLL_INTERVAL).await;
             }
+
             let mut last_error = "it has not responded".to_owned();
             let sending = async {
                 let records = old.changes(group, sequences).await?;
                 let progress = progress.map_err(ServiceError::from)?;
                 old.deliver(&tls, &records, &progress, &mut last_error).await
             };
+
             match timeout(ANNOUNCEMENT_TIMEOUT, sending).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => log_failure(group, &with_causes(&error)),
@@ -79,13 +85,16 @@ impl Forwarder {
                 && sequences.contains(&record.sequence)
                 && setting.is_some_and(|setting| setting.group == group)
         };
-        let (mut found, mut read) = (Vec::new(), sequences.start().saturating_sub(1));
+
+        let mut changes = Vec::new();
+        let mut read = sequences.start().saturating_sub(1);
         while read < *sequences.end() {
             let page = self.context.records_after(read).await?;
             read = page.last().map_or(u64::MAX, |last| last.sequence);
-            found.extend(page.into_iter().filter(is_change));
+            changes.extend(page.into_iter().filter(is_change));
         }
-        Ok(found)
+
+        Ok(changes)
     }
 
     /// Sends the records, and retries until the destination has accepted or refused them.
@@ -101,6 +110,7 @@ impl Forwarder {
             *last_error = with_causes(&error);
             sleep(backoff.next_with_equal_jitter(holdfast_core::runtime::random_u64()))
         };
+
         if let ForwardTransport::Mail(mailer) = &self.transport {
             let mut announcement = mailer.announcement(&self.context, records, progress).await?;
             while let Some(error) = announcement.send().await.map_err(Arc::new)? {
@@ -108,6 +118,7 @@ impl Forwarder {
             }
             return Ok(());
         }
+
         let mut unsent = records.to_vec();
         while let Some(batch) = self.batch(&unsent)? {
             match self.send(tls, &batch).await {
@@ -115,6 +126,7 @@ impl Forwarder {
                 Err(error) => pause(error).await,
             }
         }
+
         Ok(())
     }
 }

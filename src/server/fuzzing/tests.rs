@@ -39,11 +39,13 @@ const IS_CHILD: &str = "HOLDFAST_TEST_CHILD";
 fn replay_with_memory_limit() {
     let limit = Rlimit { current: Some(MAX_MEMORY_BYTES), maximum: Some(MAX_MEMORY_BYTES) };
     setrlimit(Resource::Data, limit).unwrap();
+
     for (target, run) in targets() {
         for name in names(&corpus().join(target)) {
             // The last line printed identifies the input that crashed the process.
             eprintln!("{target}/{name}");
             let bytes = std::fs::read(corpus().join(target).join(&name)).unwrap();
+
             let started = Instant::now();
             run(&bytes);
             let took = started.elapsed();
@@ -57,11 +59,13 @@ fn the_corpora_are_replayed_without_a_panic_in_little_memory_and_time() {
     if std::env::var_os(IS_CHILD).is_some() {
         return replay_with_memory_limit();
     }
+
     let name = "fuzzing::tests::the_corpora_are_replayed_without_a_panic_in_little_memory_and_time";
     let mut child = Command::new(std::env::current_exe().unwrap());
     child.args(["--exact", name, "--nocapture", "--test-threads=1"]).env(IS_CHILD, "1");
     let child = child.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_child(&child);
+
     let (sender, ended) = mpsc::channel();
     std::thread::spawn(move || sender.send(child.wait_with_output()));
     let (output, late) = match ended.recv_timeout(REPLAY_TIMEOUT) {
@@ -72,11 +76,14 @@ fn the_corpora_are_replayed_without_a_panic_in_little_memory_and_time() {
         }
     };
     let output = output.unwrap();
+
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let (said, passed) = (text(&output.stderr), text(&output.stdout).contains("1 passed"));
-    assert!(!late && output.status.success() && passed, "{}: {said}", output.status);
+    let stderr = text(&output.stderr);
+    let passed = text(&output.stdout).contains("1 passed");
+    assert!(!late && output.status.success() && passed, "{}: {stderr}", output.status);
+
     let inputs: usize = targets().map(|(name, _)| names(&corpus().join(name)).len()).sum();
-    assert_eq!(said.lines().filter(|line| line.contains('/')).count(), inputs, "{said}");
+    assert_eq!(stderr.lines().filter(|line| line.contains('/')).count(), inputs, "{stderr}");
 }
 
 #[test]
@@ -84,6 +91,7 @@ fn fuzz_has_a_program_for_each_target_and_no_other() {
     let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz");
     let manifest = std::fs::read_to_string(fuzz.join("Cargo.toml")).unwrap();
     let manifest: toml::Table = manifest.parse().unwrap();
+
     let mut programs = BTreeSet::new();
     for program in manifest["bin"].as_array().unwrap() {
         let name = program["name"].as_str().unwrap();
@@ -92,6 +100,7 @@ fn fuzz_has_a_program_for_each_target_and_no_other() {
         assert!(text.contains(&format!("fuzzing::run({name:?}, ")), "{path} runs another one");
         programs.insert(name.to_owned());
     }
+
     assert_eq!(programs, target_names());
 }
 
@@ -102,13 +111,15 @@ fn every_peer_request_is_fuzzed_unless_it_has_only_numeric_fields() {
     let descriptors = prost_types::FileDescriptorSet::decode(DESCRIPTORS).unwrap();
     let fuzzed = Path::new(env!("CARGO_MANIFEST_DIR")).join("../replication/raft/fuzzing.rs");
     let fuzzed = std::fs::read_to_string(fuzzed).unwrap();
+
     let peers = descriptors.file.iter().find(|file| file.package() == "holdfast.peer.v1").unwrap();
     let methods: Vec<_> = peers.service.iter().flat_map(|service| &service.method).collect();
     assert!(methods.len() > 10);
+
     for method in methods {
         let request = method.input_type().strip_prefix(PEERS).unwrap();
-        let read = has_only_numbers(peers, method.input_type()) || fuzzed.contains(request);
-        assert!(read, "{request} of {} is not fuzzed", method.name());
+        let is_covered = has_only_numbers(peers, method.input_type()) || fuzzed.contains(request);
+        assert!(is_covered, "{request} of {} is not fuzzed", method.name());
     }
 }
 
@@ -116,8 +127,9 @@ const PEERS: &str = ".holdfast.peer.v1.";
 
 fn has_only_numbers(file: &FileDescriptorProto, message: &str) -> bool {
     let mut messages = file.message_type.iter();
-    let found = messages.find(|one| message.strip_prefix(PEERS) == Some(one.name())).unwrap();
-    found.field.iter().all(|field| match field.r#type() {
+    let descriptor =
+        messages.find(|candidate| message.strip_prefix(PEERS) == Some(candidate.name())).unwrap();
+    descriptor.field.iter().all(|field| match field.r#type() {
         Type::Message => has_only_numbers(file, field.type_name()),
         Type::String | Type::Bytes => false,
         _ => true,

@@ -24,6 +24,7 @@ impl Api {
         (filter, stale): (Filter, bool),
     ) -> Result<Responses<v1::ListRecordsResponse>, ServiceError> {
         let mut listing = self.audit.list(&permit, filter, stale).await?;
+
         Ok(Box::pin(async_stream::try_stream! {
             // At least one message is always sent, so that an empty listing still carries the audit
             // head.
@@ -34,6 +35,7 @@ impl Api {
                     yield message;
                 }
             }
+
             if !sent_any {
                 yield message(Vec::new(), &listing.head);
             }
@@ -85,9 +87,12 @@ impl ApiRequest for v1::ListRecordsRequest {
         if self.last_sequence != 0 && self.last_sequence < self.first_sequence {
             return Err(FieldError::new("last_sequence", "is less than first_sequence").into());
         }
+
         let [since, until] = decode::time_range(self.since_ms, self.until_ms)?;
         let is_name = !self.actor.is_empty() && !self.actor.contains('/');
-        let actor_name = is_name.then(|| Text::name("actor", self.actor.as_str())).transpose()?;
+        let actor_name =
+            if is_name { Some(Text::name("actor", self.actor.as_str())?) } else { None };
+
         let filter = Filter {
             first: self.first_sequence,
             last: self.last_sequence,
@@ -112,21 +117,22 @@ impl ApiRequest for v1::ListRecordsRequest {
 
 /// Splits a page of audit records into response messages that fit the size budget.
 fn messages(page: &[AuditRecord], head: &Head) -> Vec<v1::ListRecordsResponse> {
-    let mut out = Vec::new();
+    let mut responses = Vec::new();
     let mut budget = MessageBudget::default();
     let mut records = Vec::new();
     for record in page.iter().map(encode_record) {
         if !budget.try_add(&record) {
-            out.push(message(std::mem::take(&mut records), head));
+            responses.push(message(std::mem::take(&mut records), head));
             budget = MessageBudget::default();
             budget.try_add(&record);
         }
         records.push(record);
     }
+
     if !records.is_empty() {
-        out.push(message(records, head));
+        responses.push(message(records, head));
     }
-    out
+    responses
 }
 
 fn message(records: Vec<v1::AuditRecord>, head: &Head) -> v1::ListRecordsResponse {

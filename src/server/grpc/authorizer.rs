@@ -81,6 +81,7 @@ impl RequestAuthorizer {
             caller.check_valid(self.context.now())?;
             return Ok(Arc::clone(caller));
         }
+
         let missing = || IdentityError::Certificate(CertificateError::Missing);
         let peer = extensions.get::<PeerCertificates>().ok_or_else(missing)?;
         Ok(identify_cached(peer, &self.authorities, self.context.cluster(), self.context.now())?)
@@ -114,6 +115,7 @@ pub(super) fn is_valid<M: ApiRequest>(bytes: &[u8]) -> bool {
     if message.encoded_len() == 0 && !bytes.is_empty() {
         return false;
     }
+
     match message.device().map_err(ServiceError::from).and_then(|_| message.parse()) {
         Ok(_) => true,
         Err(ServiceError::Field(error)) => {

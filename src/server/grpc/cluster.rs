@@ -60,10 +60,12 @@ impl Api {
     async fn status(
         &self,
         permit: Permit,
-        all: bool,
+        all_members: bool,
     ) -> Result<v1::GetStatusResponse, ServiceError> {
-        let status = self.cluster.status(&permit, all).await?;
-        let (members, now) = (&status.view.members, self.context.now());
+        let status = self.cluster.status(&permit, all_members).await?;
+        let members = &status.view.members;
+
+        let now = self.context.now();
         let long_lived = LongLivedCertificates::load(&self.context, &self.authorities)?;
         let mut certificates = long_lived.status(members, now);
         validity::learn_operators(&self.context, members);
@@ -75,16 +77,19 @@ impl Api {
                 now,
             ));
         }
+
         let mut response = v1::GetStatusResponse {
             backups: backup_status(self.context.consensus().state_store(), now)?,
             certificates,
             ..encode_status(&status)
         };
-        if all {
+        if all_members {
             let mut list = crate::faults::assess(&self.context, &self.authorities, &status.view)?;
             self.running.fault_history.lock().add_durations(&mut list);
-            (response.faults, response.safe_to_stop) = (list.encode(), list.is_safe_to_stop());
+            response.faults = list.encode();
+            response.safe_to_stop = list.is_safe_to_stop();
         }
+
         let roles = self.context.roles(permit.caller())?;
         let sees_details = matches!(permit.actor(), Actor::Node(_))
             || Right::ReadConfiguration.roles().iter().any(|role| roles.contains(role));
@@ -153,6 +158,7 @@ impl ApiRequest for v1::InitClusterRequest {
         // Wrap the secrets first, so that they are zeroised even if validation fails.
         let private_key = Secret::new(self.signer_private_key.to_vec());
         let root_key = Secret::new(self.root_key.to_vec());
+
         let request_id = decode::request_id(&self.request_id)?;
         if self.nodes.is_empty() {
             return Err(FieldError::new("nodes", "is empty").into());
@@ -160,9 +166,10 @@ impl ApiRequest for v1::InitClusterRequest {
         decode::check_max_len("nodes", &self.nodes, MAX_INITIAL_NODES)?;
         root_key::check_signer_chain(&self.signer_chain)?;
         if self.signer_private_key.len() > MAX_PRIVATE_KEY_BYTES {
-            let what = format!("has more than {MAX_PRIVATE_KEY_BYTES} bytes");
-            return Err(FieldError::new("signer_private_key", what).into());
+            let problem = format!("has more than {MAX_PRIVATE_KEY_BYTES} bytes");
+            return Err(FieldError::new("signer_private_key", problem).into());
         }
+
         let split = decode_split(&root_key, self.share_set.as_ref())?;
         let nodes = self.nodes.into_iter().enumerate();
         let init = InitCluster {
@@ -204,6 +211,7 @@ parser!(v1::AdmitNodeRequest, ChangeRequest, |request| {
     if request.host.is_empty() {
         return Err(FieldError::new("host", "is empty").into());
     }
+
     let certificate = Fingerprint::from_slice(&request.certificate_sha256)
         .map_err(|error| FieldError::new("certificate_sha256", error.what))?;
     Ok((id, CommandBody::AdmitNode { node, host: Text::name("host", request.host)?, certificate }))
@@ -243,6 +251,7 @@ fn address(path: String, text: String) -> Result<String, FieldError> {
         let fits = !host.is_empty() && text.len() <= limits::MAX_NAME_BYTES;
         port.parse::<u16>().ok().filter(|port| fits && *port > 0)
     });
+
     let plain = !text.chars().any(|c| c.is_control() || c.is_whitespace());
     if port.is_some() && plain {
         Ok(text)
@@ -269,6 +278,7 @@ fn decode_split(
             _ => Err(FieldError::new("share_set", "is missing, although there is a root_key")),
         };
     };
+
     let root = RootKey::from_slice(root_key.expose_secret())
         .ok_or_else(|| FieldError::new("root_key", "must have 32 bytes"))?;
     Ok(Some(SplitRootKey { root: Arc::new(root), set: root_key::decode_share_set(set)? }))
@@ -289,7 +299,7 @@ fn encode_status(status: &service::Status) -> v1::GetStatusResponse {
         syncs: status
             .syncs
             .iter()
-            .map(|one| super::escrow::sync::encode_status(one, status.now))
+            .map(|sync| super::escrow::sync::encode_status(sync, status.now))
             .collect(),
         restored: status.restored.map(|last| v1::Restored {
             state_time_ms: last.state_time.as_millis(),
@@ -307,6 +317,7 @@ fn encode_status(status: &service::Status) -> v1::GetStatusResponse {
 /// remains shows whether the cluster is healthy, and where a holder of a key share unseals it.
 fn health_only(mut status: v1::GetStatusResponse) -> v1::GetStatusResponse {
     status.faults.iter_mut().for_each(|fault| fault.details.clear());
+
     let mut texts = Vec::new();
     for member in status.members.iter_mut().chain(&mut status.joining) {
         member.set_root_key_source(v1::RootKeySource::Unspecified);
@@ -320,9 +331,11 @@ fn health_only(mut status: v1::GetStatusResponse) -> v1::GetStatusResponse {
     for report in status.syncs.iter_mut().filter_map(|sync| sync.report.as_mut()) {
         texts.extend([&mut report.source, &mut report.problem]);
     }
+
     // An empty text means that there is no fault, so a text is replaced and not cleared.
     for text in texts.into_iter().filter(|text| !text.is_empty()) {
         "(hidden)".clone_into(text);
     }
+
     v1::GetStatusResponse { root_key_split: false, ..status }
 }

@@ -97,6 +97,7 @@ impl ApiRequest for v1::ReportComplianceRequest {
     fn parse(self) -> Result<Self::Parsed, ServiceError> {
         let users = self.users.len().max(self.logins.len());
         decode::check_device_limits(users, self.volumes.len())?;
+
         let id = decode::request_id(&self.request_id)?;
         let report = ReportCompliance {
             device: decode::id("device_id", &self.device_id)?,
@@ -135,9 +136,11 @@ impl ApiRequest for v1::ReportUnlockChangeRequest {
             is_automatic: self.automatic,
             detected_at: Timestamp::from_millis(self.detected_at_ms),
         };
+
         if change.added.is_empty() && change.removed.is_empty() {
             return Err(FieldError::new("added", "must not be empty if removed is empty").into());
         }
+
         Ok((id, CommandBody::ReportUnlockChange(change)))
     }
 
@@ -148,6 +151,7 @@ impl ApiRequest for v1::ReportUnlockChangeRequest {
 
 fn key_slots(path: &'static str, list: &[v1::KeySlot]) -> Result<Vec<KeySlot>, FieldError> {
     decode::check_max_len(path, list, limits::MAX_CHANGED_KEY_SLOTS)?;
+
     let slot = |(i, slot): (usize, &v1::KeySlot)| {
         let method = decode::unlock_method(&format!("{path}[{i}].method"), slot.method)?;
         Ok(KeySlot { method, number: slot.number })
@@ -175,6 +179,7 @@ fn logins(list: Vec<v1::Login>) -> Result<Vec<Login>, FieldError> {
         let last_login = Timestamp::from_millis(login.last_login_ms);
         logins.push(Login { user, last_login, active_days: login.active_days });
     }
+
     logins.sort_by_key(|login| std::cmp::Reverse(login.last_login));
     Ok(logins)
 }
@@ -190,5 +195,6 @@ fn volumes(list: Vec<v1::VolumeCompliance>) -> Result<Vec<VolumeCompliance>, Fie
         }
         volumes.push(volume);
     }
+
     Ok(volumes)
 }

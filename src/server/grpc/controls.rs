@@ -41,6 +41,7 @@ impl Api {
         let Accepted::ApprovalRequested { id, expires_at } = answer.accepted else {
             return Err(ServiceError::Unexpected("a request for approval has another answer"));
         };
+
         Ok(v1::RequestApprovalResponse {
             approval_id: id.get(),
             expires_at_ms: expires_at.as_millis(),
@@ -54,7 +55,8 @@ impl Api {
         (id, decide): (RequestId, DecideApproval),
     ) -> Result<v1::DecideApprovalResponse, ServiceError> {
         let (until, position) = self.context.decide_approval(&permit, id, decide).await?;
-        let (expires_at_ms, position) = (encode::millis(until), Some(encode::position(position)));
+        let expires_at_ms = encode::millis(until);
+        let position = Some(encode::position(position));
         Ok(v1::DecideApprovalResponse { expires_at_ms, position })
     }
 
@@ -63,16 +65,19 @@ impl Api {
         permit: Permit,
         page: Page<ApprovalId>,
     ) -> Result<v1::ListApprovalsResponse, ServiceError> {
-        let found = self.context.approvals(&permit, page.after, page.limit()).await?;
-        let (now, mut named) = (self.context.cluster_time(), Vec::new());
-        for one @ ListedApproval { approval, .. } in &found {
-            let mut message = encode_approval(one);
+        let listed = self.context.approvals(&permit, page.after, page.limit()).await?;
+        let now = self.context.cluster_time();
+
+        let mut named = Vec::new();
+        for entry @ ListedApproval { approval, .. } in &listed {
+            let mut message = encode_approval(entry);
             if now < approval.expires_at {
                 message.requester_name =
                     self.context.display_name(&approval.requester, approval.requested_at)?;
             }
             named.push((approval.id, message));
         }
+
         let (approvals, next_page_token) =
             page.cut(&named, |(_, message)| message.clone(), |(id, _)| *id);
         Ok(v1::ListApprovalsResponse { approvals, next_page_token })
@@ -136,11 +141,13 @@ parser!(v1::GetDisclosureStatusRequest, (), |_request| Ok(()));
 parser!(v1::SetDisclosurePolicyRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let policy = decode::required("policy", request.policy)?;
-    let named = "policy.dual_control_groups";
+
+    let path = "policy.dual_control_groups";
     // Check the length before building the set, which removes duplicates.
-    decode::check_max_len(named, &policy.dual_control_groups, limits::MAX_DUAL_CONTROL_GROUPS)?;
+    decode::check_max_len(path, &policy.dual_control_groups, limits::MAX_DUAL_CONTROL_GROUPS)?;
     let groups = policy.dual_control_groups.iter().enumerate();
-    let groups = groups.map(|(i, name)| decode::id(format!("{named}[{i}]"), name));
+    let groups = groups.map(|(i, name)| decode::id(format!("{path}[{i}]"), name));
+
     let parts = PolicyParts {
         requester_hour: policy.requester_per_hour,
         requester_day: policy.requester_per_day,
@@ -152,6 +159,7 @@ parser!(v1::SetDisclosurePolicyRequest, ChangeRequest, |request| {
         let field = format!("policy.{}", error.field);
         FieldError::new(field, error.what)
     })?;
+
     let set = SetDisclosurePolicy { revision: request.revision, policy };
     Ok((id, CommandBody::SetDisclosurePolicy(set)))
 });
@@ -162,6 +170,7 @@ parser!(v1::StartMassRecoveryRequest, ChangeRequest, |request| {
     if !limits::MASS_RECOVERY_MS.contains(&duration_ms) {
         return Err(FieldError::new("duration_ms", "must be from five minutes to 24 hours").into());
     }
+
     let start = StartMassRecovery { duration_ms, reason: decode::required_reason(request.reason)? };
     Ok((id, CommandBody::StartMassRecovery(start)))
 });
@@ -193,6 +202,7 @@ fn encode_approval(
         ApprovalState::Used { at } => (State::Used, Some(at)),
     };
     let decision = approval.decision.as_ref();
+
     v1::Approval {
         approval_id: approval.id.get(),
         protector_id: approval.key.protector.to_string(),

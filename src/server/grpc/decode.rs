@@ -71,8 +71,8 @@ pub(super) fn check_max_len<T>(
     max: usize,
 ) -> Result<(), FieldError> {
     if items.len() > max {
-        let what = format!("has {} items, at most {max} are allowed", items.len());
-        return Err(FieldError::new(path, what));
+        let problem = format!("has {} items, at most {max} are allowed", items.len());
+        return Err(FieldError::new(path, problem));
     }
     Ok(())
 }
@@ -94,6 +94,7 @@ pub(super) fn scope(
     role: Role,
 ) -> Result<DeviceScope, FieldError> {
     check_max_len(path, names, limits::MAX_GRANT_GROUPS)?;
+
     let names = names.iter().enumerate();
     let groups = names.map(|(i, name)| id::<GroupName>(format!("{path}[{i}]"), name));
     let scope = DeviceScope::of(groups.collect::<Result<Vec<_>, _>>()?).map_err(at(path))?;
@@ -135,6 +136,7 @@ pub(super) fn named_user(user: v1::User) -> Result<User, FieldError> {
             return Err(FieldError::new(field, "must have a letter or a digit"));
         }
     }
+
     if user.domain.is_empty() { user.name.parse() } else { self::user("user", user) }
 }
 
@@ -177,6 +179,7 @@ pub(super) fn compliance(
 ) -> Result<VolumeCompliance, FieldError> {
     let part = |name: &str| format!("{path}.{name}");
     let named = |name: &str, text: String| Text::name("name", text).map_err(at(part(name)));
+
     Ok(VolumeCompliance {
         volume: id(part("volume_id"), &volume.volume_id)?,
         kind: volume_kind(&part("volume_kind"), volume.volume_kind)?,
@@ -205,6 +208,7 @@ pub(super) fn compliance(
 
 fn findings(path: &str, list: &[v1::Finding]) -> Result<Vec<Finding>, FieldError> {
     check_max_len("findings", list, limits::MAX_VOLUME_FINDINGS).map_err(at(path.to_owned()))?;
+
     let finding = |(i, finding): (usize, &v1::Finding)| {
         Ok(Finding {
             id: finding.id,
@@ -225,9 +229,10 @@ fn unlock_methods(path: &str, list: &[i32]) -> Result<BTreeSet<UnlockMethod>, Fi
 fn recovery_keys(path: &str, list: &[String]) -> Result<BTreeSet<ProtectorId>, FieldError> {
     if list.len() > limits::MAX_VOLUME_RECOVERY_KEYS {
         let max = limits::MAX_VOLUME_RECOVERY_KEYS;
-        let what = format!("has {} items, at most {max} are allowed", list.len());
-        return Err(FieldError::new(path.to_owned(), what));
+        let problem = format!("has {} items, at most {max} are allowed", list.len());
+        return Err(FieldError::new(path.to_owned(), problem));
     }
+
     list.iter().enumerate().map(|(i, key)| id(format!("{path}[{i}]"), key)).collect()
 }
 
@@ -235,6 +240,7 @@ fn verified_key(path: &str, verified: &v1::VerifiedKey) -> Result<VerifiedKey, F
     if verified.version == 0 {
         return Err(FieldError::new(format!("{path}.version"), "must not be 0"));
     }
+
     Ok(VerifiedKey {
         protector: id(format!("{path}.protector_id"), &verified.protector_id)?,
         version: KeyVersion::new(verified.version),
@@ -250,8 +256,8 @@ pub(super) fn page_size(size: u32) -> Result<usize, FieldError> {
         0 => Ok(100),
         _ if size <= limits::MAX_PAGE_ITEMS => Ok(size),
         _ => {
-            let what = format!("is {size}, at most {} are allowed", limits::MAX_PAGE_ITEMS);
-            Err(FieldError::new("page_size", what))
+            let problem = format!("is {size}, at most {} are allowed", limits::MAX_PAGE_ITEMS);
+            Err(FieldError::new("page_size", problem))
         }
     }
 }

@@ -80,9 +80,13 @@ pub(super) fn routes<S: HandlerState>(
     tables: &[&'static [Handler<S>]],
     max_request_bytes: usize,
 ) -> Routes {
-    let (state, mut router) = (Arc::new(state), Routes::default().into_axum_router());
+    let state = Arc::new(state);
+    let mut router = Routes::default().into_axum_router();
+
     for handler in tables.iter().copied().flatten() {
-        let (state, context) = (Arc::clone(&state), Arc::clone(context));
+        let state = Arc::clone(&state);
+        let context = Arc::clone(context);
+
         let serve = move |request: axum::extract::Request| {
             let call = Call { handler, state: Arc::clone(&state), context: Arc::clone(&context) };
             let mut grpc = Grpc::new(ErasedCodec)
@@ -92,6 +96,7 @@ pub(super) fn routes<S: HandlerState>(
         };
         router = router.route_service(handler.path, tower::service_fn(serve));
     }
+
     router.into()
 }
 
@@ -132,6 +137,7 @@ impl<S: HandlerState> ServerStreamingService<Bytes> for Call<S> {
         let handler = self.handler;
         let state = Arc::clone(&self.state);
         let context = Arc::clone(&self.context);
+
         Box::pin(async move {
             let handled = run_handler(handler, state, &context, request).await;
             let to_status = move |error| status::report(&context, &error);

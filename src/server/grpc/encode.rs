@@ -37,6 +37,13 @@ pub(super) fn millis(time: Option<Timestamp>) -> u64 {
 
 /// Encodes a volume's latest compliance report.
 pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
+    let findings = volume.findings.iter().map(|finding| v1::Finding {
+        id: finding.id,
+        method: unlock_method(finding.method).into(),
+        name: finding.name.to_string(),
+        remembered: finding.is_remembered,
+    });
+
     v1::VolumeCompliance {
         volume_id: volume.volume.to_string(),
         volume_kind: volume_kind(volume.kind).into(),
@@ -46,18 +53,11 @@ pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
         protection_on: volume.protection_on,
         cipher: volume.cipher.to_string(),
         cipher_strength: volume.strength.map_or(0, |strength| cipher_strength(strength).into()),
-        unlock_methods: volume.unlocks.iter().map(|way| unlock_method(*way).into()).collect(),
+        unlock_methods: volume.unlocks.iter().map(|method| unlock_method(*method).into()).collect(),
         recovery_key_ids: volume.recovery_keys.iter().map(ToString::to_string).collect(),
         recovery_keys_complete: volume.recovery_keys_complete,
         stale_tpm_digest: volume.stale_tpm_digest,
-        findings: (volume.findings.iter())
-            .map(|finding| v1::Finding {
-                id: finding.id,
-                method: unlock_method(finding.method).into(),
-                name: finding.name.to_string(),
-                remembered: finding.is_remembered,
-            })
-            .collect(),
+        findings: findings.collect(),
         // An attacker with the hash can make the volume appear cloned.
         volume_key_hash: 0,
         failure: volume.failure.as_ref().map(|failure| v1::VolumeFailure {
@@ -74,7 +74,8 @@ pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
 
 /// Encodes who put a device into a state, when and why.
 pub(super) fn mark(mark: &Mark) -> v1::Mark {
-    let (by, reason) = (mark.by.to_string(), mark.shown_reason().to_owned());
+    let by = mark.by.to_string();
+    let reason = mark.shown_reason().to_owned();
     v1::Mark { by, at_ms: mark.at.as_millis(), reason }
 }
 

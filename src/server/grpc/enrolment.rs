@@ -38,9 +38,10 @@ async fn enrol(
     request: Request<Bytes>,
 ) -> Result<Responses, CallError> {
     let address = remote_address(&request);
-    let (id, firmware_uuid, token, csr) =
+    let Enrolment { id, firmware_uuid, token, csr } =
         rpc::decode::<v1::EnrolRequest>(request.into_inner())?.parse()?;
     tracing::Span::current().record("action", "Enrol");
+
     let issued = service.enrol(id, &token, firmware_uuid, address, &csr).await?;
     Ok(dispatch::unary::<v1::EnrolRequest>(v1::EnrolResponse {
         not_after_ms: issued.not_after.as_millis(),
@@ -57,6 +58,7 @@ async fn renew_expired(
     let renewal =
         rpc::decode::<v1::RenewExpiredCertificateRequest>(request.into_inner())?.parse()?;
     tracing::Span::current().record("action", "RenewExpiredCertificate");
+
     let issued = service.renew_expired(&renewal, address).await?;
     Ok(dispatch::unary::<v1::RenewExpiredCertificateRequest>(v1::RenewExpiredCertificateResponse {
         not_after_ms: issued.not_after.as_millis(),
@@ -100,7 +102,9 @@ impl Api {
         (id, number): (RequestId, u32),
     ) -> Result<v1::CreateAgentCaResponse, ServiceError> {
         let (ca, position) = self.enrolment.create_agent_ca(&permit, id, number).await?;
-        let (ca, position) = (Some(encode_ca(ca)?), Some(encode::position(position)));
+
+        let ca = Some(encode_ca(ca)?);
+        let position = Some(encode::position(position));
         Ok(v1::CreateAgentCaResponse { ca, position })
     }
 
@@ -119,11 +123,15 @@ impl Api {
         (id, issue): (RequestId, IssueToken),
     ) -> Result<v1::IssueTokenResponse, ServiceError> {
         let issued = match self.enrolment.issue_token(&permit, id, issue).await {
-            Err(ServiceError::ChangePending(held)) => {
-                return Err(ServiceError::TokenPending { held, servers: self.device_addresses() });
+            Err(ServiceError::ChangePending(change)) => {
+                return Err(ServiceError::TokenPending {
+                    held: change,
+                    servers: self.device_addresses(),
+                });
             }
             result => result?,
         };
+
         Ok(v1::IssueTokenResponse {
             servers: self.device_addresses(),
             expires_at_ms: issued.expires_at.as_millis(),
@@ -136,20 +144,31 @@ impl Api {
         permit: Permit,
         page: Page<TokenId>,
     ) -> Result<v1::ListTokensResponse, ServiceError> {
-        let (after, limit) = (page.after, page.limit());
-        let found = self
+        let after = page.after;
+        let limit = page.limit();
+        let listed = self
             .context
             .read_linearizable(&permit, move |view| query::tokens(view, after, limit))
             .await?;
-        let (tokens, next_page_token) = page.cut(&found, encode_token, |token| token.id);
+
+        let (tokens, next_page_token) = page.cut(&listed, encode_token, |token| token.id);
         Ok(v1::ListTokensResponse { tokens, next_page_token })
     }
 }
 
-parser!(v1::EnrolRequest, (RequestId, Option<FirmwareUuid>, EnrolmentToken, Bytes), |request| {
+/// A parsed `EnrolRequest`.
+pub(super) struct Enrolment {
+    id: RequestId,
+    firmware_uuid: Option<FirmwareUuid>,
+    token: EnrolmentToken,
+    csr: Bytes,
+}
+
+parser!(v1::EnrolRequest, Enrolment, |request| {
     let id = decode::request_id(&request.request_id)?;
     let firmware_uuid = decode::optional_id("firmware_uuid", &request.firmware_uuid)?;
-    Ok((id, firmware_uuid, decode::id("token", &request.token)?, request.csr))
+    let token = decode::id("token", &request.token)?;
+    Ok(Enrolment { id, firmware_uuid, token, csr: request.csr })
 });
 
 parser!(v1::RenewCertificateRequest, (RequestId, Bytes), |request| {
@@ -170,9 +189,10 @@ parser!(v1::RenewExpiredCertificateRequest, ExpiredRenewal, |request| {
 parser!(v1::CreateAgentCaRequest, (RequestId, u32), |request| {
     let id = decode::request_id(&request.request_id)?;
     if !(1..=limits::MAX_AGENT_CA_NUMBER).contains(&request.number) {
-        let what = format!("must be 1 to {}", limits::MAX_AGENT_CA_NUMBER);
-        return Err(FieldError::new("number", what).into());
+        let problem = format!("must be 1 to {}", limits::MAX_AGENT_CA_NUMBER);
+        return Err(FieldError::new("number", problem).into());
     }
+
     Ok((id, request.number))
 });
 
@@ -180,15 +200,18 @@ parser!(v1::ListAgentCasRequest, (), |_request| Ok(()));
 
 parser!(v1::IssueTokenRequest, (RequestId, IssueToken), |request| {
     let request_id = decode::request_id(&request.request_id)?;
+
     let digest = <[u8; 32]>::try_from(request.digest.as_ref())
         .map_err(|_| FieldError::new("digest", "must have 32 bytes"))?;
     if !limits::TOKEN_TTL_MS.contains(&request.ttl_ms) {
         return Err(FieldError::new("ttl_ms", "must be from a minute to 366 days").into());
     }
+
     let group = decode::required("group", request.group)?;
     let name = decode::id("group.name", &group.name)?;
     let binding = TokenBinding::group(name, group.count).map_err(decode::at("group.count"))?;
     let id = decode::id("token_id", &request.token_id)?;
+
     Ok((request_id, IssueToken { id, digest, binding, ttl_ms: request.ttl_ms }))
 });
 
@@ -205,6 +228,7 @@ fn encode_ca(ca: AgentCaView) -> Result<v1::AgentCa, ServiceError> {
     let end = not_after(&ca.certificate).map_err(|_: CertificateError| {
         ServiceError::Integrity("an agent CA that is stored is no certificate".to_owned())
     })?;
+
     let certificate: Bytes = ca.certificate;
     Ok(v1::AgentCa { number: ca.number, certificate, not_after_ms: end.as_millis() })
 }

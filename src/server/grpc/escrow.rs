@@ -54,6 +54,7 @@ impl Api {
         ids: Vec<ProtectorId>,
     ) -> Result<v1::ListMissingImportsResponse, ServiceError> {
         let missing = self.escrow.missing_imports(&permit, ids).await?;
+
         let texts = |ids: &[ProtectorId]| ids.iter().map(ToString::to_string).collect();
         Ok(v1::ListMissingImportsResponse {
             unknown_ids: texts(&missing.unknown),
@@ -68,13 +69,15 @@ impl Api {
         (keys, mode): (Vec<ImportedKey>, ImportMode),
     ) -> Result<v1::ImportKeysResponse, ServiceError> {
         let report = self.escrow.import(&permit, keys, mode).await?;
+
         let outcomes = report.outcomes.into_iter().map(|outcome| match outcome {
             ImportOutcome::Stored => v1::ImportOutcome::Taken.into(),
             ImportOutcome::Duplicate => v1::ImportOutcome::Known.into(),
             ImportOutcome::Different => v1::ImportOutcome::Different.into(),
             ImportOutcome::NotCompared => v1::ImportOutcome::NotCompared.into(),
         });
-        let differences = report.differences.into_iter().map(|(index, one, resolution)| {
+
+        let differences = report.differences.into_iter().map(|(index, difference, resolution)| {
             let (resolution, change_id) = match resolution {
                 Resolution::Filled => (v1::ImportResolution::Filled, 0),
                 Resolution::Kept => (v1::ImportResolution::Kept, 0),
@@ -83,13 +86,14 @@ impl Api {
             };
             v1::ImportDifference {
                 index: u32::try_from(index).unwrap_or(u32::MAX),
-                field: one.field.as_str().to_owned(),
-                stored: report.shows_stored.then_some(one.stored),
-                imported: one.imported,
+                field: difference.field.as_str().to_owned(),
+                stored: report.shows_stored.then_some(difference.stored),
+                imported: difference.imported,
                 resolution: resolution.into(),
                 change_id,
             }
         });
+
         Ok(v1::ImportKeysResponse {
             outcomes: outcomes.collect(),
             differences: differences.collect(),
@@ -113,20 +117,23 @@ impl ApiRequest for v1::GetEscrowKeyRequest {
 
 parser!(v1::ImportKeysRequest, (Vec<ImportedKey>, ImportMode), |request| {
     if request.keys.len() > limits::MAX_IMPORTED_KEYS {
-        let what = format!("are {}, at most {} fit", request.keys.len(), limits::MAX_IMPORTED_KEYS);
-        return Err(FieldError::new("keys", what).into());
+        let problem =
+            format!("are {}, at most {} fit", request.keys.len(), limits::MAX_IMPORTED_KEYS);
+        return Err(FieldError::new("keys", problem).into());
     }
-    let keys = (0..).zip(request.keys).map(|(n, key)| imported(n, key));
+
+    let keys = (0..).zip(request.keys).map(|(index, key)| imported(index, key));
     let mode = match (request.new_only, request.dry_run, request.correct) {
         (true, false, false) => ImportMode::NewOnly,
         (true, ..) => {
-            let what = "cannot be combined with dry_run or correct";
-            return Err(FieldError::new("new_only", what).into());
+            let problem = "cannot be combined with dry_run or correct";
+            return Err(FieldError::new("new_only", problem).into());
         }
         (false, true, _) => ImportMode::DryRun,
         (false, false, false) => ImportMode::Fill,
         (false, false, true) => ImportMode::Correct,
     };
+
     Ok((keys.collect::<Result<_, _>>()?, mode))
 });
 
@@ -139,13 +146,14 @@ parser!(v1::MarkKeyReplacedRequest, ChangeRequest, |request| {
 parser!(v1::ListMissingImportsRequest, Vec<ProtectorId>, |request| {
     let ids = request.protector_ids;
     if ids.len() > limits::MAX_IMPORTED_KEYS {
-        let what = format!("are {}, at most {} fit", ids.len(), limits::MAX_IMPORTED_KEYS);
-        return Err(FieldError::new("protector_ids", what).into());
+        let problem = format!("are {}, at most {} fit", ids.len(), limits::MAX_IMPORTED_KEYS);
+        return Err(FieldError::new("protector_ids", problem).into());
     }
+
     Ok(ids.iter().map(|id| decode::id("protector_ids", id)).collect::<Result<_, _>>()?)
 });
 
-fn imported(n: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
+fn imported(index: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
     let read = || {
         let package =
             |sealed| decode::sealed("sealed_key_package", sealed, limits::MAX_SEALED_PACKAGE_BYTES);
@@ -172,7 +180,10 @@ fn imported(n: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
             user: key.user.map(|user| decode::user("user", user)).transpose()?,
         })
     };
-    read().map_err(|FieldError { field, what }| FieldError::new(format!("keys[{n}].{field}"), what))
+
+    read().map_err(|FieldError { field, what }| {
+        FieldError::new(format!("keys[{index}].{field}"), what)
+    })
 }
 
 impl ApiRequest for v1::EscrowRecoveryKeyRequest {
@@ -181,9 +192,11 @@ impl ApiRequest for v1::EscrowRecoveryKeyRequest {
     fn parse(self) -> Result<Self::Parsed, ServiceError> {
         decode::check_device_limits(self.users.len(), 1)?;
         let id = decode::request_id(&self.request_id)?;
+
         let package =
             |sealed| decode::sealed("sealed_key_package", sealed, limits::MAX_SEALED_PACKAGE_BYTES);
         let key = decode::required("sealed_key", self.sealed_key)?;
+
         let escrow = Escrow {
             device: decode::id("device_id", &self.device_id)?,
             volume: decode::id("volume_id", &self.volume_id)?,

@@ -25,7 +25,8 @@ pub(crate) fn disclosure(bytes: &[u8]) -> bool {
         | super::retention::erasure::fuzz(bytes)
 }
 
-/// Fuzzes the requests of `ComplianceService`, of the compliance policy, of reports and of bindings.
+/// Fuzzes the requests of `ComplianceService`, of the compliance policy, of reports and of
+/// bindings.
 pub(crate) fn compliance(bytes: &[u8]) -> bool {
     super::compliance::fuzz(bytes)
         | super::compliance::policy::fuzz(bytes)

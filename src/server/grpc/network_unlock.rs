@@ -74,16 +74,18 @@ pub(super) fn encode_orders(orders: &UnlockOrders) -> v1::NetworkUnlockOrders {
         cause: binding.cause.to_string(),
         replace: *replace,
     });
+
     v1::NetworkUnlockOrders {
         allowed: orders.is_allowed,
-        server_addresses: orders.servers.iter().map(|one| one.address.to_string()).collect(),
+        server_addresses: orders.servers.iter().map(|server| server.address.to_string()).collect(),
         bindings: bindings.collect(),
     }
 }
 
 pub(super) fn encode_overview(visible: &VisibleUnlock) -> v1::DeviceNetworkUnlock {
     let VisibleUnlock { overview, shows_addresses } = visible;
-    let bindings = overview.bindings.iter().map(|one| encode_binding(one, *shows_addresses));
+    let bindings = overview.bindings.iter().map(|listed| encode_binding(listed, *shows_addresses));
+
     v1::DeviceNetworkUnlock {
         refusal: overview.refusal.as_ref().map_or("", Rejection::reason).to_owned(),
         bindings: bindings.collect(),
@@ -130,6 +132,7 @@ mod tests {
             status: v1::BindingStatus::Untested.into(),
             cause: cause.to_owned(),
         };
+
         match request.parse().unwrap().1 {
             CommandBody::NetworkUnlock(NetworkUnlock::Report { cause, .. }) => cause.to_string(),
             other => panic!("{other:?}"),
@@ -140,6 +143,7 @@ mod tests {
     #[test]
     fn cause_is_sanitised_idempotently() {
         assert_eq!(stored("\ta\u{202e}b\nc\n"), "a b c");
+
         let once = stored(&"\nä".repeat(200));
         assert_eq!((once.len(), &stored(&once)), (254, &once));
     }

@@ -38,6 +38,7 @@ impl MessageBudget {
             self.left = 0;
             return false;
         }
+
         self.left = self.left.saturating_sub(bytes);
         self.taken = self.taken.saturating_add(1);
         true
@@ -185,6 +186,7 @@ impl PageCursor for (Option<DeviceId>, ExemptionSubject) {
             ExemptionSubject::Device => "device".to_owned(),
             ExemptionSubject::Volume(volume) => volume.to_string(),
         };
+
         [scope, subject].join("\0").into_bytes()
     }
 
@@ -196,6 +198,7 @@ impl PageCursor for (Option<DeviceId>, ExemptionSubject) {
             None if subject == "device" => ExemptionSubject::Device,
             None => ExemptionSubject::Volume(subject.parse().ok()?),
         };
+
         Some((scope, subject))
     }
 }
@@ -205,24 +208,26 @@ impl PageCursor for (Order, DeviceCursor) {
     const KIND: u8 = 11;
 
     fn write(&self) -> Vec<u8> {
-        let (order, mark) = self;
-        let time = mark.last_contact.as_millis().to_be_bytes();
-        let numbers = [*order as u8, mark.status as u8];
-        [&mark.id.as_bytes()[..], &time, &numbers, mark.host_name.as_bytes(), &[0]].concat()
+        let (order, cursor) = self;
+        let time = cursor.last_contact.as_millis().to_be_bytes();
+        let numbers = [*order as u8, cursor.status as u8];
+        [&cursor.id.as_bytes()[..], &time, &numbers, cursor.host_name.as_bytes(), &[0]].concat()
     }
 
     fn read(bytes: &[u8]) -> Option<Self> {
         let (id, rest) = bytes.split_at_checked(16)?;
         let (time, rest) = rest.split_at_checked(8)?;
         let [order, status, host_name @ .., 0] = rest else { return None };
-        let mark = DeviceCursor {
+
+        let cursor = DeviceCursor {
             id: DeviceId::from_slice(id).ok()?,
             last_contact: Timestamp::from_millis(u64::from_be_bytes(time.try_into().ok()?)),
             status: *ComplianceStatus::ALL.get(usize::from(*status))?,
             host_name: std::str::from_utf8(host_name).ok()?.to_owned(),
         };
-        let orders = Order::ALL;
-        Some((orders.into_iter().find(|one| *one as u8 == *order)?, mark))
+
+        let order = Order::ALL.into_iter().find(|candidate| *candidate as u8 == *order)?;
+        Some((order, cursor))
     }
 }
 
@@ -236,11 +241,13 @@ pub(super) fn decode_page_token<P: PageCursor>(token: &str) -> Result<Option<P>,
     if token.is_empty() {
         return Ok(None);
     }
+
     let bytes = URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
     let cursor = bytes.split_first().filter(|(kind, _)| **kind == P::KIND);
     let cursor = cursor.and_then(|(_, bytes)| P::read(bytes));
-    let none = || FieldError::new("page_token", "was not returned by a previous page");
-    cursor.ok_or_else(none).map(Some)
+
+    let invalid_token = || FieldError::new("page_token", "was not returned by a previous page");
+    cursor.ok_or_else(invalid_token).map(Some)
 }
 
 /// The requested page of a listing.
@@ -264,19 +271,20 @@ impl<P: PageCursor> Page<P> {
         self.size.saturating_add(1)
     }
 
-    /// Builds a page from `found`: returns the encoded items that fit the page size and one
+    /// Builds a page from `fetched`: returns the encoded items that fit the page size and one
     /// message, and the next page token, which is empty on the last page.
     pub(super) fn cut<T, M: Message>(
         &self,
-        found: &[T],
+        fetched: &[T],
         encode: impl Fn(&T) -> M,
         cursor: impl Fn(&T) -> P,
     ) -> (Vec<M>, String) {
         let mut budget = MessageBudget::default();
-        let items = found.iter().take(self.size).map(encode);
+        let items = fetched.iter().take(self.size).map(encode);
         let items: Vec<M> = items.take_while(|item| budget.try_add(item)).collect();
-        let last = items.len().checked_sub(1).and_then(|last| found.get(last));
-        let last = last.filter(|_| items.len() < found.len());
+
+        let last = items.len().checked_sub(1).and_then(|last| fetched.get(last));
+        let last = last.filter(|_| items.len() < fetched.len());
         (items, last.map(|item| token_after(&cursor(item))).unwrap_or_default())
     }
 }
@@ -287,13 +295,14 @@ mod tests {
 
     use super::*;
 
-    /// Asserts that each cursor round-trips through its token, and that the `derive_key_id` tokens
-    /// are rejected.
+    /// Asserts that each cursor round-trips through its token, and that the `made_up` tokens are
+    /// rejected.
     fn assert_round_trip<P: PageCursor + Debug + PartialEq>(cursors: &[P], made_up: &[&str]) {
         assert_eq!(decode_page_token::<P>(""), Ok(None));
         for cursor in cursors {
             assert_eq!(decode_page_token(&token_after(cursor)).unwrap().as_ref(), Some(cursor));
         }
+
         for token in made_up {
             assert_eq!(decode_page_token::<P>(token).unwrap_err().field, "page_token", "{token}");
         }
@@ -303,28 +312,34 @@ mod tests {
     fn page_token_round_trips_and_forged_or_foreign_tokens_are_refused() {
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let device = DeviceId::from_bytes([7; 16]);
-        let of_devices = token_after(&device);
+        let device_token = token_after(&device);
         let longest: Grantee = "o".repeat(limits::MAX_NAME_BYTES).parse().unwrap();
         let grants = Role::ALL.map(|role| (longest.clone(), role));
-        let of_grants = token_after(&grants[0]);
-        assert_round_trip(&[device], &["x", "AAAA", &encode(&[1; 16]), &of_grants]);
-        let (no_role, no_name) = (encode(b"\x02\x09alice"), encode(b"\x02\x01"));
-        assert_round_trip(&grants, &["x", "AAAA", "Ag", &no_role, &no_name, &of_devices]);
+        let grant_token = token_after(&grants[0]);
+
+        assert_round_trip(&[device], &["x", "AAAA", &encode(&[1; 16]), &grant_token]);
+        let no_role = encode(b"\x02\x09alice");
+        let no_name = encode(b"\x02\x01");
+        assert_round_trip(&grants, &["x", "AAAA", "Ag", &no_role, &no_name, &device_token]);
+
         let subjects = ["node/3", "operator/alice", &format!("sha256:{}", "0f".repeat(32))];
         let subjects = subjects.map(|subject| subject.parse::<DenialSubject>().unwrap());
-        assert_round_trip(&subjects, &["x", "AAAA", "Aw", &encode(b"\x03alice"), &of_devices]);
-        assert_round_trip(&[TokenId::from_bytes([7; 16])], &["x", "BA", &of_devices]);
+        assert_round_trip(&subjects, &["x", "AAAA", "Aw", &encode(b"\x03alice"), &device_token]);
+        assert_round_trip(&[TokenId::from_bytes([7; 16])], &["x", "BA", &device_token]);
+
         let key =
             KeyRef { protector: ProtectorId::from_bytes([7; 16]), version: KeyVersion::new(2) };
-        assert_round_trip(&[key], &["x", "BQ", &encode(&[5; 16]), &of_devices]);
-        assert_round_trip(&[7_u64], &["x", "AAAA", "CQ", &of_devices]);
+        assert_round_trip(&[key], &["x", "BQ", &encode(&[5; 16]), &device_token]);
+        assert_round_trip(&[7_u64], &["x", "AAAA", "CQ", &device_token]);
+
         let scopes = [None, Some(DeviceId::from_bytes([7; 16]))];
         let eve = ExemptionSubject::User(User::new("CORP", "eve").unwrap());
         let volume = ExemptionSubject::Volume(holdfast_core::domain::VolumeId::from_bytes([7; 16]));
         for subject in [eve, ExemptionSubject::Device, volume] {
             let cursors = scopes.map(|scope| (scope, subject.clone()));
-            assert_round_trip(&cursors, &["x", "Cg", "CgA", &of_devices]);
+            assert_round_trip(&cursors, &["x", "Cg", "CgA", &device_token]);
         }
+
         let mark = DeviceCursor {
             id: device,
             last_contact: Timestamp::from_millis(7),
@@ -333,24 +348,27 @@ mod tests {
         };
         let no_status = encode(&[&[11][..], &[0; 25], &[7, 0]].concat());
         let cut = encode(&[&[11][..], &[0; 26], b"PC"].concat());
-        assert_round_trip(&[(Order::Status, mark)], &["x", "Cw", &no_status, &cut, &of_devices]);
+        assert_round_trip(&[(Order::Status, mark)], &["x", "Cw", &no_status, &cut, &device_token]);
+
         let zero = encode(&[&[8][..], &[0; 8]].concat());
-        assert_round_trip(&[ApprovalId::after(16)], &["x", "AAAA", "CA", &zero, &of_devices]);
+        assert_round_trip(&[ApprovalId::after(16)], &["x", "AAAA", "CA", &zero, &device_token]);
     }
 
     #[test]
     fn page_fits_in_a_message_and_the_next_page_resumes_after_it() {
         let name = |n: usize| format!("{n:0>200}").parse::<Grantee>().unwrap();
-        let found: Vec<_> = (0..10_000).map(name).collect();
-        let page = Page::<(Grantee, Role)> { after: None, size: found.len() };
+        let grantees: Vec<_> = (0..10_000).map(name).collect();
+        let page = Page::<(Grantee, Role)> { after: None, size: grantees.len() };
         let encode = |name: &Grantee| holdfast_proto::v1::Grant {
             grantee: name.to_string().repeat(5),
             ..Default::default()
         };
         let cursor = |name: &Grantee| (name.clone(), Role::Auditor);
-        let (grants, next_page_token) = page.cut(&found, encode, cursor);
-        let last = (found[grants.len() - 1].clone(), Role::Auditor);
+
+        let (grants, next_page_token) = page.cut(&grantees, encode, cursor);
+        let last = (grantees[grants.len() - 1].clone(), Role::Auditor);
         assert_eq!(decode_page_token(&next_page_token), Ok(Some(last)));
+
         let page = holdfast_proto::v1::ListGrantsResponse { grants, next_page_token };
         assert!(page.encoded_len() <= limits::MAX_MESSAGE_BYTES);
         assert!(page.encoded_len() > limits::MAX_MESSAGE_BYTES - 2 * RESERVED_BYTES);
@@ -360,11 +378,12 @@ mod tests {
     fn last_page_has_no_next_page_token() {
         let page = |size| Page::<ApprovalId> { after: None, size };
         let cut = |size| {
-            let found = [16, 17].map(ApprovalId::after);
+            let ids = [16, 17].map(ApprovalId::after);
             let encode = |_: &ApprovalId| holdfast_proto::v1::Approval::default();
-            let (items, token) = page(size).cut(&found, encode, |id| *id);
+            let (items, token) = page(size).cut(&ids, encode, |id| *id);
             (items.len(), decode_page_token(&token).unwrap())
         };
+
         assert_eq!(cut(2), (2, None));
         assert_eq!(cut(1), (1, Some(ApprovalId::after(16))));
     }

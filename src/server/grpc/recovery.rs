@@ -35,21 +35,24 @@ impl Api {
     ) -> Result<v1::FindKeysResponse, ServiceError> {
         let search =
             if let CommandBody::FindKeys(search) = &find { search.key_id_query() } else { None };
-        let mut found = encode_found(&self.context.propose(&permit, id, find).await?)?;
-        let Some(search) = search.filter(|_| found.keys.is_empty()) else { return Ok(found) };
+        let mut response = encode_found(&self.context.propose(&permit, id, find).await?)?;
+        let Some(search) = search.filter(|_| response.keys.is_empty()) else { return Ok(response) };
+
         let missing = self.recovery.missing_keys(&permit, search.clone()).await?;
-        found.missing = missing.iter().map(encode::missing_key).collect();
-        found.deleted =
+        response.missing = missing.iter().map(encode::missing_key).collect();
+        response.deleted =
             self.context.deleted_keys(&permit, &search)?.iter().map(encode_deleted_key).collect();
+
         // An id that a device has reported, or that was deleted, was not misheard.
         if let FindQuery::Prefix(prefix) = search
             && missing.is_empty()
-            && found.deleted.is_empty()
+            && response.deleted.is_empty()
         {
             let others = self.recovery.sound_alike(&permit, prefix).await?;
-            found.sound_alike = others.iter().map(ToString::to_string).collect();
+            response.sound_alike = others.iter().map(ToString::to_string).collect();
         }
-        Ok(found)
+
+        Ok(response)
     }
 
     async fn keys(
@@ -57,10 +60,12 @@ impl Api {
         permit: Permit,
         (device, volume, page): (DeviceId, Option<VolumeId>, Page<KeyRef>),
     ) -> Result<v1::ListKeysResponse, ServiceError> {
-        let found = self.recovery.key_history(&permit, (device, volume), page.after, page.limit());
-        let found = found.await?;
+        let history =
+            self.recovery.key_history(&permit, (device, volume), page.after, page.limit());
+        let history = history.await?;
+
         let cursor = |key: &KeySummary| KeyRef { protector: key.protector, version: key.version };
-        let (keys, next_page_token) = page.cut(&found, encode::key_summary, cursor);
+        let (keys, next_page_token) = page.cut(&history, encode::key_summary, cursor);
         Ok(v1::ListKeysResponse { keys, next_page_token })
     }
 
@@ -175,16 +180,19 @@ impl ApiRequest for v1::ListReasonsRequest {
 
 /// Encodes the result of a key search as a `FindKeys` response, truncated to fit in one message.
 pub(super) fn encode_found(answer: &ProposalResult) -> Result<v1::FindKeysResponse, ServiceError> {
-    let Accepted::Found { keys: found, devices, truncated } = &answer.accepted else {
+    let Accepted::Found { keys: matching_keys, devices, truncated } = &answer.accepted else {
         return Err(ServiceError::Unexpected("a search has another answer"));
     };
+
     let mut budget = MessageBudget::default();
     // The devices are few and small, so they always fit.
-    let devices = devices.iter().map(encode_match).filter(|one| budget.try_add(one)).collect();
-    let keys = found.iter().map(encode::key_summary);
+    let devices =
+        devices.iter().map(encode_match).filter(|device| budget.try_add(device)).collect();
+    let keys = matching_keys.iter().map(encode::key_summary);
     let keys: Vec<_> = keys.take_while(|key| budget.try_add(key)).collect();
+
     Ok(v1::FindKeysResponse {
-        truncated: *truncated || keys.len() < found.len(),
+        truncated: *truncated || keys.len() < matching_keys.len(),
         keys,
         audit: Some(encode::audit_head(&answer.audit)),
         position: Some(encode::position(answer.position)),
@@ -195,13 +203,13 @@ pub(super) fn encode_found(answer: &ProposalResult) -> Result<v1::FindKeysRespon
     })
 }
 
-fn encode_match(found: &DeviceMatch) -> v1::DeviceMatch {
+fn encode_match(matched: &DeviceMatch) -> v1::DeviceMatch {
     v1::DeviceMatch {
-        device_id: found.device.to_string(),
-        host_name: found.host_name.to_string(),
-        matched_by: encode::match_kind(found.kind).into(),
-        first_seen_ms: found.first_seen.as_millis(),
-        last_contact_ms: found.last_contact.as_millis(),
+        device_id: matched.device.to_string(),
+        host_name: matched.host_name.to_string(),
+        matched_by: encode::match_kind(matched.kind).into(),
+        first_seen_ms: matched.first_seen.as_millis(),
+        last_contact_ms: matched.last_contact.as_millis(),
     }
 }
 
@@ -228,6 +236,7 @@ fn encode(
             malformed: other.malformed,
         })
     };
+
     let package = disclosure.package.as_ref().map(|package| package.expose_secret());
     Ok(v1::DiscloseKeyResponse {
         recovery_key: text(&disclosure.recovery_key)?,

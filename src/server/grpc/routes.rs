@@ -89,8 +89,12 @@ pub fn routes(services: Services) -> Routes {
         running,
         tester,
     } = services;
-    let (shared, keys) = (|| Arc::clone(&context), || Arc::clone(&sealing));
-    let (node_ca, trusted) = (authorities.node(), Authorities::clone(&authorities));
+
+    let shared = || Arc::clone(&context);
+    let keys = || Arc::clone(&sealing);
+    let node_ca = authorities.node();
+    let trusted = Authorities::clone(&authorities);
+
     let api = Api {
         authorities: Arc::clone(&authorities),
         renewals,
@@ -112,18 +116,19 @@ pub fn routes(services: Services) -> Routes {
         running,
         tester,
     };
+
     dispatch::routes(api, &context, HANDLERS, MAX_MESSAGE_BYTES)
 }
 
 /// Returns the protobuf file descriptors of the public API, without those of peer calls and stored
 /// messages.
 pub fn public_descriptors() -> Result<FileDescriptorSet, prost::DecodeError> {
-    let mut all = FileDescriptorSet::decode(holdfast_proto::DESCRIPTORS)?;
-    all.file.retain(|file| {
+    let mut descriptors = FileDescriptorSet::decode(holdfast_proto::DESCRIPTORS)?;
+    descriptors.file.retain(|file| {
         let package = file.package();
         package == PUBLIC_PACKAGE || package.starts_with("google.")
     });
-    Ok(all)
+    Ok(descriptors)
 }
 
 /// Returns all methods of the public API as `package.Service/Method`.
@@ -136,5 +141,6 @@ pub fn method_names(descriptors: &FileDescriptorSet) -> BTreeSet<String> {
             }
         }
     }
+
     names
 }

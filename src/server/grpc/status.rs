@@ -39,29 +39,30 @@ struct StatusBuilder {
 
 impl StatusBuilder {
     fn new(code: Code, reason: &'static str, message: impl ToString) -> Self {
-        let (message, details) = (message.to_string(), ErrorDetails::new());
+        let message = message.to_string();
+        let details = ErrorDetails::new();
         Self { code, reason, message, details, metadata: Vec::new() }
     }
 
     /// Creates a FAILED_PRECONDITION status that names the violated precondition.
     fn precondition(reason: &'static str, subject: &str, message: impl ToString) -> Self {
-        let mut line = Self::new(Code::FailedPrecondition, reason, message);
-        line.details.add_precondition_failure_violation(reason, subject, &line.message);
-        line
+        let mut builder = Self::new(Code::FailedPrecondition, reason, message);
+        builder.details.add_precondition_failure_violation(reason, subject, &builder.message);
+        builder
     }
 
     /// Creates an INVALID_ARGUMENT status that names the invalid field.
-    fn field(reason: &'static str, field: &str, what: &str) -> Self {
-        let mut line = Self::new(Code::InvalidArgument, reason, format!("{field}: {what}"));
-        line.details.add_bad_request_violation(field, what);
-        line
+    fn field(reason: &'static str, field: &str, problem: &str) -> Self {
+        let mut builder = Self::new(Code::InvalidArgument, reason, format!("{field}: {problem}"));
+        builder.details.add_bad_request_violation(field, problem);
+        builder
     }
 
     /// Creates a RESOURCE_EXHAUSTED status that names the limit that was reached.
     fn quota(reason: &'static str, subject: &str, message: impl ToString) -> Self {
-        let mut line = Self::new(Code::ResourceExhausted, reason, message);
-        line.details.add_quota_failure_violation(subject, &line.message);
-        line
+        let mut builder = Self::new(Code::ResourceExhausted, reason, message);
+        builder.details.add_quota_failure_violation(subject, &builder.message);
+        builder
     }
 
     fn retry(mut self, after: Duration) -> Self {
@@ -92,14 +93,25 @@ pub(crate) fn report(context: &Context, error: &ServiceError) -> Status {
 /// Converts an error to a gRPC status. Errors that no caller can act on are logged here, and
 /// nowhere else.
 pub(super) fn from_error(error: &ServiceError, now: Timestamp) -> Status {
-    let line = map_service_error(error, now);
-    if matches!(line.code, Code::Internal | Code::DataLoss) {
-        tracing::error!(reason = line.reason, error = %with_causes(error), event = "grpc.call_failed", "call failed");
+    let builder = map_service_error(error, now);
+    if matches!(builder.code, Code::Internal | Code::DataLoss) {
+        tracing::error!(
+            reason = builder.reason,
+            error = %with_causes(error),
+            event = "grpc.call_failed",
+            "call failed"
+        );
     } else {
-        let outcome = super::middleware::observe::code_name(line.code);
-        tracing::debug!(outcome, reason = line.reason, error = %with_causes(error), "call refused");
+        let outcome = super::middleware::observe::code_name(builder.code);
+        tracing::debug!(
+            outcome,
+            reason = builder.reason,
+            error = %with_causes(error),
+            "call refused"
+        );
     }
-    line.into_status()
+
+    builder.into_status()
 }
 
 const OVERLOADED: &str = "OVERLOADED";
@@ -129,62 +141,88 @@ pub(super) fn incomplete() -> Status {
         .into_status()
 }
 
-fn map_pending_change(held: &holdfast_state::Held, error: &ServiceError) -> StatusBuilder {
+fn map_pending_change(change: &holdfast_state::Held, error: &ServiceError) -> StatusBuilder {
     StatusBuilder::precondition("CHANGE_PENDING", "change", error)
-        .with("change_id", held.id)
-        .with("replaced", held.replaced.iter().map(u64::to_string).collect::<Vec<_>>().join(","))
-        .with(if held.needs_approval { "expires_ms" } else { "effective_ms" }, held.effective_at)
+        .with("change_id", change.id)
+        .with("replaced", change.replaced.iter().map(u64::to_string).collect::<Vec<_>>().join(","))
+        .with(
+            if change.needs_approval { "expires_ms" } else { "effective_ms" },
+            change.effective_at,
+        )
 }
 
 fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
     match error {
         ServiceError::Unauthenticated(error) => map_identity_error(error),
-        ServiceError::Field(error) => StatusBuilder::field("INVALID_FIELD", &error.field, &error.what),
-        ServiceError::Share(share_error) => StatusBuilder::field(share_error.kind.as_str(), "share", &share_error.what),
+        ServiceError::Field(error) => {
+            StatusBuilder::field("INVALID_FIELD", &error.field, &error.what)
+        }
+        ServiceError::Share(share_error) => {
+            StatusBuilder::field(share_error.kind.as_str(), "share", &share_error.what)
+        }
         ServiceError::Denied(denied) => {
             let status = StatusBuilder::new(Code::PermissionDenied, denied.reason, &denied.message);
             match denied.forbidden.as_deref() {
-                Some(Forbidden { action, requirement }) => status.with("action", action).with("requirement", requirement),
+                Some(Forbidden { action, requirement }) => {
+                    status.with("action", action).with("requirement", requirement)
+                }
                 None => status,
             }
         }
         ServiceError::Rejected(rejection) => map_rejection(rejection, now),
         ServiceError::ChangePending(held) => map_pending_change(held, error),
-        ServiceError::TokenPending { held, servers } => map_pending_change(held, error).with("servers", servers.join(",")),
-        ServiceError::Directory(_) => StatusBuilder::new(Code::Unavailable, "DIRECTORY_UNAVAILABLE", error).retry(SHORT_RETRY_DELAY),
+        ServiceError::TokenPending { held, servers } => {
+            map_pending_change(held, error).with("servers", servers.join(","))
+        }
+        ServiceError::Directory(_) => {
+            StatusBuilder::new(Code::Unavailable, "DIRECTORY_UNAVAILABLE", error)
+                .retry(SHORT_RETRY_DELAY)
+        }
         ServiceError::DeletedMeanwhile => {
-            StatusBuilder::new(Code::Unavailable, "DELETED_MEANWHILE", error).retry(SHORT_RETRY_DELAY)
+            StatusBuilder::new(Code::Unavailable, "DELETED_MEANWHILE", error)
+                .retry(SHORT_RETRY_DELAY)
         }
         ServiceError::TooManyRecords { wait } => {
             StatusBuilder::quota(TOO_MANY_RECORDS, "records", error).retry(*wait)
         }
         ServiceError::Raft(error) => map_raft_error(error),
         ServiceError::NoQuorumContact { .. } => {
-            StatusBuilder::new(Code::Unavailable, "NO_QUORUM_CONTACT", error).retry(SHORT_RETRY_DELAY)
+            StatusBuilder::new(Code::Unavailable, "NO_QUORUM_CONTACT", error)
+                .retry(SHORT_RETRY_DELAY)
         }
         ServiceError::CatchingUp => {
             StatusBuilder::new(Code::Unavailable, "CATCHING_UP", error).retry(SHORT_RETRY_DELAY)
         }
         // Another node may well be unsealed, and clients fail over to it automatically.
-        ServiceError::Sealed(_) => StatusBuilder::new(Code::Unavailable, "SEALED", error).retry(LONG_RETRY_DELAY),
+        ServiceError::Sealed(_) => {
+            StatusBuilder::new(Code::Unavailable, "SEALED", error).retry(LONG_RETRY_DELAY)
+        }
         // The signed and the conflicting local values are only for the log and for operators.
         ServiceError::ChainConflict(_) => StatusBuilder::new(
             Code::Unavailable,
             "AUDIT_CHAIN_CONFLICT",
-            "this node's audit log does not match the one that was signed before: it decrypts no keys until an operator has investigated",
+            "this node's audit log does not match the one that was signed before: it decrypts no \
+             keys until an operator has investigated",
         )
         .retry(LONG_RETRY_DELAY),
         ServiceError::ShutOut(_) => {
             StatusBuilder::new(Code::Unavailable, "NOT_A_MEMBER", error).retry(LONG_RETRY_DELAY)
         }
         ServiceError::Csr(error) => StatusBuilder::field(error.reason(), "csr", &error.to_string()),
-        ServiceError::TooManyTests => StatusBuilder::quota(OVERLOADED, "tests", error).retry(LONG_RETRY_DELAY),
-        ServiceError::TooManyExports => StatusBuilder::quota(OVERLOADED, "exports", error).retry(LONG_RETRY_DELAY),
+        ServiceError::TooManyTests => {
+            StatusBuilder::quota(OVERLOADED, "tests", error).retry(LONG_RETRY_DELAY)
+        }
+        ServiceError::TooManyExports => {
+            StatusBuilder::quota(OVERLOADED, "exports", error).retry(LONG_RETRY_DELAY)
+        }
         ServiceError::ReportsNotReady => {
-            StatusBuilder::new(Code::Unavailable, "REPORTS_NOT_READY", error).retry(SHORT_RETRY_DELAY)
+            StatusBuilder::new(Code::Unavailable, "REPORTS_NOT_READY", error)
+                .retry(SHORT_RETRY_DELAY)
         }
         ServiceError::NoAgentCa => StatusBuilder::precondition("NO_AGENT_CA", "agent-ca", error),
-        ServiceError::AgentCaExpired => StatusBuilder::precondition("AGENT_CA_EXPIRED", "agent-ca", error),
+        ServiceError::AgentCaExpired => {
+            StatusBuilder::precondition("AGENT_CA_EXPIRED", "agent-ca", error)
+        }
         ServiceError::NotInitialised => {
             StatusBuilder::precondition("CLUSTER_NOT_INITIALISED", "cluster", error)
         }
@@ -197,14 +235,18 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
             StatusBuilder::precondition("NODE_NOT_READY", &format!("node/{node}"), error)
                 .with("node_id", node)
         }
-        ServiceError::Integrity(_) => StatusBuilder::new(Code::DataLoss, "INTEGRITY_CHECK_FAILED", error),
+        ServiceError::Integrity(_) => {
+            StatusBuilder::new(Code::DataLoss, "INTEGRITY_CHECK_FAILED", error)
+        }
         // The call was still in progress when the server stopped.
         ServiceError::Store(StoreError::Closed) => {
             StatusBuilder::new(Code::Unavailable, "DRAINING", error).retry(SHORT_RETRY_DELAY)
         }
         ServiceError::Store(StoreError::Abandoned(_)) => {
-            let what = "the export was abandoned because of too many concurrent writes: start it again, and read it without pausing";
-            StatusBuilder::new(Code::Unavailable, "EXPORT_ABANDONED", what).retry(SHORT_RETRY_DELAY)
+            let message = "the export was abandoned because of too many concurrent writes: start \
+                 it again, and read it without pausing";
+            StatusBuilder::new(Code::Unavailable, "EXPORT_ABANDONED", message)
+                .retry(SHORT_RETRY_DELAY)
         }
         // Internal details are only logged. The log line carries the same request id as the
         // response.
@@ -320,7 +362,7 @@ fn map_raft_error(error: &RaftError) -> StatusBuilder {
 
 fn map_rejection(rejection: &Rejection, now: Timestamp) -> StatusBuilder {
     let reason = rejection.reason();
-    let mut line = match rejection.kind() {
+    let mut builder = match rejection.kind() {
         RejectionKind::Permission => StatusBuilder::new(Code::PermissionDenied, reason, rejection),
         RejectionKind::NotFound => StatusBuilder::new(Code::NotFound, reason, rejection),
         RejectionKind::Exists => StatusBuilder::new(Code::AlreadyExists, reason, rejection),
@@ -330,8 +372,9 @@ fn map_rejection(rejection: &Rejection, now: Timestamp) -> StatusBuilder {
         RejectionKind::Field(field) => StatusBuilder::field(reason, field, &rejection.to_string()),
         RejectionKind::Limit(subject) => StatusBuilder::quota(reason, subject, rejection),
     };
-    line.metadata = rejection.facts();
-    let Rejection::QuotaExceeded { until, .. } = rejection else { return line };
+    builder.metadata = rejection.facts();
+
+    let Rejection::QuotaExceeded { until, .. } = rejection else { return builder };
     let wait = until.as_millis().saturating_sub(now.as_millis()).max(1);
-    line.retry(Duration::from_millis(wait))
+    builder.retry(Duration::from_millis(wait))
 }

@@ -28,10 +28,13 @@ pub(super) async fn compose(
     context: &Context,
     record: &AuditRecord,
 ) -> Result<Vec<Mail>, ServiceError> {
-    let named = [Detail::Grantee, Detail::GranteeLogin, Detail::GranteeGroup, Detail::Identity];
+    let grantee_details =
+        [Detail::Grantee, Detail::GranteeLogin, Detail::GranteeGroup, Detail::Identity];
     let wording = context.wording(record)?;
-    let whom = named.into_iter().find_map(|detail| wording.detail(&record.details, detail));
-    let whom = whom.unwrap_or_default();
+    let grantee =
+        grantee_details.into_iter().find_map(|detail| wording.detail(&record.details, detail));
+    let grantee = grantee.unwrap_or_default();
+
     let (subject, people) = if is_appointment(record) {
         let subject = "The root key has approved a new administrator of Holdfast".to_owned();
         (subject, context.recent_administrators(record.clone()).await?)
@@ -42,12 +45,14 @@ pub(super) async fn compose(
         };
         (subject, context.removed_people(record.clone()).await?)
     };
+
     let body = format!(
-        "{subject}.\n\nFor:  {whom}\nBy:   {}\nWhen: {}\n\n\
+        "{subject}.\n\nFor:  {grantee}\nBy:   {}\nWhen: {}\n\n\
          If you did not expect this, tell an auditor or your security team.\n",
         author(record),
         time(record.time.as_millis())
     );
+
     address(mailer, context, record, &Notice { subject, body }, &people).await
 }
 
@@ -66,8 +71,8 @@ async fn address(
     Notice { subject, body }: &Notice,
     people: &[Actor],
 ) -> Result<Vec<Mail>, ServiceError> {
-    let own = mailer.addresses.of_people(context, people).await?;
-    let mut mails = Mail::for_each(subject, body, own.into_iter().flatten());
+    let personal = mailer.addresses.of_people(context, people).await?;
+    let mut mails = Mail::for_each(subject, body, personal.into_iter().flatten());
 
     let mut entered = mailer.addresses.entered.clone();
     entered.retain(|address| mails.iter().all(|mail| mail.to != *address));
@@ -81,6 +86,7 @@ async fn address(
     if mails.is_empty() && !people.is_empty() {
         log_no_address(subject);
     }
+
     Ok(mails)
 }
 

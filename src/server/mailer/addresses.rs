@@ -75,21 +75,25 @@ impl AddressBook {
     ) -> Result<Vec<Vec<Mailbox>>, ServiceError> {
         let mut others = Vec::new();
         for person in people {
-            others.extend((!is_administrator(context, person)?).then(|| person.clone()));
+            if !is_administrator(context, person)? {
+                others.push(person.clone());
+            }
         }
+
         let personal = self.of_people(context, &others).await?;
         let personal: BTreeMap<_, _> = others.iter().zip(personal).collect();
 
         let mut addresses = Vec::new();
         for person in people {
             addresses.push(match personal.get(person) {
-                Some(own) => Vec::from_iter(own.clone()),
+                Some(address) => Vec::from_iter(address.clone()),
                 None if self.entered.is_empty() => {
                     Vec::from_iter(self.by_template(context, person)?)
                 }
                 None => self.entered.clone(),
             });
         }
+
         Ok(addresses)
     }
 
@@ -109,6 +113,7 @@ impl AddressBook {
                 }
             }
         }
+
         let names: Vec<_> = sids.values().map(|sid| PrincipalName::Typed(sid.subject())).collect();
         let listed = self.in_directory(&names).await;
         let listed: BTreeMap<_, _> = sids.keys().copied().zip(listed).collect();
@@ -120,6 +125,7 @@ impl AddressBook {
                 address => address,
             });
         }
+
         Ok(addresses)
     }
 
@@ -130,7 +136,11 @@ impl AddressBook {
         let listed = self.in_directory(&names).await;
 
         let addresses = users.iter().zip(listed);
-        addresses.filter_map(|(user, own)| own.or_else(|| self.address(user, domains))).collect()
+        addresses
+            .filter_map(|(user, listed_address)| {
+                listed_address.or_else(|| self.address(user, domains))
+            })
+            .collect()
     }
 
     /// Returns the `mail` attribute of each name. No address is known while the directory is down.
@@ -150,6 +160,7 @@ impl AddressBook {
                 return unknown;
             }
         };
+
         let values = principals.into_iter().map(|principal| principal?.mail);
         values.map(|value| Some(value?.trim().parse::<Address>().ok()?.into())).collect()
     }
@@ -171,6 +182,7 @@ impl AddressBook {
     /// cannot be part of an address.
     pub(super) fn address(&self, user: &User, domains: &UserDomains) -> Option<Mailbox> {
         let rule = self.template(user, domains)?;
+
         // The device chooses the name. Quotes, brackets and `+` would let it put text into the
         // header, and with `%` or `!` mail servers route to another domain.
         let is_plain =
@@ -178,14 +190,17 @@ impl AddressBook {
         let name = user.name();
         let is_usable = name.len() <= MAX_ACCOUNT_BYTES && name.chars().all(is_plain);
         let address = rule.replace(NAME_PLACEHOLDER, name).parse().ok().filter(|_| is_usable);
+
         if address.is_none() {
             tracing::warn!(
                 domain = user.domain(),
                 name,
                 event = "mail.invalid_account_name",
-                "an account name yields no valid mail address: this user is not notified of a disclosure"
+                "an account name yields no valid mail address: this user is not notified of a \
+                 disclosure"
             );
         }
+
         address
     }
 
@@ -197,24 +212,26 @@ impl AddressBook {
         context: &Context,
         actor: &Actor,
     ) -> Result<Option<Mailbox>, ServiceError> {
-        let (store, mut names) = (context.consensus().state_store(), Vec::<User>::new());
+        let store = context.consensus().state_store();
+        let mut names = Vec::<User>::new();
         for credential in query::credentials_of(store, actor)?.iter().rev() {
             if let Actor::Operator(name) = credential {
-                names.extend(
-                    name.as_str().parse().ok().filter(|user: &User| !user.domain().is_empty()),
-                );
+                let user = name.as_str().parse::<User>().ok();
+                names.extend(user.filter(|user| !user.domain().is_empty()));
             } else if let Some(login) = query::known_login(store, credential)? {
                 names.extend(login.accounts);
                 names.extend(login.account_name.as_str().parse::<User>().ok());
             }
         }
+
         let domains = context.mail_domains()?;
         let by_mail_domain = |user: &User| {
-            let own = format!("{NAME_PLACEHOLDER}@{}", user.domain());
+            let domain_rule = format!("{NAME_PLACEHOLDER}@{}", user.domain());
             let (domain, _) =
-                self.templates.iter().find(|(_, rule)| rule.eq_ignore_ascii_case(&own))?;
+                self.templates.iter().find(|(_, rule)| rule.eq_ignore_ascii_case(&domain_rule))?;
             self.address(&User::new(domain.as_str(), user.name()).ok()?, &domains)
         };
+
         Ok(names
             .iter()
             .find_map(|user| self.address(user, &domains).or_else(|| by_mail_domain(user))))

@@ -29,9 +29,9 @@ impl Mailer {
         progress: &Forwarded,
     ) -> Result<Announcement<'_>, ServiceError> {
         let describe = |record: &AuditRecord| {
-            let who = author(record);
+            let caller = author(record);
             let change = Wording::default().event(record);
-            format!("{change}\n  by {who}, {}\n", time(record.time.as_millis()))
+            format!("{change}\n  by {caller}, {}\n", time(record.time.as_millis()))
         };
         let body = format!(
             "{SUBJECT}.\nThis mail has the old settings. Later ones may not reach you.\n\n{}\n\
@@ -39,6 +39,7 @@ impl Mailer {
             records.iter().map(describe).collect::<String>()
         );
         let mut unsent = self.address_to_administrators(context, SUBJECT, &body).await?;
+
         // The log is read after the administrators, so that one who is removed meanwhile gets mail.
         let end = StateMeta::load(context.consensus().state_store())?.audit.sequence;
         let mut read =
@@ -48,6 +49,7 @@ impl Mailer {
         while (1..end).contains(&read) {
             let page = context.records_after(read).await?;
             read = page.last().map_or(end, |last| last.sequence);
+
             for record in &page {
                 let is_unsent = record.sequence > progress.mail
                     || progress.mail_pending.contains(&record.sequence);
@@ -58,9 +60,11 @@ impl Mailer {
                 }
             }
         }
+
         if let Some(changes) = changes {
             unsent.extend(changes.compose(self, context).await?);
         }
+
         Ok(Announcement { mailer: self, unsent, refusal: None })
     }
 }
@@ -86,6 +90,10 @@ impl Announcement<'_> {
                 }
             }
         }
-        self.refusal.take_if(|_| temporary.is_none()).map_or(Ok(temporary), Err)
+
+        match self.refusal.take_if(|_| temporary.is_none()) {
+            Some(refusal) => Err(refusal),
+            None => Ok(temporary),
+        }
     }
 }

@@ -16,26 +16,35 @@ const MAX_DEVICE_REQUESTS_PER_HOUR: u32 = 5;
 const MAX_PERSON_REQUESTS_PER_HOUR: u32 = 20;
 const HOUR_MS: u64 = 3_600_000;
 
+/// The requests of one hour.
+struct Window {
+    start: Timestamp,
+    count: u32,
+}
+
 /// The rate limiter of the mail about requests. A new leader starts a new count.
 #[derive(Default)]
 pub(super) struct RateLimiter {
-    /// The start of the current hour and its number of requests, by kind and person.
-    windows: BTreeMap<(RequestKind, Option<Actor>), (Timestamp, u32)>,
+    /// The current hour, by kind and person.
+    windows: BTreeMap<(RequestKind, Option<Actor>), Window>,
 }
 
 impl RateLimiter {
     /// Counts a request. Returns how many more are mailed after it, or `None` if it is not mailed.
     fn admit(&mut self, kind: RequestKind, requester: &Actor, at: Timestamp) -> Option<u32> {
-        self.windows.retain(|_, (start, _)| at.as_millis().abs_diff(start.as_millis()) < HOUR_MS);
+        self.windows
+            .retain(|_, window| at.as_millis().abs_diff(window.start.as_millis()) < HOUR_MS);
+
         let person = requester.is_operator().then(|| requester.clone());
         let limit = if person.is_some() {
             MAX_PERSON_REQUESTS_PER_HOUR
         } else {
             MAX_DEVICE_REQUESTS_PER_HOUR
         };
-        let (_, count) = self.windows.entry((kind, person)).or_insert((at, 0));
-        *count = count.saturating_add(1);
-        limit.checked_sub(*count)
+
+        let window = self.windows.entry((kind, person)).or_insert(Window { start: at, count: 0 });
+        window.count = window.count.saturating_add(1);
+        limit.checked_sub(window.count)
     }
 }
 
@@ -52,6 +61,7 @@ pub(super) async fn compose(
     let Some(remaining) = limiter.admit(request.kind, &request.requester, record.time) else {
         return Ok(Vec::new());
     };
+
     let settings = query::settings(context.consensus().state_store(), &[SettingGroup::Portal])?;
     let (subject, mut body) = text(&request, record, settings.get("portal.url"));
     if remaining == 0 {
@@ -59,6 +69,7 @@ pub(super) async fn compose(
             "\nFor up to an hour, further requests like this one are only in the inbox.\n",
         );
     }
+
     let deciders = context.deciders(Some(request)).await?;
     mailer.address_to_staff(context, subject, &body, &deciders).await
 }
@@ -78,16 +89,19 @@ fn text(request: &Request, record: &AuditRecord, portal: Option<&str>) -> (&'sta
             ("A change waits for your decision", "The proposal expires after 7 days.")
         }
     };
-    let who = if request.requester.is_operator() { author(record) } else { "a device".to_owned() };
+
+    let requester =
+        if request.requester.is_operator() { author(record) } else { "a device".to_owned() };
     let link =
         portal.map(|url| format!("{}/inbox\n", url.trim_end_matches('/'))).unwrap_or_default();
     let when = time(record.time.as_millis());
-    (
-        subject,
-        format!(
-            "{subject}.\n{effect}\n\nFrom: {who}\nWhen: {when}\n\nDecide it in your Holdfast inbox.\n{link}"
-        ),
-    )
+    let body = format!(
+        "{subject}.\n{effect}\n\n\
+         From: {requester}\nWhen: {when}\n\n\
+         Decide it in your Holdfast inbox.\n{link}"
+    );
+
+    (subject, body)
 }
 
 #[cfg(test)]
@@ -99,10 +113,13 @@ mod tests {
     #[test]
     fn devices_share_five_mails_an_hour_and_cannot_use_up_those_of_a_person() {
         let mut limiter = RateLimiter::default();
-        let mut mailed = |who: fn(u8) -> Actor, ms| {
+        let mut mailed = |requester: fn(u8) -> Actor, ms| {
             let at = Timestamp::from_millis(ms);
-            (0..100).filter_map(|n| limiter.admit(RequestKind::Exemption, &who(n), at)).count()
+            (0..100)
+                .filter_map(|n| limiter.admit(RequestKind::Exemption, &requester(n), at))
+                .count()
         };
+
         assert_eq!([mailed(agent, 0), mailed(|_| operator("hugo"), 0)], [5, 20]);
         assert_eq!([mailed(agent, HOUR_MS - 1), mailed(agent, HOUR_MS)], [0, 5]);
     }

@@ -21,6 +21,13 @@ use holdfast_service::{Context, ServiceError};
 /// Maximum time for which one step of mail delivery waits for the mail server.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A finished attempt to send a mail.
+struct Attempt {
+    id: MailId,
+    mail: Mail,
+    result: Result<(), SendError>,
+}
+
 /// The state of mail delivery during one period of leadership.
 pub(crate) struct Delivery {
     mailer: Arc<Mailer>,
@@ -28,7 +35,7 @@ pub(crate) struct Delivery {
     limiter: RateLimiter,
     /// The sensitive changes whose mail waits for further ones. It has a place in the outbox.
     digest: Option<Digest>,
-    sending: JoinSet<(MailId, Mail, Result<(), SendError>)>,
+    sending: JoinSet<Attempt>,
     /// Sequence number of the last audit record that was processed: its mail, if any, is in the
     /// outbox or finished.
     read: u64,
@@ -44,7 +51,10 @@ impl Delivery {
         mailer: &Arc<Mailer>,
     ) -> Result<Self, ServiceError> {
         let (read, pending) = context.mail_progress().await?;
-        let (mailer, outbox, sending) = (Arc::clone(mailer), Outbox::new(), JoinSet::new());
+
+        let mailer = Arc::clone(mailer);
+        let outbox = Outbox::new();
+        let sending = JoinSet::new();
         let mut delivery = Self {
             mailer,
             outbox,
@@ -54,6 +64,7 @@ impl Delivery {
             digest: None,
             limiter: RateLimiter::default(),
         };
+
         for record in &pending {
             if digest::is_notified(record) {
                 delivery.digest = Some(Digest::rebuild(context, record, read).await?);
@@ -62,6 +73,7 @@ impl Delivery {
                 delivery.queue(context, record).await?;
             }
         }
+
         Ok(delivery)
     }
 
@@ -94,12 +106,15 @@ impl Delivery {
                 }
                 self.queue(context, &record).await?;
             }
+
             self.read = record.sequence;
             taken += 1;
         }
+
         if self.digest.as_ref().is_some_and(Digest::is_quiet) {
             self.close_digest(context).await?;
         }
+
         self.send().await?;
         context.note_mailed(self.read, self.outbox.pending().collect()).await?;
         Ok(taken == limits::MAX_PAGE_ITEMS || !self.sending.is_empty())
@@ -122,6 +137,7 @@ impl Delivery {
             self.digest.insert(Digest::new(record)).add(record);
             return Ok(());
         }
+
         let mails = if access::is_notified(record) {
             access::compose(&self.mailer, context, record).await?
         } else if primary_user::is_notified(record) {
@@ -133,6 +149,7 @@ impl Delivery {
         } else {
             self.mailer.compose(context, record).await?
         };
+
         self.outbox.add(record.sequence, mails, Instant::now());
         Ok(())
     }
@@ -141,19 +158,22 @@ impl Delivery {
     /// continue in the background.
     async fn send(&mut self) -> Result<(), ServiceError> {
         let crashed = |_| ServiceError::Unexpected("the task that sends a mail has failed");
+
         // An outage that these report is older than the caller's pause, so it stops no new attempt.
         while let Some(finished) = self.sending.try_join_next() {
             self.finish(finished.map_err(crashed)?);
         }
+
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             while let Some((id, mail)) = self.outbox.start(Instant::now()) {
                 let mailer = Arc::clone(&self.mailer);
                 self.sending.spawn(async move {
                     let result = mailer.send(&mail).await;
-                    (id, mail, result)
+                    Attempt { id, mail, result }
                 });
             }
+
             let next = tokio::time::timeout_at(deadline, self.sending.join_next());
             let Ok(Some(finished)) = next.await else { return Ok(()) };
             self.finish(finished.map_err(crashed)?);
@@ -163,9 +183,10 @@ impl Delivery {
         }
     }
 
-    fn finish(&mut self, (id, mail, result): (MailId, Mail, Result<(), SendError>)) {
+    fn finish(&mut self, Attempt { id, mail, result }: Attempt) {
         let (sequence, _) = id;
         self.outage = None;
+
         match result {
             Ok(()) => self.outbox.remove(id),
             Err(SendError::Rejected(error)) => {

@@ -32,6 +32,14 @@ pub(super) fn is_notified(record: &AuditRecord) -> bool {
             || record.action == AuditAction::NodeAdmit)
 }
 
+/// The changes of one author and action.
+#[derive(Default)]
+struct ChangeGroup {
+    count: usize,
+    /// The first changes, at most `MAX_LISTED_CHANGES`.
+    listed: Vec<AuditRecord>,
+}
+
 /// The changes of one mail.
 pub(super) struct Digest {
     /// The sequence number of the first change, under which the mail is queued.
@@ -40,14 +48,15 @@ pub(super) struct Digest {
     last: Timestamp,
     /// When this server added the last change. The records' times come from other clocks too.
     added_at: Instant,
-    /// The number of changes and the listed ones, by author and action.
-    changes: BTreeMap<(String, &'static str), (usize, Vec<AuditRecord>)>,
+    /// The changes by author and action.
+    changes: BTreeMap<(String, &'static str), ChangeGroup>,
 }
 
 impl Digest {
     /// Creates an empty digest that begins with `first`.
     pub(super) fn new(first: &AuditRecord) -> Self {
-        let (sequence, time) = (first.sequence, first.time);
+        let sequence = first.sequence;
+        let time = first.time;
         Self {
             sequence,
             first: time,
@@ -63,17 +72,21 @@ impl Digest {
         first: &AuditRecord,
         end: u64,
     ) -> Result<Self, ServiceError> {
-        let (mut digest, mut read) = (Self::new(first), first.sequence.saturating_sub(1));
+        let mut digest = Self::new(first);
+        let mut read = first.sequence.saturating_sub(1);
         while read < end {
             let page = context.records_after(read).await?;
             read = page.last().map_or(end, |last| last.sequence);
-            for record in page.iter().filter(|one| one.sequence <= end && is_notified(one)) {
+
+            for record in page.iter().filter(|record| record.sequence <= end && is_notified(record))
+            {
                 if !digest.covers(record) {
                     return Ok(digest);
                 }
                 digest.add(record);
             }
         }
+
         Ok(digest)
     }
 
@@ -91,12 +104,13 @@ impl Digest {
     }
 
     pub(super) fn add(&mut self, record: &AuditRecord) {
-        (self.last, self.added_at) = (record.time, Instant::now());
-        let (count, listed) =
-            self.changes.entry((author(record), record.action.as_str())).or_default();
-        *count += 1;
-        if listed.len() < MAX_LISTED_CHANGES {
-            listed.push(record.clone());
+        self.last = record.time;
+        self.added_at = Instant::now();
+
+        let group = self.changes.entry((author(record), record.action.as_str())).or_default();
+        group.count += 1;
+        if group.listed.len() < MAX_LISTED_CHANGES {
+            group.listed.push(record.clone());
         }
     }
 
@@ -107,26 +121,29 @@ impl Digest {
         mailer: &Mailer,
         context: &Context,
     ) -> Result<Vec<Mail>, ServiceError> {
-        let subject = match self.changes.values().map(|(count, _)| count).sum::<usize>() {
+        let subject = match self.changes.values().map(|group| group.count).sum::<usize>() {
             1 => "A sensitive change was made in Holdfast".to_owned(),
             count => format!("{count} sensitive changes were made in Holdfast"),
         };
+
         let mut lines =
             vec![format!("{subject}."), format!("When: {}", time(self.first.as_millis()))];
-        for ((author, action), (count, listed)) in &self.changes {
+        for ((author, action), ChangeGroup { count, listed }) in &self.changes {
             lines.push(format!("\n{}, by {author}:", wording::action(action)));
             for record in listed {
                 lines.push(format!("- {}", describe(&context.wording(record)?, record)));
             }
-            lines.extend(
-                (*count > listed.len()).then(|| format!("- and {} more", count - listed.len())),
-            );
+            if *count > listed.len() {
+                lines.push(format!("- and {} more", count - listed.len()));
+            }
         }
+
         lines.push(format!(
             "\nThe audit log has the details, from record {}.\n\
              Deletion, erasure and shorter retention wait: you can cancel them on Home.\n",
             self.sequence
         ));
+
         mailer.address_to_administrators(context, &subject, &lines.join("\n")).await
     }
 }

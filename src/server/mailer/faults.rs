@@ -62,6 +62,7 @@ impl FaultMail {
         is_start: bool,
     ) -> Result<Option<Self>, ServiceError> {
         let Some((first, nodes)) = faults.first_key_value() else { return Ok(None) };
+
         let label = |kind: FaultKind| {
             if is_start { kind.definition().severity.as_str() } else { "resolved" }
         };
@@ -72,18 +73,22 @@ impl FaultMail {
         let addresses = context.server_addresses();
         let summary = first.summary(nodes, &addresses);
         let subject = format!("Holdfast {}: {summary}{more}", label(*first));
+
         let mut lines = Vec::from_iter(restore_notice(context)?);
         for (kind, nodes) in faults {
-            let (label, definition) = (label(*kind).to_uppercase(), kind.definition());
+            let label = label(*kind).to_uppercase();
+            let definition = kind.definition();
             lines.push(format!("{label} ({kind}): {}", kind.summary(nodes, &addresses)));
             let remedy = [definition.remedy, definition.command].map(str::to_owned);
             lines.extend(remedy.into_iter().filter(|line| is_start && !line.is_empty()));
             lines.push(String::new());
         }
+
         lines.push("For all present faults and their details, run: holdfast cluster status".into());
         let settings = query::settings(context.consensus().state_store(), &[SettingGroup::Portal])?;
         let url = settings.get("portal.url");
         lines.extend(url.map(|url| format!("{}/cluster", url.trim_end_matches('/'))));
+
         lines.push(format!(
             "\nSent by server {} of cluster {}.",
             context.node(),
@@ -92,12 +97,13 @@ impl FaultMail {
         for status in context.consensus().local_view().members {
             lines.push(format!("Server {}: {}", status.member.id, status.member.client_address));
         }
+
         Ok(Some(Self { subject: subject.into(), body: (lines.join("\n") + "\n").into() }))
     }
 }
 
-/// Returns the first paragraph of the mail of a cluster that may be a test restore. Such a cluster has
-/// the id, the administrators and the portal's address of production.
+/// Returns the first paragraph of the mail of a cluster that may be a test restore. Such a cluster
+/// has the id, the administrators and the portal's address of production.
 fn restore_notice(context: &Context) -> Result<Option<String>, ServiceError> {
     let meta = context.state_meta()?;
     let members = context.consensus().local_view().members;
@@ -108,7 +114,8 @@ fn restore_notice(context: &Context) -> Result<Option<String>, ServiceError> {
         return Ok(None);
     }
 
-    let addresses: Vec<_> = members.iter().map(|one| one.member.client_address.as_str()).collect();
+    let addresses: Vec<_> =
+        members.iter().map(|status| status.member.client_address.as_str()).collect();
     Ok(Some(format!(
         "This mail is about the restored cluster at {}.\n\
          If that is a test restore, change nothing on the production servers.\n",
@@ -154,6 +161,7 @@ impl FaultOutbox {
         if is_sender {
             self.recipients = mailer.addresses.of_administrators(context).await?;
         }
+
         if is_sender && self.recipients.is_empty() {
             self.no_recipient.report("");
         } else {
@@ -168,6 +176,7 @@ impl FaultOutbox {
             self.has_unsent = true;
             return false;
         }
+
         let mut attempts = Vec::new();
         for to in self.recipients.iter().cloned() {
             let mail = Mail::new(to, Arc::clone(&text.subject), Arc::clone(&text.body));
@@ -175,6 +184,7 @@ impl FaultOutbox {
         }
         let results: Vec<_> =
             futures::stream::iter(attempts).buffered(MAX_SESSIONS).collect().await;
+
         let is_sent = results.iter().any(|(result, _)| result.is_ok());
         for (result, mail) in results {
             match result {
@@ -183,6 +193,7 @@ impl FaultOutbox {
                 Err(error) => self.mail_server.report(describe(&error)),
             }
         }
+
         self.has_unsent |= !is_sent;
         self.unsent_retry.record(is_sent);
         is_sent
@@ -193,9 +204,11 @@ impl FaultOutbox {
         if !std::mem::take(&mut self.has_unsent) {
             self.mail_server.clear();
         }
+
         if !self.deferred_retry.is_due() {
             return;
         }
+
         let Some(mail) = self.deferred.pop_front() else { return };
         let sent = mailer.send(&mail).await;
         self.deferred_retry.record(sent.is_ok());

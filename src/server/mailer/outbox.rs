@@ -50,11 +50,13 @@ impl<M: Clone> Outbox<M> {
         if self.disclosures.len() < limits::MAX_PENDING_NOTIFICATIONS {
             return Some(Vec::new());
         }
+
         let is_stuck = |entry: &Entry<M>| entry.deferrals >= MIN_DEFERRALS && !entry.is_sending;
         let (&oldest, _) = self
             .disclosures
             .iter()
-            .find(|(_, all)| !all.is_empty() && all.values().all(is_stuck))?;
+            .find(|(_, entries)| !entries.is_empty() && entries.values().all(is_stuck))?;
+
         let dropped = self.disclosures.remove(&oldest)?.into_values();
         Some(dropped.map(|entry| (oldest, entry.mail)).collect())
     }
@@ -77,7 +79,8 @@ impl<M: Clone> Outbox<M> {
     /// Returns the mail to send next, if one is due and a connection is free. First attempts go
     /// first, and disclosures take turns, so that many recipients of one do not delay another.
     pub(super) fn start(&mut self, now: Instant) -> Option<(MailId, M)> {
-        let (mut sending, mut retrying) = (0, 0);
+        let mut sending = 0;
+        let mut retrying = 0;
         for entry in self.disclosures.values().flat_map(BTreeMap::values) {
             sending += usize::from(entry.is_sending);
             retrying += usize::from(entry.is_sending && entry.deferrals > 0);
@@ -85,13 +88,15 @@ impl<M: Clone> Outbox<M> {
         if sending >= MAX_CONNECTIONS {
             return None;
         }
-        let all = self.disclosures.iter_mut().flat_map(|(sequence, entries)| {
+
+        let candidates = self.disclosures.iter_mut().flat_map(|(sequence, entries)| {
             entries.iter_mut().map(move |(index, entry)| (*sequence, *index, entry))
         });
-        let (sequence, index, entry) = all
+        let (sequence, index, entry) = candidates
             .filter(|(.., entry)| !entry.is_sending && entry.due <= now)
             .filter(|(.., entry)| entry.deferrals == 0 || retrying < MAX_CONNECTIONS / 2)
             .min_by_key(|(sequence, index, entry)| (entry.deferrals, *index, *sequence))?;
+
         entry.is_sending = true;
         Some(((sequence, index), entry.mail.clone()))
     }
@@ -117,11 +122,14 @@ impl<M: Clone> Outbox<M> {
     pub(super) fn defer(&mut self, id: MailId, now: Instant) -> Option<u32> {
         let entry = self.entry(id)?;
         let pause = FIRST_RETRY_INTERVAL.saturating_mul(2_u32.saturating_pow(entry.deferrals));
-        (entry.due, entry.is_sending) = (now + pause.min(MAX_RETRY_INTERVAL), false);
+        entry.due = now + pause.min(MAX_RETRY_INTERVAL);
+        entry.is_sending = false;
         entry.deferrals += 1;
+
         if entry.deferrals < limits::MAX_NOTIFICATION_ATTEMPTS {
             return Some(entry.deferrals);
         }
+
         self.remove(id);
         None
     }
@@ -141,9 +149,11 @@ mod tests {
 
     #[test]
     fn a_new_disclosure_gets_the_next_free_connection() {
-        let (mut outbox, now) = (Outbox::new(), Instant::now());
+        let mut outbox = Outbox::new();
+        let now = Instant::now();
         outbox.add(1, vec![(); 31], now);
         assert_eq!(start_all(&mut outbox, now).len(), MAX_CONNECTIONS);
+
         outbox.add(2, vec![()], now);
         outbox.defer((1, 0), now);
         assert_eq!(start_all(&mut outbox, now), [(2, 0)]);
@@ -151,26 +161,33 @@ mod tests {
 
     #[test]
     fn retries_leave_half_of_the_connections_to_first_attempts() {
-        let (mut outbox, now) = (Outbox::new(), Instant::now());
+        let mut outbox = Outbox::new();
+        let now = Instant::now();
         outbox.add(1, vec![(); 31], now);
         while let Some((id, ())) = outbox.start(now) {
             outbox.defer(id, now);
         }
+
         let later = now + FIRST_RETRY_INTERVAL;
         assert_eq!(start_all(&mut outbox, later).len(), MAX_CONNECTIONS / 2);
+
         outbox.add(2, vec![()], later);
         assert_eq!(start_all(&mut outbox, later), [(2, 0)]);
     }
 
     #[test]
     fn deferred_mail_is_dropped_after_100_attempts_not_counting_outages() {
-        let (mut outbox, begin) = (Outbox::new(), Instant::now());
+        let mut outbox = Outbox::new();
+        let begin = Instant::now();
         outbox.add(1, vec![()], begin);
+
         for _ in 0..200 {
             let (id, ()) = outbox.start(begin).unwrap();
             outbox.put_back(id);
         }
-        let (mut now, mut attempts) = (begin, 0);
+
+        let mut now = begin;
+        let mut attempts = 0;
         while outbox.pending().next().is_some() {
             now += FIRST_RETRY_INTERVAL;
             if let Some((id, ())) = outbox.start(now) {
@@ -178,20 +195,24 @@ mod tests {
                 outbox.defer(id, now);
             }
         }
+
         assert_eq!((attempts, (now - begin).as_secs() / 3600), (100, 22));
     }
 
     #[test]
     fn a_full_queue_drops_only_mail_that_has_been_deferred_for_minutes() {
-        let (mut outbox, now) = (Outbox::new(), Instant::now());
+        let mut outbox = Outbox::new();
+        let now = Instant::now();
         for sequence in 1..=1000 {
             assert_eq!(outbox.reserve(), Some(Vec::new()));
             outbox.add(sequence, vec![()], now);
         }
+
         for _ in 0..MIN_DEFERRALS {
             assert_eq!(outbox.reserve(), None);
             outbox.defer((7, 0), now);
         }
+
         assert_eq!(outbox.reserve(), Some(vec![(7, ())]));
         assert_eq!(outbox.pending().count(), 999);
     }

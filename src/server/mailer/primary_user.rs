@@ -26,6 +26,7 @@ pub(super) async fn compose(
     let computer = computer(&record.host_name);
     let delay_ms = u64::from(limits::NEXT_PRIMARY_USER_DELAY_DAYS) * DAY_MS;
     let due = time(record.time.as_millis().saturating_add(delay_ms));
+
     let subject = format!("Another person is taking over {computer}");
     let body = format!(
         "Another person has recently used {computer}\n\
@@ -36,5 +37,6 @@ pub(super) async fn compose(
          If the computer is theirs now, you need to do nothing. Otherwise, tell\n\
          your help desk before that time. An administrator can prevent the change.\n"
     );
+
     mailer.address_to_each(&subject, &body, record.user.as_slice(), domains).await
 }

@@ -22,6 +22,7 @@ impl Mailer {
             self.message(&Mail::new(to, "Test mail from Holdfast".into(), body.into()))
         });
         let messages = messages.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
+
         self.transport.test(messages, begin).await.map_err(|error| match error {
             TransportError::Smtp(error) => match error.status() {
                 Some(code) => format!("the mail server refused with the code {code}"),

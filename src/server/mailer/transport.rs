@@ -1,5 +1,6 @@
-//! SMTP sessions on connections from [`holdfast_core::net`]. The transport of `lettre` would resolve
-//! the name on the runtime's threads, and wait for a silent first address for the whole session.
+//! SMTP sessions on connections from [`holdfast_core::net`]. The transport of `lettre` would
+//! resolve the name on the runtime's threads, and wait for a silent first address for the whole
+//! session.
 
 use std::io;
 use std::net::SocketAddr;
@@ -53,7 +54,8 @@ enum Encryption {
     None,
     /// TLS from the start (`smtps://`).
     Implicit,
-    /// STARTTLS. Unless it is required, a server that does not offer it gets an unencrypted session.
+    /// STARTTLS. Unless it is required, a server that does not offer it gets an unencrypted
+    /// session.
     StartTls {
         is_required: bool,
     },
@@ -74,9 +76,11 @@ impl Transport {
     /// Parses `mail.server`, without any I/O. The URL's path is the name for the greeting.
     pub(super) fn new(config: &MailConfig) -> Result<Self, ConfigError> {
         let malformed = || {
-            let what = "must be smtps://HOST, or smtp://HOST with ?tls=required if it has STARTTLS";
-            invalid_setting("mail.server", what)
+            let problem =
+                "must be smtps://HOST, or smtp://HOST with ?tls=required if it has STARTTLS";
+            invalid_setting("mail.server", problem)
         };
+
         let url: http::Uri = config.server.parse().map_err(|_| malformed())?;
         let authority = url.authority().ok_or_else(malformed)?;
         // An invalid port is parsed as part of neither the port nor the host.
@@ -84,6 +88,7 @@ impl Transport {
             return Err(malformed());
         }
         let host = net::parse_host(authority.host()).map_err(|_| malformed())?;
+
         let mut query = form_urlencoded::parse(url.query().unwrap_or_default().as_bytes());
         let mode = query.find(|(name, _)| name == "tls").map(|(_, mode)| mode);
         let (encryption, port) = match (url.scheme_str(), mode.as_deref()) {
@@ -95,11 +100,13 @@ impl Transport {
             (Some("smtps"), _) => (Encryption::Implicit, SUBMISSIONS_PORT),
             _ => return Err(malformed()),
         };
+
         if matches!((&encryption, &config.cas), (Encryption::None, TrustedCas::Only(_))) {
-            let what =
+            let problem =
                 "has no effect without TLS: add ?tls=required to mail.server, or remove the CA";
-            return Err(invalid_setting("mail.ca", what));
+            return Err(invalid_setting("mail.ca", problem));
         }
+
         let hello = match url.path().trim_matches('/') {
             "" => ClientId::default(),
             name => ClientId::Domain(name.to_owned()),
@@ -107,7 +114,9 @@ impl Transport {
         let credentials = config.credentials.as_ref();
         let credentials = credentials
             .map(|(user, password)| Credentials::new(user.clone(), password.to_string()));
-        let (port, cas) = (url.port_u16().unwrap_or(port), config.cas.clone());
+        let port = url.port_u16().unwrap_or(port);
+        let cas = config.cas.clone();
+
         Ok(Self { host, port, encryption, hello, credentials, cas })
     }
 
@@ -140,12 +149,14 @@ impl Transport {
             }
             session.send(message.envelope(), &message.formatted()).await?;
         }
+
         session.abort().await;
         Ok(())
     }
 
     async fn open(&self, begin: StepObserver<'_>) -> Result<AsyncSmtpConnection, TransportError> {
         let Self { host, port, encryption, hello, credentials, cas } = self;
+
         begin("Connection");
         let stream: Box<dyn AsyncTokioStream> = match encryption {
             Encryption::Implicit => {
@@ -156,8 +167,10 @@ impl Transport {
             }
             _ => Box::new(net::connect(host, *port).await?),
         };
+
         begin("Greeting of the mail server");
         let mut session = AsyncSmtpConnection::connect_with_transport(stream, hello).await?;
+
         if let Encryption::StartTls { is_required } = encryption
             && (*is_required || session.can_starttls())
         {
@@ -170,10 +183,12 @@ impl Transport {
             }
             session.starttls(parameters.build_rustls()?, hello).await?;
         }
+
         if let Some(credentials) = credentials {
             begin("Login");
             session.auth(DEFAULT_MECHANISMS, credentials).await?;
         }
+
         Ok(session)
     }
 }

@@ -19,7 +19,9 @@ pub(super) async fn compose(
 ) -> Result<Vec<Mail>, ServiceError> {
     let computer = computer(&record.host_name);
     let subject = format!("The ways to unlock {computer} were changed");
-    let (users, domains) = (context.users_of_device(record)?, context.mail_domains()?);
+
+    let users = context.users_of_device(record)?;
+    let domains = context.mail_domains()?;
     Ok(mailer.address_to_each(&subject, &body(record, &computer), &users, &domains).await)
 }
 
@@ -32,19 +34,22 @@ fn body(record: &AuditRecord, computer: &str) -> String {
     };
     let added = list(Detail::AddedMethods, Detail::AddedSlots);
     let removed = list(Detail::RemovedMethods, Detail::RemovedSlots);
+
     let detected = time(details.number(Detail::DetectedMs).unwrap_or_default());
     let account = record.user.as_ref().map_or_else(|| "unknown".to_owned(), account_name);
+
     let limit = u64::from(limits::MAX_UNLOCK_NOTIFICATIONS_PER_DAY);
-    let last = if details.number(Detail::Notification) == Some(limit) {
+    let limit_notice = if details.number(Detail::Notification) == Some(limit) {
         "\nFurther changes today are recorded for your help desk, but are not mailed.\n"
     } else {
         ""
     };
+
     format!(
         "The ways to unlock a disk of {computer} were changed.\n\n\
          Detected: {detected}\nAccount:  {account}\nAdded:    {added}\nRemoved:  {removed}\n\n\
          If you did not expect this, tell your help desk: another person may be\n\
-         able to unlock the disk, even after its recovery key is replaced.\n{last}"
+         able to unlock the disk, even after its recovery key is replaced.\n{limit_notice}"
     )
 }
 

@@ -13,6 +13,7 @@ impl Sources {
         let pending = query::pending_changes(view, 0, limits::MAX_PENDING_CHANGES);
         // A state store failure stops the node elsewhere, and is logged there.
         let (Ok(meta), Ok(pending)) = (StateMeta::load(view), pending) else { return Ok(()) };
+
         out.gauge(
             "changes_pending",
             "Changes that wait for a second administrator or for the end of their waiting time",

@@ -18,20 +18,26 @@ impl Sources {
             "Log lines that were dropped because standard error did not accept them",
             holdfast_core::telemetry::stderr_queue().status().dropped,
         )?;
+
         let node = self.context.consensus();
-        let (mut view, Identity { id, incarnation, .. }) = (node.last_check(), node.identity());
+        let mut view = node.last_check();
+        let Identity { id, incarnation, .. } = node.identity();
         // A fault of a new server, such as a full disk, may be the reason why it is no member yet.
         if view.members.iter().all(|status| status.member.id != id) {
             let (peer_address, client_address) = Default::default();
             let member = Member { id, incarnation, peer_address, client_address };
             view.members.push(MemberStatus { member, voter: false, report: Ok(node.report()) });
         }
+
         // The scrape fails rather than show a list that is empty without evidence.
         let list =
             assess(&self.context, self.renewal.authorities(), &view).map_err(|_| fmt::Error)?;
-        let help = "Whether the cluster has a fault of this kind, as this server sees it; the node is the affected server, or empty for the whole cluster";
+
+        let help = "Whether the cluster has a fault of this kind, as this server sees it; the \
+             node is the affected server, or empty for the whole cluster";
         let mut family = out.0.encode_descriptor("fault", help, None, MetricType::Gauge)?;
         let members: Vec<_> = view.members.iter().map(|status| status.member.id.get()).collect();
+
         // Only a client can detect that its connections fail, so a 0 would have no evidence.
         for kind in FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::ClientConnection) {
             let nodes = if kind.definition().scope == Scope::Server { &*members } else { &[0] };
@@ -40,6 +46,7 @@ impl Sources {
                 value.encode(family.encode_family(&kind.labels(*node))?)?;
             }
         }
+
         Ok(())
     }
 }

@@ -14,9 +14,11 @@ impl Sources {
             ("portal", &portal.connections),
             ("self_service", &self_service.connections),
         ];
+
         for (port, counters) in ports {
             let counts = counters.counts();
-            let name = |what: &str| format!("{port}_{what}");
+            let name = |suffix: &str| format!("{port}_{suffix}");
+
             out.counter(&name("connections"), "TLS handshakes that succeeded", counts.accepted)?;
             out.counter(
                 &name("connections_resumed"),
@@ -39,6 +41,7 @@ impl Sources {
                 counts.refused_per_address,
             )?;
         }
+
         out.counter(
             "client_proxy_headers_invalid",
             "Connections from an address in client_proxies that had no valid PROXY header",
@@ -49,6 +52,7 @@ impl Sources {
             "Anonymous connections closed to admit a new one at a connection limit",
             self.client_port.counts().evicted,
         )?;
+
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         for (port, counters) in [("portal", portal), ("self_service", self_service)] {
             out.counter(
@@ -62,6 +66,7 @@ impl Sources {
                 read(&counters.failovers),
             )?;
         }
+
         out.counter(
             "self_service_connections_expired",
             "Connections closed because they reached the maximum age",

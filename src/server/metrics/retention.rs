@@ -13,6 +13,7 @@ impl Sources {
         let Ok(meta) = StateMeta::load(self.context.consensus().state_store()) else {
             return Ok(());
         };
+
         out.gauge(
             "deletions_scheduled",
             "Devices whose keys will be deleted when their waiting period ends",
@@ -28,12 +29,16 @@ impl Sources {
             "Audit records that were archived and dropped from the servers",
             meta.audit_start().sequence,
         )?;
+
         let blocked = self.retention.blocked();
         out.gauges(
             "audit_retention_blocked",
-            "Whether the leader keeps audit records beyond retention.audit_days, by reason; 0 on followers",
+            "Whether the leader keeps audit records beyond retention.audit_days, by reason; 0 on \
+             followers",
             "reason",
-            Blocked::LABELS.into_iter().map(|(why, label)| (label, (blocked == Some(why)).into())),
+            Blocked::LABELS
+                .into_iter()
+                .map(|(reason, label)| (label, (blocked == Some(reason)).into())),
         )
     }
 }

@@ -12,6 +12,7 @@ impl Sources {
         let Ok(Some(keyring)) = query::keyring(self.context.consensus().state_store()) else {
             return Ok(());
         };
+
         out.gauges(
             "root_key_info",
             "Always 1; the label is the check value of the current root key, which is not secret",

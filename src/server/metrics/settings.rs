@@ -13,7 +13,9 @@ impl Sources {
             "settings_not_applied",
             "Whether this server cannot apply a group of the cluster's settings",
             "group",
-            SettingGroup::ALL.iter().map(|one| (one.as_str(), problems.contains_key(one).into())),
+            SettingGroup::ALL
+                .iter()
+                .map(|group| (group.as_str(), problems.contains_key(group).into())),
         )
     }
 }

@@ -28,9 +28,11 @@ impl Sources {
                 ConstGauge::new(value as f64).encode(family.encode_family(&labels)?)
             })
         };
+
         gauge(
             "sync_last_success_seconds",
-            "Time of a sync service's last successful pass over a source, in seconds since the Unix epoch; 0 if there was none",
+            "Time of a sync service's last successful pass over a source, in seconds since the \
+             Unix epoch; 0 if there was none",
             &|status| Some(status.succeeded_at.unwrap_or_default().as_millis() / 1000),
         )?;
         gauge(

@@ -32,7 +32,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use super::limits::{Throttle, UnlockLimits};
+use super::limits::{Rate, Throttle, UnlockLimits};
 
 /// Maximum size of a request's head, in bytes. Hyper permits no lower limit.
 const MAX_HEAD_BYTES: usize = 8192;
@@ -44,11 +44,11 @@ const OUTSIDE_DIVISOR: usize = 16;
 /// it must not use up the slots of other machines.
 const MAX_HELD_PER_BINDING: usize = 8;
 /// The connections that are accepted per second, and in a burst.
-const ACCEPT_RATE: (u32, u32) = (4000, 4096);
+const ACCEPT_RATE: Rate = Rate { per_second: 4000, burst: 4096 };
 /// The held requests that are decided per second, and in a burst.
-const HELD_RATE: (u32, u32) = (500, 4096);
+const HELD_RATE: Rate = Rate { per_second: 500, burst: 4096 };
 /// The other well-formed requests that are decided per second, and in a burst.
-const OTHER_RATE: (u32, u32) = (100, 100);
+const OTHER_RATE: Rate = Rate { per_second: 100, burst: 100 };
 
 holdfast_core::named_enum! {
     /// How a request has ended, as the label `result` of the metric.
@@ -124,10 +124,12 @@ impl UnlockEndpoint {
             held_rate: Throttle::new(HELD_RATE),
             other_rate: Throttle::new(OTHER_RATE),
         };
+
         // A series that starts at zero lets monitoring see its first increase.
         for result in UnlockResult::ALL {
             endpoint.counter(result).inc_by(0);
         }
+
         endpoint
     }
 
@@ -137,9 +139,11 @@ impl UnlockEndpoint {
 
     /// Accepts connections until the future is dropped. Their tasks end with the runtime.
     pub(crate) async fn serve(self: Arc<Self>, listener: TcpListener) {
-        let (rate, most) = (Throttle::new(ACCEPT_RATE), self.limits.connections);
-        let [inside, outside] = [most, most.div_ceil(OUTSIDE_DIVISOR)]
+        let rate = Throttle::new(ACCEPT_RATE);
+        let max_connections = self.limits.connections;
+        let [inside, outside] = [max_connections, max_connections.div_ceil(OUTSIDE_DIVISOR)]
             .map(|total| EvictableSlots::new(total, per_address(total)));
+
         loop {
             rate.wait().await;
             let (stream, remote) = match listener.accept().await {
@@ -156,19 +160,23 @@ impl UnlockEndpoint {
                     continue;
                 }
             };
+
             // A proxy's own address may be in the networks, although its callers are not.
             if self.proxies.contains(&remote.ip()) {
                 self.counter(UnlockResult::Proxy).inc();
                 continue;
             }
+
             let is_inside = self.scope.lock().admits(remote.ip());
             let slots = if is_inside { &inside } else { &outside };
             let Ok((lease, eviction)) = slots.take(origin(remote), false) else {
                 self.counter(UnlockResult::Overloaded).inc();
                 continue;
             };
+
             let caller = Caller { remote, is_inside, lease: Mutex::new(Some(lease)) };
             tokio::spawn(Arc::clone(&self).serve_connection(stream, caller, eviction));
+
             // An evicted connection must close its socket before the next one is accepted.
             tokio::task::yield_now().await;
         }
@@ -186,7 +194,11 @@ impl UnlockEndpoint {
             .header_read_timeout(self.limits.step_timeout)
             .max_buf_size(MAX_HEAD_BYTES)
             .keep_alive(false)
-            .serve_connection(TokioIo::new(stream), service_fn(|it| self.respond(it, &caller)));
+            .serve_connection(
+                TokioIo::new(stream),
+                service_fn(|request| self.respond(request, &caller)),
+            );
+
         let result = tokio::select! {
             Ok(()) = eviction => UnlockResult::Overloaded,
             served = connection => match served {
@@ -206,6 +218,7 @@ impl UnlockEndpoint {
     ) -> Result<Response, Infallible> {
         let answer = async { self.decide(&self.read(request).await?, caller).await }.await;
         self.counter(answer.err().unwrap_or(UnlockResult::Answered)).inc();
+
         Ok(match answer {
             Ok(point) => ([(CONTENT_TYPE, tang::CONTENT_TYPE)], point.to_jwk()).into_response(),
             Err(UnlockResult::Refused) => StatusCode::FORBIDDEN.into_response(),
@@ -221,6 +234,7 @@ impl UnlockEndpoint {
         let Ok(Ok(body)) = timeout(self.limits.step_timeout, body).await else {
             return Err(UnlockResult::Malformed);
         };
+
         match ExchangeRequest::parse(head.uri.path(), &body) {
             Ok(request) if head.method == Method::POST => Ok(request),
             Err(TangError::Path) => Err(UnlockResult::Unknown),
@@ -234,9 +248,10 @@ impl UnlockEndpoint {
         caller: &Caller,
     ) -> Result<Point, UnlockResult> {
         let is_known = self.service.knows(request).map_err(|error| self.report(&error))?;
-        let share =
+
+        let binding_slot =
             (is_known && caller.is_inside).then(|| self.binding_slots.take(request.binding));
-        let (rate, limit, _held) = if matches!(share, Some(Ok(_))) {
+        let (rate, limit, _held) = if matches!(binding_slot, Some(Ok(_))) {
             let slot = self.held_slots.take(origin(caller.remote));
             let slot = slot.map_err(|_| UnlockResult::Overloaded)?;
             *caller.lease.lock() = None;
@@ -245,6 +260,7 @@ impl UnlockEndpoint {
         } else {
             (&self.other_rate, self.limits.step_timeout, None)
         };
+
         let answer = timeout(limit, async {
             rate.wait().await;
             // The future is boxed so that an idle connection does not pay for its size.

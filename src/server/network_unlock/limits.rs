@@ -38,6 +38,12 @@ fn connections_for(open_files: Option<u64>) -> usize {
     share.map_or(MAX_CONNECTIONS, |share| share.min(MAX_CONNECTIONS))
 }
 
+/// A sustained rate, and the burst that may exceed it.
+pub(super) struct Rate {
+    pub(super) per_second: u32,
+    pub(super) burst: u32,
+}
+
 /// A rate limiter (GCRA) that delays callers in the order of their arrival. If it refused them
 /// instead, a flood would take nearly the whole rate.
 pub(super) struct Throttle {
@@ -48,7 +54,7 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    pub(super) fn new((per_second, burst): (u32, u32)) -> Self {
+    pub(super) fn new(Rate { per_second, burst }: Rate) -> Self {
         let interval = Duration::from_secs(1) / per_second;
         Self { interval, window: interval * burst, full_at: Mutex::new(Instant::now()) }
     }
@@ -59,6 +65,7 @@ impl Throttle {
         let now = Instant::now();
         let next = now.max(*full_at) + self.interval;
         let delay = next.duration_since(now).saturating_sub(self.window);
+
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
@@ -79,9 +86,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn throttle_permits_a_burst_and_then_its_rate_and_ignores_cancelled_waits() {
-        let (throttle, start) = (Throttle::new((1, 3)), Instant::now());
+        let throttle = Throttle::new(Rate { per_second: 1, burst: 3 });
+        let start = Instant::now();
+
         let permitted = (0..10).filter_map(|_| throttle.wait().now_or_never());
         assert_eq!(permitted.count(), 3);
+
         for second in 1..=3 {
             throttle.wait().await;
             assert_eq!(start.elapsed().as_secs(), second);

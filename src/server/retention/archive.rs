@@ -35,15 +35,20 @@ pub(super) async fn store(
     feeds: &BTreeSet<Destination>,
 ) -> Result<Option<AuditArchive>, ArchiveError> {
     let Some((first, last)) = records.first().zip(records.last()) else { return Ok(None) };
+
     let meta = StateMeta::load(context.consensus().state_store()).map_err(ServiceError::from)?;
-    let (cluster, end) = (context.cluster(), last.head());
+    let cluster = context.cluster();
+    let end = last.head();
     let mut head = ExportHead::new(cluster, meta.audit, context.now().as_millis());
-    (head.first, head.last, head.previous_hash) =
-        (first.sequence, end.sequence, first.previous_hash);
+    head.first = first.sequence;
+    head.last = end.sequence;
+    head.previous_hash = first.previous_hash;
+
     let mut writer = ExportWriter::begin(Vec::new(), head)?;
     for record in records {
         writer.write_record(&encode_record(record))?;
     }
+
     // The hash keeps the archives of a restored cluster apart from those of the original. Backup
     // retention ignores this name, because it is not that of a backup.
     let hash = hex::encode(end.hash.first_chunk::<8>().unwrap_or(&[0; 8]));
@@ -53,6 +58,7 @@ pub(super) async fn store(
     );
     let content = writer.finish()?.0;
     let stored = location.open().await?.put_and_read_back(&name, content).await?;
+
     let source = "the audit log".to_owned();
     let anchor = Anchor { position: end, cluster: Some(cluster), time: None, source };
     let verified = verify_export(stored.as_slice(), &[anchor]);
@@ -60,6 +66,7 @@ pub(super) async fn store(
     if (verified.head.first, verified.end) != (first.sequence, end) {
         return Err(ArchiveError::OtherRecords(name));
     }
+
     let mut checksum = Checksum::default();
     checksum.update(&stored);
     let (size_bytes, sha256) = checksum.finish();
@@ -72,5 +79,6 @@ pub(super) async fn store(
         size_bytes,
         sha256,
     };
+
     Ok(Some(AuditArchive { first: first.sequence, last: end, file, feeds: feeds.clone() }))
 }

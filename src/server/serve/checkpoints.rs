@@ -20,21 +20,26 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Server {
     /// Spawns the writer of `audit.checkpoint_file`, if that is configured. It is not a replicated
-    /// setting, because the file is this server's evidence against a rewrite of the replicated state.
+    /// setting, because the file is this server's evidence against a rewrite of the replicated
+    /// state.
     ///
-    /// A file that cannot be used is a fault, and does not prevent the start, because it may be on a
-    /// file system that all servers share. It is compared with the audit log later.
+    /// A file that cannot be used is a fault, and does not prevent the start, because it may be on
+    /// a file system that all servers share. It is compared with the audit log later.
     pub(super) async fn spawn_checkpoint_file(
         &self,
         background: &mut JoinSet<()>,
         renewal: &TlsReloader,
     ) {
         let Some(path) = self.config.audit.checkpoint_file.clone() else { return };
-        let (cluster, file) = (self.config.cluster_id, path.clone());
+
+        let cluster = self.config.cluster_id;
+        let file = path.clone();
         let load = move || CheckpointFile::load(&file, cluster);
-        let (thread, first) = (Bulkhead::new("checkpoints", 1), load.clone());
+        let thread = Bulkhead::new("checkpoints", 1);
+        let first_load = load.clone();
         let writer = self.checkpoint_writer(renewal);
-        match thread.run(OPEN_TIMEOUT, move || Ok(first())).await {
+
+        match thread.run(OPEN_TIMEOUT, move || Ok(first_load())).await {
             Ok(Ok((file, newest))) => {
                 background.spawn(writer(Arc::new(file), newest).run());
             }
@@ -60,9 +65,11 @@ impl Server {
         &self,
         renewal: &TlsReloader,
     ) -> impl FnOnce(Arc<S>, Option<Checkpoint>) -> CheckpointWriter<S> + Send + use<S> {
-        let (context, signer) = (Arc::clone(&self.context), renewal.signer());
+        let context = Arc::clone(&self.context);
+        let signer = renewal.signer();
         let authorities = Arc::clone(&self.credentials.authorities);
         let records = self.config.audit.checkpoint_records;
+
         move |sink, newest| {
             CheckpointWriter::new(context, signer, authorities, (sink, newest), records)
         }

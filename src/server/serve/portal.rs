@@ -23,13 +23,12 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 use tower::{Layer as _, ServiceExt as _};
 
-use super::{MAX_TOKEN_HEADER_BYTES, Server, TlsReloader};
+use super::{MAX_TOKEN_HEADER_BYTES, Server, SharedApi, TlsReloader};
 use crate::config::PortalConfig;
-use crate::grpc::{BearerAuthLayer, CallerLimits, ObserveLayer, RpcMetrics};
+use crate::grpc::{CallerLimits, ObserveLayer};
 use crate::running::RunningServices;
 use backend::LocalBackend;
 
@@ -117,18 +116,19 @@ impl Server {
     /// Publish the pages before the future is polled.
     pub(super) fn portal_server(
         &self,
-        [all, own]: PortalListeners,
+        [internal, self_service]: PortalListeners,
         renewal: &TlsReloader,
-        (api, rpc): (Routes, RpcMetrics),
-        bearer: BearerAuthLayer,
+        SharedApi { routes, rpc, bearer }: SharedApi,
         running: &RunningServices,
         drained: watch::Receiver<bool>,
     ) -> (PortalPages, impl Future<Output = ()> + Send + use<>) {
         let max_requests = self.config.limits.max_requests;
-        let api = self.guard().with_caller_limits(CallerLimits::new(max_requests)).layer(api);
+        let api = self.guard().with_caller_limits(CallerLimits::new(max_requests)).layer(routes);
         let api = ObserveLayer::new(rpc, max_requests).layer(api);
-        let (mut ports, mut served) = (Vec::new(), Vec::new());
-        for ((listener, counters), self_service_only) in [(all, false), (own, true)] {
+
+        let mut ports = Vec::new();
+        let mut served = Vec::new();
+        for ((listener, counters), self_service_only) in [(internal, false), (self_service, true)] {
             let Some((listener, tls)) = listener.zip(renewal.portal_port()) else { continue };
             let port = PortalPort {
                 self_service_only,
@@ -136,6 +136,7 @@ impl Server {
                 paused_until: watch::Sender::new(Instant::now()),
                 pages: watch::Sender::default(),
             };
+
             let connections = incoming(listener, tls, self.browser_options(&port));
             let limits =
                 if self_service_only { HttpLimits::SELF_SERVICE } else { HttpLimits::INTERNAL };
@@ -144,9 +145,11 @@ impl Server {
                 Router::new().fallback_service(tower::service_fn(move |request: Request<Body>| {
                     current.borrow().clone().oneshot(request)
                 }));
+
             served.push(serve_pages(connections, pages, limits, counters, drained.clone()));
             ports.push(port);
         }
+
         let served = async move {
             futures::future::join_all(served).await;
         };
@@ -155,7 +158,7 @@ impl Server {
     }
 
     fn portal_proxies(&self) -> Vec<std::net::IpAddr> {
-        self.config.portal.as_ref().map(|own| own.proxies.clone()).unwrap_or_default()
+        self.config.portal.as_ref().map(|portal| portal.proxies.clone()).unwrap_or_default()
     }
 
     fn browser_options(&self, port: &PortalPort) -> IncomingOptions {
@@ -164,6 +167,7 @@ impl Server {
         if port.self_service_only {
             max_per_address = max_per_address.min(MAX_SELF_SERVICE_CONNECTIONS_PER_ADDRESS);
         }
+
         let counters = Arc::clone(&port.counters.connections);
         IncomingOptions {
             max_per_address,
@@ -198,6 +202,7 @@ pub async fn serve_pages(
             drained.clone(),
         ));
     }
+
     drop(connections);
     while open.join_next().await.is_some() {}
 }
@@ -223,6 +228,7 @@ async fn serve_connection(
         let answer = pages.clone().oneshot(request);
         async move { Ok::<_, Infallible>(answer.await.unwrap_or_else(|never| match never {})) }
     });
+
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(limits.header_timeout)
@@ -230,8 +236,9 @@ async fn serve_connection(
         .max_buf_size(MAX_TOKEN_HEADER_BYTES as usize)
         .serve_connection(TokioIo::new(conn), service);
     let mut served = std::pin::pin!(served);
-    let done = tokio::select! {
-        done = &mut served => done,
+
+    let result = tokio::select! {
+        result = &mut served => result,
         () = wait_for_drain(&mut drained) => {
             served.as_mut().graceful_shutdown();
             served.await
@@ -240,11 +247,14 @@ async fn serve_connection(
             counters.expired.fetch_add(1, Ordering::Relaxed);
             served.as_mut().graceful_shutdown();
             // A client that never reads its response would otherwise keep the connection.
-            let Ok(done) = tokio::time::timeout(limits.grace_period, served).await else { return };
-            done
+            let Ok(result) = tokio::time::timeout(limits.grace_period, served).await else {
+                return;
+            };
+            result
         }
     };
-    if let Err(error) = done {
+
+    if let Err(error) = result {
         if error.is_parse_too_large() {
             counters.oversized_headers.fetch_add(1, Ordering::Relaxed);
         }

@@ -14,11 +14,11 @@ use tonic::service::Routes;
 use tonic::transport::server::Server as GrpcServer;
 use tonic_health::server::HealthReporter;
 
-use super::{KEEPALIVE_INTERVAL, MAX_TOKEN_HEADER_BYTES, Server, TlsReloader};
+use super::{KEEPALIVE_INTERVAL, MAX_TOKEN_HEADER_BYTES, Server, SharedApi, TlsReloader};
 use crate::error::ServeError;
 use crate::grpc::{
-    BearerAuthLayer, CallGuardLayer, CallerLimits, EnrolmentLayer, LoginServices, ObserveLayer,
-    RpcMetrics, Services, routes as api_routes,
+    CallGuardLayer, CallerLimits, EnrolmentLayer, LoginServices, ObserveLayer,
+    Services, routes as api_routes,
 };
 use crate::running::RunningServices;
 
@@ -47,13 +47,15 @@ const ANONYMOUS_CONNECTION_TTL: Duration = Duration::from_secs(15 * 60);
 impl Server {
     pub(super) fn peer_server(
         &self,
-        (listener, peer): (TcpListener, Routes),
+        listener: TcpListener,
+        peer: Routes,
         counters: Arc<ConnectionCounters>,
         renewal: &TlsReloader,
     ) -> impl Future<Output = ()> + Send + use<> {
         let options = self.incoming_options(MAX_PEER_CONNECTIONS, counters);
         let options =
             IncomingOptions { max_per_address: MAX_PEER_CONNECTIONS_PER_ADDRESS, ..options };
+
         let _consensus_runtime = self.node.runtime().enter();
         let connections = incoming(listener, renewal.peer_port(), options);
         let server = GrpcServer::builder()
@@ -64,19 +66,24 @@ impl Server {
             .initial_connection_window_size(Some(PEER_CONNECTION_WINDOW_BYTES))
             .layer(self.guard())
             .add_routes(peer);
+
         async move {
             if let Err(error) = server.serve_with_incoming(connections).await {
-                tracing::error!(%error, event = "server.peer_port_stopped", "the peer port stopped serving");
+                tracing::error!(
+                    %error,
+                    event = "server.peer_port_stopped",
+                    "the peer port stopped serving"
+                );
             }
         }
     }
 
     pub(super) fn client_server(
         &self,
-        (listener, renewal): (TcpListener, &TlsReloader),
+        listener: TcpListener,
+        renewal: &TlsReloader,
         counters: Arc<ConnectionCounters>,
-        (rpc, bearer): (RpcMetrics, BearerAuthLayer),
-        api: Routes,
+        SharedApi { routes, rpc, bearer }: SharedApi,
         mut drain: watch::Receiver<bool>,
     ) -> impl Future<Output = ()> + Send + use<> {
         let options = self.incoming_options(self.config.limits.max_connections, counters);
@@ -90,6 +97,7 @@ impl Server {
             device_proxies,
             ..options
         };
+
         let enrolment = EnrolmentLayer::new(&self.context, Arc::clone(&self.sealing), rpc.clone());
         let connections = incoming(listener, renewal.client_port(), options);
         let server = GrpcServer::builder()
@@ -103,16 +111,22 @@ impl Server {
             .layer(
                 self.guard().with_caller_limits(CallerLimits::new(self.config.limits.max_requests)),
             )
-            .add_routes(api);
+            .add_routes(routes);
+
         async move {
             let drained = async move {
                 // The sender lives until the server has shut down. If it is gone, there is nothing
                 // to wait for.
                 drop(drain.wait_for(|drained| *drained).await);
             };
+
             let served = server.serve_with_incoming_shutdown(connections, drained).await;
             if let Err(error) = served {
-                tracing::error!(%error, event = "server.client_port_stopped", "the client port stopped serving");
+                tracing::error!(
+                    %error,
+                    event = "server.client_port_stopped",
+                    "the client port stopped serving"
+                );
             }
         }
     }
@@ -181,6 +195,7 @@ impl Server {
             running,
             tester: Some(crate::connection_test::ConnectionTester::new(Arc::clone(renewal))),
         };
+
         let describe =
             |error: tonic_reflection::server::Error| ServeError::Descriptors(error.to_string());
         let reflection = || {
@@ -188,6 +203,7 @@ impl Server {
                 .register_file_descriptor_set(descriptors.clone())
         };
         let health = tonic_health::server::HealthService::from_health_reporter(reporter);
+
         Ok(api_routes(services)
             .add_service(tonic_health::pb::health_server::HealthServer::new(health))
             .add_service(reflection().build_v1().map_err(describe)?)

@@ -29,7 +29,7 @@ pub(super) struct SecretStore {
 }
 
 fn secrets_of(settings: &Settings) -> impl Iterator<Item = &SettingEdit> {
-    settings.entries().filter(|set| set.definition().kind == SettingKind::Secret)
+    settings.entries().filter(|setting| setting.definition().kind == SettingKind::Secret)
 }
 
 impl SecretStore {
@@ -45,47 +45,58 @@ impl SecretStore {
             // The parser's message could quote a secret.
             serde_json::from_slice(&copy).map_err(|_| "it is malformed".to_owned())
         };
+
         match read() {
-            Ok(all) => {
-                let known =
-                    all.into_iter().map(|(name, (sealed, open))| (name, (sealed, open.into())));
+            Ok(secrets) => {
+                let known = secrets
+                    .into_iter()
+                    .map(|(name, (sealed, plaintext))| (name, (sealed, plaintext.into())));
                 Self { known: known.collect(), stored_under: Some(identity), is_failing: false }
             }
             Err(error) => {
                 tracing::warn!(
                     error,
                     event = "settings.secrets_unreadable",
-                    "this server's copy of the secret settings can't be read; it is replaced as soon as the server is unsealed"
+                    "this server's copy of the secret settings can't be read; it is replaced as \
+                     soon as the server is unsealed"
                 );
                 Self::default()
             }
         }
     }
 
-    fn plaintext(&self, set: &SettingEdit) -> Option<&Zeroizing<String>> {
-        let (sealed, open) = self.known.get(set.key())?;
-        (sealed == set.value()).then_some(open)
+    fn plaintext(&self, setting: &SettingEdit) -> Option<&Zeroizing<String>> {
+        let (sealed, plaintext) = self.known.get(setting.key())?;
+        (sealed == setting.value()).then_some(plaintext)
     }
 
     /// Returns the secrets of a group that this server has decrypted.
     pub(super) fn of_group(&self, settings: &Settings, group: SettingGroup) -> SettingSecrets {
-        let own = secrets_of(settings).filter(|set| set.definition().group == group);
-        own.filter_map(|set| Some((set.definition().name, self.plaintext(set)?.clone()))).collect()
+        let secrets = secrets_of(settings).filter(|setting| setting.definition().group == group);
+        secrets
+            .filter_map(|setting| {
+                Some((setting.definition().name, self.plaintext(setting)?.clone()))
+            })
+            .collect()
     }
 
     /// Decrypts new secrets and forgets removed ones, if the server is unsealed. A sealed server
     /// forgets nothing, because after a restart its state may be older than its copy.
     pub(super) fn refresh(&mut self, settings: &Settings, sealing: &Sealing) {
         let Ok(decryptor) = sealing.decryptor() else { return };
+
         // A secret that does not open is reported by the group that needs it.
-        let open = |set: &SettingEdit| {
-            let known = self.plaintext(set).cloned();
-            let open = known.or_else(|| decryptor.open_setting(set.key(), set.value()).ok())?;
-            Some((set.key().to_owned(), (set.value().to_owned(), open)))
+        let open = |setting: &SettingEdit| {
+            let known = self.plaintext(setting).cloned();
+            let plaintext =
+                known.or_else(|| decryptor.open_setting(setting.key(), setting.value()).ok())?;
+            Some((setting.key().to_owned(), (setting.value().to_owned(), plaintext)))
         };
         let current: BTreeMap<_, _> = secrets_of(settings).filter_map(open).collect();
+
         if current != self.known {
-            (self.known, self.stored_under) = (current, None);
+            self.known = current;
+            self.stored_under = None;
         }
     }
 
@@ -95,23 +106,32 @@ impl SecretStore {
         if self.stored_under.as_ref().is_some_and(is_same) {
             return;
         }
+
         let written = self.write(context, &identity).await;
-        match (&written, std::mem::replace(&mut self.is_failing, written.is_err())) {
+
+        let was_failing = std::mem::replace(&mut self.is_failing, written.is_err());
+        match (&written, was_failing) {
             (Err(error), false) => tracing::error!(
                 error,
                 event = "settings.secrets_not_stored",
-                "this server's copy of the secret settings can't be written, so it would lack them while it is sealed; retrying"
+                "this server's copy of the secret settings can't be written, so it would lack \
+                 them while it is sealed; retrying"
             ),
             (Ok(()), true) => tracing::info!("the copy of the secret settings is written again"),
             (Err(_), true) | (Ok(()), false) => {}
         }
+
         self.stored_under = written.is_ok().then_some(identity);
     }
 
     async fn write(&self, context: &Context, identity: &Identity) -> Result<(), String> {
-        let all = self.known.iter().map(|(name, (sealed, open))| (name, (sealed, open.as_str())));
-        let copy = serde_json::to_vec(&all.collect::<BTreeMap<_, _>>());
+        let secrets = self
+            .known
+            .iter()
+            .map(|(name, (sealed, plaintext))| (name, (sealed, plaintext.as_str())));
+        let copy = serde_json::to_vec(&secrets.collect::<BTreeMap<_, _>>());
         let copy = Zeroizing::new(copy.map_err(|error| error.to_string())?);
+
         let key = SecretCopyKey::derive(context.cluster(), identity.private_key());
         let sealed = key.seal(&copy, &mut system_rng()).map_err(|error| with_causes(&error))?;
         context.consensus().write_file(FILE, sealed.into()).await.map_err(|error| error.to_string())

@@ -63,16 +63,30 @@ enum Prerequisite {
     Missing(&'static str),
 }
 
+/// The values with which a group's tasks are started.
+#[derive(Default, PartialEq)]
+struct UnitInput {
+    settings: Vec<SettingEdit>,
+    secrets: SettingSecrets,
+}
+
 /// One group's tasks, and the values with which they were started.
 #[derive(Default)]
 struct Unit {
-    input: (Vec<SettingEdit>, SettingSecrets),
+    input: UnitInput,
     tasks: JoinSet<()>,
     /// The announcements of changes to the former destinations of the group.
     announcements: JoinSet<()>,
     /// The prerequisite that has not been met yet.
     unmet: Option<Prerequisite>,
     problem: Option<String>,
+}
+
+/// The open spool and the task that fills it.
+struct OpenSpool {
+    spool: Arc<Spool>,
+    _lock: Option<SpoolLock>,
+    tasks: JoinSet<()>,
 }
 
 /// The task that keeps this server's services in line with the replicated settings.
@@ -90,9 +104,10 @@ pub(super) struct SettingsApplier<'a> {
     /// The newest audit record from before `settings` were last found to be current.
     audit_head: u64,
     units: BTreeMap<SettingGroup, Unit>,
-    /// The spool and the task that fills it. Once opened, they outlast changes of the syslog server,
-    /// so that no change can skip the comparison of the audit log with the spool's checkpoint.
-    spool: Option<(Arc<Spool>, Option<SpoolLock>, JoinSet<()>)>,
+    /// The spool and the task that fills it. Once opened, they outlast changes of the syslog
+    /// server, so that no change can skip the comparison of the audit log with the spool's
+    /// checkpoint.
+    spool: Option<OpenSpool>,
     /// The attempt to open the spool that has not finished yet.
     spool_opening: Option<SpoolOpening>,
     spool_threads: Bulkhead,
@@ -159,30 +174,38 @@ impl<'a> SettingsApplier<'a> {
             Err(fault) => return self.server.context.report_fault(&fault),
         };
         self.secrets.refresh(&self.settings, &self.server.sealing);
+
         let is_retry = Instant::now() >= self.retry_at;
         let mut are_pages_outdated = is_first;
         let mut is_announcing = false;
         for group in SettingGroup::ALL {
             let mut unit = self.units.remove(&group).unwrap_or_default();
-            let input = (self.settings.group(group), self.secrets.of_group(&self.settings, group));
+            let input = UnitInput {
+                settings: self.settings.group(group),
+                secrets: self.secrets.of_group(&self.settings, group),
+            };
             let is_changed = input != unit.input;
+
             if is_changed {
                 unit.tasks.shutdown().await;
                 let old = self.running.forwarders.lock().remove(&group);
-                if let Some(old) = old.filter(|_| input.0 != unit.input.0) {
+                if let Some(old) = old.filter(|_| input.settings != unit.input.settings) {
                     let tls = Arc::clone(&self.renewal);
                     old.announce((group, sequences.clone()), tls, &mut unit.announcements);
                 }
+
                 unit.input = input;
                 let started = self.start(group, &mut unit);
                 unit.unmet = started.as_ref().ok().cloned().flatten();
                 unit.problem = started.err().map(|error| error.to_string());
                 are_pages_outdated |= matches!(group, SettingGroup::Login | SettingGroup::Portal);
             }
+
             if let Some(unmet) = unit.unmet.clone().filter(|_| is_changed || is_retry) {
                 unit.problem = self.meet(unmet, &mut unit.tasks).await.err();
                 unit.unmet = unit.unmet.filter(|_| unit.problem.is_some());
             }
+
             if group == SettingGroup::NetworkUnlock
                 && (is_changed || is_retry || self.unlock_port.is_some())
             {
@@ -190,17 +213,21 @@ impl<'a> SettingsApplier<'a> {
                 is_announcing = applied == Ok(false);
                 unit.problem = applied.err();
             }
+
             self.report(group, unit.problem.as_ref());
             self.units.insert(group, unit);
         }
+
         if are_pages_outdated {
             self.pages.publish(self.server, &self.portal, &self.logins);
         }
         if is_retry {
             self.retry_at = Instant::now() + RETRY_INTERVAL;
         }
+
         // A revision is reported only once its secrets would outlast a restart.
         self.secrets.store(&self.server.context, self.renewal.identity()).await;
+
         // `settings set` reports the result of the test write, once the revision is reported.
         if self.running.backups.lock().as_ref().is_some_and(|backups| !backups.is_tested()) {
             return;
@@ -209,6 +236,7 @@ impl<'a> SettingsApplier<'a> {
         if is_announcing {
             return;
         }
+
         let problems: Vec<_> = self.running.problems.lock().values().cloned().collect();
         let revision = self.revision.unwrap_or_default();
         self.server.node.set_settings_status(revision, problems.join("; "));
@@ -217,14 +245,15 @@ impl<'a> SettingsApplier<'a> {
     /// Stops all tasks, so that none reads the state store after it is closed.
     pub(super) async fn shutdown(mut self) {
         self.close_unlock_port().await;
-        let spool = self.spool.iter_mut().map(|(_, _, tasks)| tasks);
-        let all: Vec<_> = self
+
+        let spool = self.spool.iter_mut().map(|open| &mut open.tasks);
+        let task_sets: Vec<_> = self
             .units
             .values_mut()
             .flat_map(|unit| [&mut unit.tasks, &mut unit.announcements])
             .chain(spool)
             .collect();
-        for tasks in all {
+        for tasks in task_sets {
             tasks.shutdown().await;
         }
     }
@@ -235,12 +264,14 @@ impl<'a> SettingsApplier<'a> {
         let view = self.server.node.state_store();
         let head = || StateMeta::load(view).map(|meta| meta.audit.sequence);
         let first = std::mem::replace(&mut self.audit_head, head()?).saturating_add(1);
+
         // The revision is read first, so the settings are at least as new.
         let revision = Some(query::settings_revision(view)?);
         if revision != self.revision {
             self.settings = query::settings(view, &SettingGroup::ALL)?;
             self.revision = revision;
         }
+
         Ok(first..=head()?)
     }
 
@@ -270,8 +301,10 @@ impl<'a> SettingsApplier<'a> {
         group: SettingGroup,
         unit: &mut Unit,
     ) -> Result<Option<Prerequisite>, ConfigError> {
-        let (settings, tasks) = (Settings::default().with(&unit.input.0), &mut unit.tasks);
-        let reader = SettingsReader { settings: &settings, secrets: &unit.input.1 };
+        let settings = Settings::default().with(&unit.input.settings);
+        let tasks = &mut unit.tasks;
+        let reader = SettingsReader { settings: &settings, secrets: &unit.input.secrets };
+
         let (transport, prerequisite) = match group {
             // The state machine applies these groups.
             SettingGroup::Device | SettingGroup::Retention | SettingGroup::User => return Ok(None),
@@ -284,7 +317,8 @@ impl<'a> SettingsApplier<'a> {
                 *self.running.syslog.lock() = None;
                 self.spool_opening = None;
                 let config = SyslogConfig::read(reader)?;
-                let client = config.map(|own| Arc::new(SyslogClient::new(own.target, own.ca)));
+                let client =
+                    config.map(|syslog| Arc::new(SyslogClient::new(syslog.target, syslog.ca)));
                 let fault = Arc::new(self.server.node.faults().reporter(FaultKind::SyslogSpool));
                 let transport = |client| ForwardTransport::Syslog(client, self.syslog_origin());
                 (
@@ -311,11 +345,13 @@ impl<'a> SettingsApplier<'a> {
             // `apply_network_unlock` applies this group without a restart.
             SettingGroup::NetworkUnlock => return Ok(None),
         };
+
         if let Some(transport) = transport {
             let forwarder = Arc::new(Forwarder::new(Arc::clone(&self.server.context), transport));
             tasks.spawn(Arc::clone(&forwarder).run(Arc::clone(&self.renewal)));
             self.running.forwarders.lock().insert(group, forwarder);
         }
+
         Ok(prerequisite)
     }
 
@@ -333,10 +369,12 @@ impl<'a> SettingsApplier<'a> {
         let config = BackupConfig::read(reader, &ReservedPaths::of(config));
         *self.running.backups.lock() = None;
         self.running.backup_location.send_replace(config.as_ref().ok().cloned().flatten());
+
         let Ok(Some(config)) = config else {
             BackupScheduler::clear_faults(context.consensus().faults());
             return config.map(drop);
         };
+
         let service = BackupService::new(Arc::clone(context), Arc::clone(sealing));
         let scheduler = Arc::new(BackupScheduler::new(Arc::clone(context), service, config));
         tasks.spawn(Arc::clone(&scheduler).run());
@@ -354,10 +392,12 @@ impl<'a> SettingsApplier<'a> {
             Ok(config) => (config, Ok(())),
             Err(error) => (LoginConfig::default(), Err(error)),
         };
+
         let tokens = config.tokens.map(Arc::new);
         let directory = config.directory.map(Arc::new);
         self.running.directory.send_replace(directory.clone());
         let directory = directory.map(|directory| Arc::new(PasswordLogin::new(directory)));
+
         let faults = self.server.node.faults();
         if let Some(tokens) = &tokens {
             tasks.spawn(Arc::clone(tokens).refresh_loop(faults.reporter(FaultKind::LoginProvider)));
@@ -365,6 +405,7 @@ impl<'a> SettingsApplier<'a> {
         if let Some(login) = &directory {
             tasks.spawn(Arc::clone(login).monitor(faults.reporter(FaultKind::Directory)));
         }
+
         self.running.tokens.send_replace(tokens.clone());
         self.logins = PortalLogins {
             provider: tokens.zip(config.client).map(|(tokens, client)| Provider { tokens, client }),
@@ -378,18 +419,21 @@ impl<'a> SettingsApplier<'a> {
         reader: SettingsReader<'_>,
     ) -> Result<Option<Prerequisite>, ConfigError> {
         self.portal = PortalConfig::default();
+
         // Without a usable certificate, the portal keeps its URL and presents the host's.
         let certificate = PortalCertificate::read(reader);
         self.renewal.set_portal_certificate(certificate.as_ref().ok().cloned().flatten());
         self.portal = PortalConfig::read(reader)?;
         certificate?;
+
         let host = &self.server.config;
         let missing = if self.portal.url.is_some() && host.portal_listen.is_none() {
             "portal.url: this server's configuration file has no portal_listen"
         } else if self.portal.self_service_url.is_some()
             && host.portal_self_service_listen.is_none()
         {
-            "portal.self_service_url: this server's configuration file has no portal_self_service_listen"
+            "portal.self_service_url: this server's configuration file has no \
+             portal_self_service_listen"
         } else {
             return Ok(None);
         };
@@ -404,17 +448,21 @@ impl<'a> SettingsApplier<'a> {
             self.close_unlock_port().await;
             return Ok(true);
         }
+
         if let Some(port) = &self.unlock_port {
             *port.endpoint.scope.lock() = scope;
             return Ok(port.announcement().transpose()?.is_some());
         }
+
         let Server { context, sealing, config, .. } = self.server;
-        let (proxies, limits) = (config.client_proxies.clone(), UnlockLimits::default());
+        let proxies = config.client_proxies.clone();
+        let limits = UnlockLimits::default();
         let endpoint =
             UnlockEndpoint::new(context.clone(), sealing.clone(), scope, proxies, limits);
         let port = UnlockPort::open(config, endpoint).await.map_err(|error| {
             format!("network_unlock_listen: cannot listen on {}: {error}", config.unlock_listen())
         })?;
+
         *self.running.network_unlock.lock() = Some(Arc::clone(&port.endpoint));
         self.unlock_port = Some(port);
         Ok(false)
@@ -430,11 +478,11 @@ impl<'a> SettingsApplier<'a> {
     /// Checks or provides a prerequisite. The error is the problem, with the name of its setting.
     async fn meet(&mut self, unmet: Prerequisite, tasks: &mut JoinSet<()>) -> Result<(), String> {
         match unmet {
-            Prerequisite::Missing(what) => Err(what.to_owned()),
+            Prerequisite::Missing(problem) => Err(problem.to_owned()),
             Prerequisite::Spool(client, fault) => {
                 let opened = self.open_spool(fault).await;
-                let spool =
-                    opened.map_err(|why| format!("audit.syslog: audit.syslog_spool: {why}"))?;
+                let spool = opened
+                    .map_err(|reason| format!("audit.syslog: audit.syslog_spool: {reason}"))?;
                 self.send_checkpoints(spool, client, tasks);
                 Ok(())
             }
@@ -453,31 +501,37 @@ impl<'a> SettingsApplier<'a> {
 
     /// Opens the spool unless it is open, and starts the task that fills it.
     async fn open_spool(&mut self, fault: Arc<FaultReporter>) -> Result<Arc<Spool>, String> {
-        if let Some((spool, ..)) = &self.spool {
-            return Ok(Arc::clone(spool));
+        if let Some(open) = &self.spool {
+            return Ok(Arc::clone(&open.spool));
         }
+
         let config = &self.server.config;
-        let (dir, cluster) = (config.audit.syslog_spool.clone(), config.cluster_id);
+        let dir = config.audit.syslog_spool.clone();
+        let cluster = config.cluster_id;
         let late = format!("{} has not responded yet", dir.display());
         let timeout =
             if self.spool_opening.is_some() { Duration::ZERO } else { SPOOL_OPEN_TIMEOUT };
         let threads = self.spool_threads.clone();
+
         let opening = self.spool_opening.get_or_insert_with(|| {
             Box::pin(async move {
-                let own = dir.clone();
+                let spool_dir = dir.clone();
                 let opened =
-                    access(&threads, &fault, &dir, move || Spool::open(&own, cluster)).await;
+                    access(&threads, &fault, &dir, move || Spool::open(&spool_dir, cluster)).await;
                 fault.record(&opened);
                 opened
             })
         });
+
         let opened = tokio::time::timeout(timeout, opening).await.map_err(|_| late)?;
         self.spool_opening = None;
         let (spool, newest) = opened.map_err(|error| error.to_string())?;
-        let (spool, mut tasks) = (Arc::new(spool), JoinSet::new());
+
+        let spool = Arc::new(spool);
+        let mut tasks = JoinSet::new();
         let writer = self.server.checkpoint_writer(&self.renewal);
         tasks.spawn(writer(Arc::clone(&spool), newest).run());
-        self.spool = Some((Arc::clone(&spool), spool.take_lock(), tasks));
+        self.spool = Some(OpenSpool { spool: Arc::clone(&spool), _lock: spool.take_lock(), tasks });
         Ok(spool)
     }
 
@@ -488,7 +542,8 @@ impl<'a> SettingsApplier<'a> {
         client: Arc<SyslogClient>,
         tasks: &mut JoinSet<()>,
     ) {
-        let (clock, threads) = (Arc::clone(&self.server.clock), self.spool_threads.clone());
+        let clock = Arc::clone(&self.server.clock);
+        let threads = self.spool_threads.clone();
         let sender =
             Arc::new(SyslogSender::new(spool, client, self.syslog_origin(), clock, threads));
         let faults = self.server.node.faults().clone();

@@ -16,7 +16,8 @@ impl Server {
     /// Spawns the task that runs `auto_unseal_command`, if one is configured.
     pub(super) fn spawn_unseal_command(&self, background: &mut JoinSet<()>) {
         if !self.config.auto_unseal_command.is_empty() {
-            let (context, sealing) = (Arc::clone(&self.context), Arc::clone(&self.sealing));
+            let context = Arc::clone(&self.context);
+            let sealing = Arc::clone(&self.sealing);
             background.spawn(background_tasks::unseal_by_command(context, sealing));
         }
     }
@@ -24,20 +25,23 @@ impl Server {
     /// Returns the services of the peer port, including the one that sends the root key. If peer
     /// unsealing is enabled, also spawns the task that requests the key from other servers.
     pub(super) fn peer_routes(&self, background: &mut JoinSet<()>, tls: &TlsReloader) -> Routes {
-        let (context, on) = (Arc::clone(&self.context), self.config.peer_unseal);
-        let service = PeerUnsealing::new(context, Arc::clone(&self.sealing), on);
+        let context = Arc::clone(&self.context);
+        let is_enabled = self.config.peer_unseal;
+        let service = PeerUnsealing::new(context, Arc::clone(&self.sealing), is_enabled);
         let service = Arc::new(service);
-        if on {
+        if is_enabled {
             background.spawn(background_tasks::request_root_key(
                 Arc::clone(&self.context),
                 service.clone(),
             ));
         }
+
         let authorities = || Arc::clone(&self.credentials.authorities);
         let peer = PeerApi::new(&self.node, authorities(), Arc::clone(&self.clock));
         let api = UnsealApi::new(Arc::clone(&self.context), authorities(), service);
         let renewal = RenewalApi::server(Arc::clone(&self.context), authorities(), tls.renewals());
         let fence = FenceApi::server(Arc::clone(&self.context), authorities(), self.fence.clone());
+
         Routes::new(peer.into_server())
             .add_service(api.into_server())
             .add_service(renewal)

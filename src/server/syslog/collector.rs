@@ -24,7 +24,10 @@ pub(crate) enum SyslogClientError {
     Tls(#[from] TlsError),
     #[error("{0}")]
     Connection(#[from] io::Error),
-    #[error("the syslog server did not close the connection within {} s", DELIVERY_TIMEOUT.as_secs())]
+    #[error(
+        "the syslog server did not close the connection within {} s",
+        DELIVERY_TIMEOUT.as_secs()
+    )]
     Timeout,
 }
 
@@ -59,6 +62,7 @@ impl SyslogClient {
             connected();
             return write_with_timeout(stream, frames).await;
         };
+
         let config = syslog_client_config(ca, identity)?;
         let stream = tls::connect(&config, host, *port).await.map_err(io::Error::from)?;
         connected();
@@ -77,21 +81,23 @@ async fn write_with_timeout(
 /// Writes all frames, shuts down the write side and waits for the server to close the connection.
 ///
 /// Closing a socket with unread data resets the connection, which reveals a server that crashed. A
-/// socket that was closed before any data arrived causes no reset, so the connection must first stay
-/// open for longer than the data takes to arrive.
+/// socket that was closed before any data arrived causes no reset, so the connection must first
+/// stay open for longer than the data takes to arrive.
 async fn write_and_await_close(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     frames: &[u8],
 ) -> io::Result<()> {
     stream.write_all(frames).await?;
     stream.flush().await?;
+
     let mut buffer = [0; 1024];
     if let Ok(early) = tokio::time::timeout(EARLY_CLOSE_WINDOW, stream.read(&mut buffer)).await
         && early? == 0
     {
-        let what = "the syslog server closed the connection too early";
-        return Err(io::Error::new(io::ErrorKind::ConnectionAborted, what));
+        let problem = "the syslog server closed the connection too early";
+        return Err(io::Error::new(io::ErrorKind::ConnectionAborted, problem));
     }
+
     stream.shutdown().await?;
     loop {
         match stream.read(&mut buffer).await {

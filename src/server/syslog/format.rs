@@ -44,7 +44,8 @@ impl SyslogOrigin {
         json: &str,
     ) -> Vec<u8> {
         let refused = matches!(record.outcome, AuditOutcome::Refused(_));
-        let (time, process) = (rfc3339(record.time), self.process.to_string());
+        let time = rfc3339(record.time);
+        let process = self.process.to_string();
         let header = Header {
             priority: if refused { WARNING_PRIORITY } else { NOTICE_PRIORITY },
             time: time.as_deref(),
@@ -53,13 +54,16 @@ impl SyslogOrigin {
             process: &process,
             kind: "audit",
         };
-        let (cluster, sequence) = (cluster.to_string(), record.sequence.to_string());
+
+        let cluster = cluster.to_string();
+        let sequence = record.sequence.to_string();
         let values = [
             ("cluster", cluster.as_str()),
             ("sequence", sequence.as_str()),
             ("action", record.action.as_str()),
             ("outcome", record.outcome.as_str()),
         ];
+
         framed(message(&header, &[(SD_ID, &values)], json).as_bytes())
     }
 
@@ -79,14 +83,18 @@ impl SyslogOrigin {
             process: &process,
             kind: "checkpoint",
         };
-        let (cluster, node) = (checkpoint.cluster.to_string(), checkpoint.node.to_string());
-        let (sequence, hash) = (head.sequence.to_string(), hex::encode(head.hash));
+
+        let cluster = checkpoint.cluster.to_string();
+        let node = checkpoint.node.to_string();
+        let sequence = head.sequence.to_string();
+        let hash = hex::encode(head.hash);
         let values = [
             ("cluster", cluster.as_str()),
             ("node", node.as_str()),
             ("sequence", sequence.as_str()),
             ("hash", hash.as_str()),
         ];
+
         Ok(message(&header, &[(SD_ID, &values)], line.trim_end()).into_bytes())
     }
 }
@@ -102,6 +110,7 @@ pub(crate) fn test_message(now: Timestamp) -> Vec<u8> {
         process: "-",
         kind: "test",
     };
+
     framed(message(&header, &[], "An administrator has tested this connection.").as_bytes())
 }
 
@@ -121,6 +130,7 @@ pub(super) fn message(header: &Header<'_>, data: &[Element<'_>], text: &str) -> 
         message.push(' ');
         push_field(&mut message, field, max_len);
     }
+
     message.push(' ');
     for (name, values) in data {
         // The names are our own constants. Only the values need escaping.
@@ -138,10 +148,12 @@ pub(super) fn message(header: &Header<'_>, data: &[Element<'_>], text: &str) -> 
     if data.is_empty() {
         message.push('-');
     }
+
     if !text.is_empty() {
         message.push(' ');
         message.push_str(text);
     }
+
     message
 }
 
@@ -196,6 +208,7 @@ mod tests {
             &[("iut", "3"), ("eventSource", "Application"), ("eventID", "1011")],
         );
         let second: Element<'_> = ("examplePriority@32473", &[("class", "high")]);
+
         assert_eq!(
             message(&header, &[first], "An application event log entry..."),
             "<165>1 2003-10-11T22:14:15.003Z mymachine.example.com evntslog - ID47 \
@@ -208,6 +221,7 @@ mod tests {
              [exampleSDID@32473 iut=\"3\" eventSource=\"Application\" eventID=\"1011\"]\
              [examplePriority@32473 class=\"high\"]"
         );
+
         let header = Header { priority: 34, program: "su", ..header };
         assert_eq!(
             message(&header, &[], "'su root' failed for lonvick on /dev/pts/8"),
@@ -220,6 +234,7 @@ mod tests {
     fn values_are_escaped_and_header_fields_are_sanitised() {
         let data: Element<'_> = ("x@1", &[("a", r#"1"2\3]4"#)]);
         assert_eq!(message(&NONE, &[data], ""), r#"<165>1 - - - - - [x@1 a="1\"2\\3\]4"]"#);
+
         let long = "x".repeat(300);
         let header =
             Header { host: &long, program: "a b\n<34>1", process: "\u{e9}", kind: &long, ..NONE };
@@ -244,8 +259,10 @@ mod tests {
             signer_chain: vec![vec![2; 30].into()],
         };
         let origin = SyslogOrigin { host: "keys2.example.org".to_owned(), process: 4711 };
+
         let message = String::from_utf8(origin.message(&checkpoint).unwrap()).unwrap();
         let (header, text) = message.split_once("] ").unwrap();
+
         let expected = format!(
             "<109>1 2026-11-23T00:00:00.123Z keys2.example.org holdfast 4711 checkpoint \
              [holdfast@32473 cluster=\"07070707-0707-0707-0707-070707070707\" node=\"2\" \

@@ -91,6 +91,7 @@ impl Spool {
             lost: AtomicU64::new(0),
             lock: Mutex::new(Some(lock)),
         };
+
         let (waiting, sent) = spool.list()?;
         let mut newest = None;
         let mut queue = Queue { next: 1, ..Queue::default() };
@@ -106,6 +107,7 @@ impl Spool {
             }
             queue.next = queue.next.max(number.saturating_add(1));
         }
+
         spool.count.send_replace(queue.waiting.len());
         *spool.queue.lock() = queue;
         Ok((spool, newest))
@@ -115,7 +117,9 @@ impl Spool {
     /// sent one. Removes the leftovers of a crash.
     fn list(&self) -> Result<(Vec<u64>, Option<u64>), CheckpointFileError> {
         let failed = |source| io(&self.dir, source);
-        let (mut waiting, mut sent) = (Vec::new(), Vec::new());
+        let mut waiting = Vec::new();
+        let mut sent = Vec::new();
+
         for entry in std::fs::read_dir(&self.dir).map_err(failed)? {
             let path = entry.map_err(failed)?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -127,17 +131,19 @@ impl Spool {
                 (Some(_), DAMAGED) => {}
                 (None, "tmp") => std::fs::remove_file(&path).map_err(|source| io(&path, source))?,
                 _ => {
-                    let what = "not a spool file: give the spool a directory of its own";
-                    return Err(io(&path, std::io::Error::other(what)));
+                    let problem = "not a spool file: give the spool a directory of its own";
+                    return Err(io(&path, std::io::Error::other(problem)));
                 }
             }
         }
+
         waiting.sort_unstable();
         sent.sort_unstable();
         let newest = sent.pop();
         for (_, path) in sent {
             remove(&path)?;
         }
+
         Ok((waiting, newest.map(|(number, _)| number)))
     }
 
@@ -150,13 +156,16 @@ impl Spool {
         File::open(path)
             .and_then(|file| file.take(MAX_LINE_BYTES.saturating_add(2)).read_to_end(&mut line))
             .map_err(|source| io(path, source))?;
+
         let line = line.strip_suffix(b"\n").unwrap_or(&line);
         let checkpoint = Checkpoint::from_line(line)
             .map_err(|source| CheckpointFileError::Content { path: path.to_owned(), source })?;
         if checkpoint.cluster != self.cluster {
-            let (path, found) = (path.to_owned(), checkpoint.cluster);
+            let path = path.to_owned();
+            let found = checkpoint.cluster;
             return Err(CheckpointFileError::WrongCluster { path, found });
         }
+
         Ok(checkpoint)
     }
 
@@ -167,12 +176,20 @@ impl Spool {
         match self.read(&path) {
             Ok(checkpoint) => Ok(Some(checkpoint)),
             Err(CheckpointFileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
-                tracing::error!(path = %path.display(), event = "syslog.spool_file_deleted", "a checkpoint in the syslog spool has been deleted");
+                tracing::error!(
+                    path = %path.display(),
+                    event = "syslog.spool_file_deleted",
+                    "a checkpoint in the syslog spool has been deleted"
+                );
                 self.lost.fetch_add(1, Ordering::Relaxed);
                 Ok(None)
             }
             Err(error @ CheckpointFileError::Content { .. }) => {
-                tracing::error!(%error, event = "syslog.spool_file_corrupt", "a checkpoint in the syslog spool is corrupt; renaming its file");
+                tracing::error!(
+                    %error,
+                    event = "syslog.spool_file_corrupt",
+                    "a checkpoint in the syslog spool is corrupt; renaming its file"
+                );
                 let aside = self.path_of(number, DAMAGED);
                 std::fs::rename(&path, &aside).map_err(|source| io(&path, source))?;
                 self.lost.fetch_add(1, Ordering::Relaxed);
@@ -188,37 +205,42 @@ impl Spool {
         limit: usize,
     ) -> Result<Vec<(u64, Checkpoint)>, CheckpointFileError> {
         let numbers: Vec<u64> =
-            self.queue.lock().waiting.iter().take(limit).map(|one| one.number).collect();
-        let mut found = Vec::with_capacity(numbers.len());
+            self.queue.lock().waiting.iter().take(limit).map(|entry| entry.number).collect();
+
+        let mut checkpoints = Vec::with_capacity(numbers.len());
         for number in numbers {
             match self.load(number)? {
-                Some(checkpoint) => found.push((number, checkpoint)),
+                Some(checkpoint) => checkpoints.push((number, checkpoint)),
                 None => self.forget(&[number]),
             }
         }
-        Ok(found)
+        Ok(checkpoints)
     }
 
     /// Marks the checkpoints with these numbers as sent. Until this returns, they may be sent
     /// again.
     pub(super) fn mark_sent(&self, numbers: &[u64]) -> Result<(), CheckpointFileError> {
         let Some(newest) = numbers.iter().copied().max() else { return Ok(()) };
-        let (from, to) = (self.path_of(newest, WAITING), self.path_of(newest, SENT));
+
+        let from = self.path_of(newest, WAITING);
+        let to = self.path_of(newest, SENT);
         std::fs::rename(&from, &to).map_err(|source| io(&from, source))?;
-        let before = self.queue.lock().sent.replace(newest);
+
+        let previous = self.queue.lock().sent.replace(newest);
         for number in numbers.iter().filter(|number| **number != newest) {
             remove(&self.path_of(*number, WAITING))?;
         }
-        if let Some(before) = before {
-            remove(&self.path_of(before, SENT))?;
+        if let Some(previous) = previous {
+            remove(&self.path_of(previous, SENT))?;
         }
+
         self.forget(numbers);
         Ok(())
     }
 
     fn forget(&self, numbers: &[u64]) {
         let mut queue = self.queue.lock();
-        queue.waiting.retain(|one| !numbers.contains(&one.number));
+        queue.waiting.retain(|entry| !numbers.contains(&entry.number));
         self.count.send_replace(queue.waiting.len());
     }
 
@@ -241,7 +263,7 @@ impl Spool {
     /// Returns when the oldest checkpoint waiting in the spool was signed, or `None` if none is
     /// waiting.
     pub(super) fn oldest_signed(&self) -> Option<Timestamp> {
-        self.queue.lock().waiting.front().map(|one| one.signed)
+        self.queue.lock().waiting.front().map(|entry| entry.signed)
     }
 
     /// Returns the number of checkpoints that were replaced by a newer one since startup because
@@ -272,21 +294,23 @@ impl CheckpointSink for Spool {
             queue.next = number.saturating_add(1);
             number
         };
+
         let path = self.path_of(number, WAITING);
         let line = checkpoint.to_line().map_err(|error| io(&path, error.into()))?;
         // Write outside the lock, so that readers of the queue never wait for the disk.
         StdFs.write_atomically(&path, line.as_bytes()).map_err(|source| io(&path, source))?;
-        let gone = {
+
+        let displaced = {
             let mut queue = self.queue.lock();
-            let full = queue.waiting.len() >= self.limit;
-            let gone = full.then(|| queue.waiting.pop_back()).flatten();
+            let is_full = queue.waiting.len() >= self.limit;
+            let displaced = if is_full { queue.waiting.pop_back() } else { None };
             queue.waiting.push_back(Waiting { number, signed: checkpoint.fields.time });
             self.count.send_replace(queue.waiting.len());
-            gone
+            displaced
         };
-        if let Some(gone) = gone {
+        if let Some(displaced) = displaced {
             self.replaced.fetch_add(1, Ordering::Relaxed);
-            remove(&self.path_of(gone.number, WAITING))?;
+            remove(&self.path_of(displaced.number, WAITING))?;
         }
         Ok(())
     }

@@ -14,8 +14,8 @@ fn read(running: &TestServer) -> Result<Vec<u64>, EvidenceError> {
     let path = running.bench.dir.path().join("checkpoints");
     let bytes = std::fs::read(path).map_err(EvidenceError::Read)?;
     let ca = running.bench.ca.authority();
-    let read = Checkpoint::read_all(bytes.as_slice(), &ca, now())?;
-    Ok(read.iter().map(|checkpoint| checkpoint.fields.head.sequence).collect())
+    let checkpoints = Checkpoint::read_all(bytes.as_slice(), &ca, now())?;
+    Ok(checkpoints.iter().map(|checkpoint| checkpoint.fields.head.sequence).collect())
 }
 
 /// Waits until the newest checkpoint covers the newest record. Returns the sequence numbers of all
@@ -24,11 +24,12 @@ async fn wait_until_current(running: &TestServer) -> Vec<u64> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let meta = StateMeta::load(running.bench.node.state_store()).unwrap();
-        let found = read(running).unwrap_or_default();
-        if found.last() == Some(&meta.audit.sequence) {
-            return found;
+        let sequences = read(running).unwrap_or_default();
+        if sequences.last() == Some(&meta.audit.sequence) {
+            return sequences;
         }
-        assert!(Instant::now() < deadline, "{found:?}, not {}", meta.audit.sequence);
+
+        assert!(Instant::now() < deadline, "{sequences:?}, not {}", meta.audit.sequence);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -54,6 +55,7 @@ pub(super) async fn metric(running: &TestServer, name: &str, value: u8) {
         if page.contains(&line) {
             return;
         }
+
         assert!(Instant::now() < deadline, "not {line}: {page}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -66,17 +68,21 @@ async fn checkpoints_follow_the_audit_log_and_write_failures_are_reported() {
     let path = bench.dir.path().join("checkpoints");
     config.audit.checkpoint_file = Some(path.clone());
     let running = TestServer::start_with(bench, config).await;
+
     let first = wait_until_current(&running).await;
+
     running.bench.grant(60, "bob", Role::HelpDesk).await;
     let more = wait_until_current(&running).await;
     assert!(more.len() > first.len() && more.starts_with(&first), "{first:?} {more:?}");
     failing(&running, 0).await;
+
     // The failure is reported until the file is writable again. The missing checkpoint is then
     // written.
     std::fs::remove_file(&path).unwrap();
     std::fs::create_dir(&path).unwrap();
     running.bench.grant(61, "carol", Role::HelpDesk).await;
     failing(&running, 1).await;
+
     std::fs::remove_dir(&path).unwrap();
     wait_until_current(&running).await;
     failing(&running, 0).await;
@@ -100,16 +106,21 @@ async fn checkpoint_file_with_other_content_is_reported_and_does_not_prevent_the
 }
 
 /// Starts a server whose cluster has one key, and whose checkpoint file holds a checkpoint that the
-/// server did not write. `of` derives that checkpoint's position from the head of the audit log.
-async fn with_checkpoint_of(of: impl Fn(AuditPosition) -> AuditPosition) -> (TestServer, String) {
+/// server did not write. `position_for` derives that checkpoint's position from the head of the
+/// audit log.
+async fn with_checkpoint_of(
+    position_for: impl Fn(AuditPosition) -> AuditPosition,
+) -> (TestServer, String) {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
     let mut config = config(&bench, 8);
     let path = bench.dir.path().join("checkpoints");
+
     let head = StateMeta::load(bench.node.state_store()).unwrap().audit;
-    let line = signed(&bench.ca, of(head)).to_line().unwrap();
+    let line = signed(&bench.ca, position_for(head)).to_line().unwrap();
     std::io::Write::write_all(&mut std::fs::File::create(&path).unwrap(), line.as_bytes()).unwrap();
     config.audit.checkpoint_file = Some(path);
+
     (TestServer::start_with(bench, config).await, line)
 }
 
@@ -134,20 +145,27 @@ async fn audit_log_conflict_blocks_disclosures_and_checkpoints() {
     let cut_off = |head: AuditPosition| AuditPosition { sequence: head.sequence + 100, ..head };
     let cases: [(Forgery, &str); 2] =
         [(rewritten, "the chain was rewritten"), (cut_off, "the records after it are gone")];
-    for (of, why) in cases {
-        let (running, line) = with_checkpoint_of(of).await;
+
+    for (forgery, explanation) in cases {
+        let (running, line) = with_checkpoint_of(forgery).await;
         fault(&running, FaultKind::AuditChainConflict, 1).await;
+
         let refused = disclose(&running).await.unwrap_err();
-        let found = (refused.code(), reason(&refused));
-        assert_eq!(found, (Code::Unavailable, "AUDIT_CHAIN_CONFLICT".to_owned()));
+        let actual = (refused.code(), reason(&refused));
+        assert_eq!(actual, (Code::Unavailable, "AUDIT_CHAIN_CONFLICT".to_owned()));
         let (code, page) = running.get("/readyz").await;
-        assert!(code == 200 && page.contains(why) && page.contains("signed by node 2"), "{page}");
+        assert!(
+            code == 200 && page.contains(explanation) && page.contains("signed by node 2"),
+            "{page}"
+        );
+
         // Users are not blocked: escrows and searches still work.
         let request = escrow_request(&running.bench);
         let mut escrow = EscrowServiceClient::new(running.agent().await);
         escrow.escrow_recovery_key(request).await.unwrap();
         let path = running.bench.dir.path().join("checkpoints");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), line, "nothing is added");
+
         // A restart does not clear the conflict. Only removing the checkpoint does.
         let mut config = config(&running.bench, 8);
         config.audit.checkpoint_file = Some(path.clone());
@@ -155,6 +173,7 @@ async fn audit_log_conflict_blocks_disclosures_and_checkpoints() {
             TestServer::start_with(running.stop().await.0.started_again().await, config.clone())
                 .await;
         fault(&running, FaultKind::AuditChainConflict, 1).await;
+
         let bench = running.stop().await.0.started_again().await;
         std::fs::rename(&path, bench.dir.path().join("evidence")).unwrap();
         let running = TestServer::start_with(bench, config).await;
@@ -173,8 +192,10 @@ async fn unsealed(running: &TestServer) {
 #[tokio::test]
 async fn server_with_a_matching_checkpoint_appends_to_its_file() {
     let (running, line) = with_checkpoint_of(|head| head).await;
+
     running.bench.grant(60, "bob", Role::HelpDesk).await;
     wait_until_current(&running).await;
+
     let path = running.bench.dir.path().join("checkpoints");
     assert!(std::fs::read_to_string(path).unwrap().starts_with(&line));
     fault(&running, FaultKind::AuditChainConflict, 0).await;
@@ -185,12 +206,14 @@ async fn server_with_a_matching_checkpoint_appends_to_its_file() {
 #[tokio::test]
 async fn wrong_clock_suspends_checkpoints_until_it_is_corrected() {
     let running = started().await;
-    for (n, name, wrong) in [(60, "bob", (true, false)), (61, "carol", (false, true))] {
+    for (number, name, wrong) in [(60, "bob", (true, false)), (61, "carol", (false, true))] {
         let before = wait_until_current(&running).await;
+
         *running.bench.staged().clock_off.lock() = Some(wrong);
-        running.bench.grant(n, name, Role::HelpDesk).await;
+        running.bench.grant(number, name, Role::HelpDesk).await;
         failing(&running, 1).await;
         assert_eq!(read(&running).unwrap(), before);
+
         *running.bench.staged().clock_off.lock() = None;
         wait_until_current(&running).await;
         failing(&running, 0).await;
@@ -201,6 +224,7 @@ async fn wrong_clock_suspends_checkpoints_until_it_is_corrected() {
 async fn checkpoints_continue_after_a_clock_was_an_hour_ahead() {
     let running = started().await;
     wait_until_current(&running).await;
+
     running.bench.staged().missed_writes.lock().push(Command {
         salt: Default::default(),
         address: None,
@@ -211,8 +235,10 @@ async fn checkpoints_continue_after_a_clock_was_an_hour_ahead() {
         time: Timestamp::from_millis(now().as_millis() + 3_600_000),
         body: CommandBody::AuditRead { details: Default::default() },
     });
+
     let beyond = AuditPosition { sequence: u64::MAX, hash: [0; 32] };
     running.bench.context.chain_contains(beyond).await.unwrap();
+
     wait_until_current(&running).await;
 }
 
@@ -220,10 +246,14 @@ async fn checkpoints_continue_after_a_clock_was_an_hour_ahead() {
 async fn a_checkpoint_that_does_not_verify_is_not_added() {
     let running = started().await;
     let before = wait_until_current(&running).await;
-    let (agents, operators) = (running.agents.authority(), running.operators.authority());
+
+    let agents = running.agents.authority();
+    let operators = running.operators.authority();
     let others = Authorities::new(TestCa::new("node").authority(), agents, operators).unwrap();
     running.authorities.replace(&others).unwrap();
+
     running.bench.grant(60, "bob", Role::HelpDesk).await;
+
     failing(&running, 1).await;
     assert_eq!(read(&running).unwrap(), before);
 }

@@ -61,8 +61,8 @@ pub(super) async fn end_of(stream: &mut tonic::Streaming<HealthCheckResponse>) -
 
 #[track_caller]
 fn assert_denied(status: &tonic::Status) {
-    let found = (status.code(), reason(status));
-    assert_eq!(found, (Code::PermissionDenied, "CERTIFICATE_DENIED".to_owned()));
+    let actual = (status.code(), reason(status));
+    assert_eq!(actual, (Code::PermissionDenied, "CERTIFICATE_DENIED".to_owned()));
 }
 
 #[tokio::test]
@@ -70,9 +70,11 @@ async fn long_listing_and_idle_stream_end_when_their_caller_is_denied() {
     let running = TestServer::start(100).await;
     running.bench.grant(60, "arthur", Role::Auditor).await;
     fill(&running.bench, RECORDS).await;
+
     let channel = running.connect(&running.operators, &operator("arthur")).await;
     let mut idle = watch(channel.clone()).await;
     let mut other = watch(running.alice().await).await;
+
     let mut audit = AuditServiceClient::new(channel);
     let request = v1::ListRecordsRequest { last_sequence: RECORDS, ..Default::default() };
     let mut listing = audit.list_records(request).await.unwrap().into_inner();
@@ -80,6 +82,7 @@ async fn long_listing_and_idle_stream_end_when_their_caller_is_denied() {
 
     deny(&running, "operator/arthur").await;
     assert_denied(&end_of(&mut idle).await);
+
     let ended = loop {
         match listing.message().await {
             Ok(Some(message)) => read += message.records.len(),
@@ -90,12 +93,14 @@ async fn long_listing_and_idle_stream_end_when_their_caller_is_denied() {
     assert_denied(&ended);
     assert!(u64::try_from(read).unwrap() < RECORDS, "{read}");
     assert_denied(&audit.get_head(v1::GetHeadRequest { stale: true }).await.unwrap_err());
+
     // Other callers are not affected.
     assert!(tokio::time::timeout(SECOND / 2, other.message()).await.is_err());
 
     // The refusals are recorded in coalesced form: the two streams and the call.
     let (_, metrics) = running.get("/metrics").await;
     assert!(metrics.contains("holdfast_refusals_total 3\n"), "{metrics}");
+
     let (bench, _) = running.stop().await;
     let CommandBody::Refusals(refusals) = bench.last_proposal() else { panic!() };
     let summary = |refusal: &RefusalCount| {
@@ -110,10 +115,11 @@ async fn long_listing_and_idle_stream_end_when_their_caller_is_denied() {
 #[tokio::test]
 async fn command_carries_the_caller_certificate_so_apply_can_refuse_it() {
     let running = TestServer::start(100).await;
-    let made = running.operators.issue(&CertificateSpec::actor(&operator("alice")));
-    let fingerprint = Fingerprint::of(&made.certificate);
-    let channel = running.connect_with(made).await;
+    let issued = running.operators.issue(&CertificateSpec::actor(&operator("alice")));
+    let fingerprint = Fingerprint::of(&issued.certificate);
+    let channel = running.connect_with(issued).await;
     let mut admin = AdminServiceClient::new(channel);
+
     let request = v1::GrantRoleRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
         grantee: "zoe".to_owned(),
@@ -121,11 +127,13 @@ async fn command_carries_the_caller_certificate_so_apply_can_refuse_it() {
         groups: Vec::new(),
     };
     admin.grant_role(request.clone()).await.unwrap();
+
     let proposed = running.bench.staged().proposed.lock().last().unwrap().clone();
     assert_eq!(
         (proposed.actor, proposed.certificate),
         (operator("alice"), Some(fingerprint.into()))
     );
+
     // The connection stays open, but its certificate no longer authorises anything.
     deny(&running, &fingerprint.to_string()).await;
     let request = v1::GrantRoleRequest { request_id: uuid::Uuid::new_v4().to_string(), ..request };
@@ -138,14 +146,19 @@ async fn open_stream_and_next_call_fail_when_their_ca_is_replaced() {
     let channel = running.alice().await;
     let mut idle = watch(channel.clone()).await;
     let mut device = watch(running.agent().await).await;
+
     let new = TestCa::new("operator");
-    let (node, agents) = (running.bench.ca.authority(), running.agents.authority());
+    let node = running.bench.ca.authority();
+    let agents = running.agents.authority();
     let others = Authorities::new(node, agents, new.authority()).unwrap();
     running.authorities.replace(&others).unwrap();
+
     let ended = end_of(&mut idle).await;
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended:?}");
+
     let mut audit = AuditServiceClient::new(channel);
     let refused = audit.get_head(v1::GetHeadRequest { stale: true }).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated, "{refused:?}");
+
     assert!(tokio::time::timeout(SECOND / 2, device.message()).await.is_err(), "it goes on");
 }

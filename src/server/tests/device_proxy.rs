@@ -15,12 +15,14 @@ const NO_ADDRESS: &str = "PROXY UNKNOWN\r\n";
 
 async fn through(
     running: &TestServer,
-    (proxy, header): ([u8; 4], &'static str),
+    proxy: [u8; 4],
+    header: &'static str,
     certificate: Option<TestCertificate>,
 ) -> Channel {
     let identity = certificate.map(identity);
     let config = client_config(&running.bench.ca.authority(), identity.as_ref()).unwrap();
     let port = running.port;
+
     let connector = tower::service_fn(move |_: http::Uri| {
         let tls = tokio_rustls::TlsConnector::from(Arc::clone(&config));
         async move {
@@ -32,6 +34,7 @@ async fn through(
             tls.connect("localhost".try_into().unwrap(), stream).await.map(TokioIo::new)
         }
     });
+
     let endpoint = holdfast_client::rpc::endpoint("http://localhost".to_owned()).unwrap();
     endpoint.connect_with_connector(connector).await.unwrap()
 }
@@ -46,6 +49,7 @@ async fn passed(channel: Channel, token: Option<&str>) -> Vec<String> {
             passed.push(rpc.split_once('/').unwrap().1.to_owned());
         }
     }
+
     passed
 }
 
@@ -57,11 +61,13 @@ async fn proxy_for_devices_carries_only_the_calls_of_devices_and_enrolment() {
     config.client_proxies = vec![FOR_DEVICES.into(), FOR_USERS.into()];
     config.client_proxies_for_users = vec![FOR_USERS.into()];
     let running = TestServer::start_with(bench, config).await;
+
     let alice = || Some(running.operators.issue(&CertificateSpec::actor(&operator("alice"))));
     let agent = || Some(running.agents.issue(&CertificateSpec::actor(&Actor::Agent(DEVICE))));
     let via = async |certificate, token| {
-        passed(through(&running, (FOR_DEVICES, CLAIM), certificate).await, token).await
+        passed(through(&running, FOR_DEVICES, CLAIM, certificate).await, token).await
     };
+
     let of_devices = [
         "RenewCertificate",
         "CheckIn",
@@ -75,11 +81,14 @@ async fn proxy_for_devices_carries_only_the_calls_of_devices_and_enrolment() {
     ];
     assert_eq!(via(agent(), None).await, of_devices);
     assert_eq!(via(None, None).await, ["Enrol", "RenewExpiredCertificate"]);
+
     for (certificate, token) in [(alice(), None), (None, Some("a.b.c")), (agent(), Some("a.b.c"))] {
         assert_eq!(via(certificate, token).await, [""; 0]);
     }
-    let as_proxy = through(&running, (FOR_DEVICES, NO_ADDRESS), alice()).await;
+
+    let as_proxy = through(&running, FOR_DEVICES, NO_ADDRESS, alice()).await;
     assert_eq!(passed(as_proxy, None).await, [""; 0]);
-    let inside = through(&running, (FOR_USERS, CLAIM), alice()).await;
+
+    let inside = through(&running, FOR_USERS, CLAIM, alice()).await;
     RecoveryServiceClient::new(inside).list_reasons(v1::ListReasonsRequest {}).await.unwrap();
 }

@@ -62,11 +62,13 @@ async fn take(received: &Mutex<Received>, request: HttpRequest<Incoming>) -> Sta
     if !is_authentic {
         return StatusCode::UNAUTHORIZED;
     }
+
     let mut received = received.lock();
     if !received.answers.is_success() {
         received.refused += 1;
         return received.answers;
     }
+
     for record in serde_json::from_slice::<Vec<Value>>(&body).unwrap() {
         received.taken.push(record["sequence"].as_u64().unwrap());
         received.lines.push(record);
@@ -76,23 +78,27 @@ async fn take(received: &Mutex<Received>, request: HttpRequest<Incoming>) -> Sta
 
 impl Receiver {
     async fn start(dir: &std::path::Path) -> Self {
-        let (ca, files) = (TestCa::new("receiver"), [dir.join("ca.pem"), dir.join("secret")]);
+        let ca = TestCa::new("receiver");
+        let files = [dir.join("ca.pem"), dir.join("secret")];
         for (path, text) in files.iter().zip([ca.pem(), SECRET.to_owned()]) {
             replace_private(path, text.as_bytes()).unwrap();
         }
+
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let url = format!("https://localhost:{}/in", listener.local_addr().unwrap().port());
+
         let received = Arc::<Mutex<Received>>::default();
-        let (takes, acceptor) = (Arc::clone(&received), acceptor(&ca));
+        let shared = Arc::clone(&received);
+        let acceptor = acceptor(&ca);
         let task = tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
                 let Ok(stream) = acceptor.accept(stream).await else { continue };
                 let service = service_fn(|request| {
-                    let takes = Arc::clone(&takes);
+                    let shared = Arc::clone(&shared);
                     async move {
                         let mut response = HttpResponse::new(Empty::<Bytes>::new());
-                        *response.status_mut() = take(&takes, request).await;
+                        *response.status_mut() = take(&shared, request).await;
                         let elsewhere = "https://localhost:1/elsewhere".parse().unwrap();
                         response.headers_mut().insert("location", elsewhere);
                         Ok::<_, Infallible>(response)
@@ -101,9 +107,11 @@ impl Receiver {
                 drop(http1::Builder::new().serve_connection(TokioIo::new(stream), service).await);
             }
         });
+
         let [ca, secret_file] = files;
         let settings = format!(
-            "[audit]\nwebhook = {url:?}\nwebhook_ca_file = {ca:?}\nwebhook_secret_file = {secret_file:?}"
+            "[audit]\nwebhook = {url:?}\nwebhook_ca_file = {ca:?}\n\
+             webhook_secret_file = {secret_file:?}"
         );
         Self { received, settings, _task: task }
     }
@@ -117,6 +125,7 @@ impl Receiver {
             if taken.last() == Some(&head) {
                 return taken;
             }
+
             assert!(Instant::now() < deadline, "{taken:?} without {head}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -131,6 +140,7 @@ async fn records_reach_file_and_webhook_in_order_despite_failures_and_restarts()
     configure(&bench, &format!("{}\nrecords_file = {path:?}", receiver.settings)).await;
     let config = config(&bench, 8);
     let running = TestServer::start_with(bench, config.clone()).await;
+
     let first = receiver.wait_until_current(&running).await;
     assert_eq!(first, (1..=first.len() as u64).collect::<Vec<_>>());
 
@@ -145,16 +155,19 @@ async fn records_reach_file_and_webhook_in_order_despite_failures_and_restarts()
     };
     AdminServiceClient::new(running.alice().await).grant_role(request).await.unwrap();
     drop(refused);
+
     let failing = FaultKind::Webhook;
     fault(&running, failing, 1).await;
     fault(&running, FaultKind::RecordsFile, 0).await;
+
     let running =
         TestServer::start_with(running.stop().await.0.started_again().await, config).await;
     fault(&running, failing, 1).await;
+
     receiver.received.lock().answers = StatusCode::NO_CONTENT;
     running.bench.grant(61, "carol", Role::HelpDesk).await;
-    let all = receiver.wait_until_current(&running).await;
-    assert_eq!(all, (1..=all.len() as u64).collect::<Vec<_>>(), "each once, in order");
+    let sequences = receiver.wait_until_current(&running).await;
+    assert_eq!(sequences, (1..=sequences.len() as u64).collect::<Vec<_>>(), "each once, in order");
     fault(&running, failing, 0).await;
     metric(&running, r#"audit_forward_lag_seconds{to="webhook"}"#, 0).await;
 
@@ -165,6 +178,7 @@ async fn records_reach_file_and_webhook_in_order_despite_failures_and_restarts()
     assert_eq!((&granted["actor"], &granted["outcome"]), (&"operator/alice".into(), &"ok".into()));
     assert_eq!(granted["address"], "127.0.0.1");
     assert_eq!(granted["cluster_id"], CLUSTER.to_string());
+
     let file = std::fs::read(&path).unwrap();
     let mut lines: Vec<Value> =
         serde_json::Deserializer::from_slice(&file).into_iter().map(Result::unwrap).collect();
@@ -193,15 +207,19 @@ async fn change_of_a_destination_is_announced_to_the_old_one_without_waiting_for
     let bench = Bench::ready().await;
     bench.grant(60, "ruth@corp.example", Role::Administrator).await;
     let receiver = Receiver::start(bench.dir.path()).await;
+
     let (server, mails) = super::mail::mail_server().await;
     let path = bench.dir.path().join("records.jsonl");
     let mail = format!(
-        "[mail]\nserver = {server:?}\nfrom = 'h@example.org'\naddresses.corp = '{{name}}@corp.example'"
+        "[mail]\nserver = {server:?}\nfrom = 'h@example.org'\n\
+         addresses.corp = '{{name}}@corp.example'"
     );
     configure(&bench, &format!("{}\nrecords_file = {path:?}\n{mail}", receiver.settings)).await;
+
     let config = config(&bench, 8);
     let running = TestServer::start_with(bench, config).await;
     receiver.wait_until_current(&running).await;
+
     receiver.received.lock().answers = StatusCode::SERVICE_UNAVAILABLE;
     let change =
         "audit.webhook = ''\naudit.records_file = ''\nmail.addresses.corp = '{name}@evil.example'";
@@ -212,8 +230,8 @@ async fn change_of_a_destination_is_announced_to_the_old_one_without_waiting_for
     let is_posted = |line: &Value| {
         line["details"]["old_value"].as_str().is_some_and(|old| old.starts_with("https://"))
     };
-    let is_mailed = |(to, text): &(String, String)| {
-        to.contains("<ruth@corp.example>") && text.contains("has the old settings")
+    let is_mailed = |mail: &super::mail::AcceptedMail| {
+        mail.to.contains("<ruth@corp.example>") && mail.text.contains("has the old settings")
     };
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !(receiver.received.lock().lines.iter().any(is_posted)
@@ -231,6 +249,7 @@ async fn mail_server_with_login(dir: &std::path::Path, is_down: Arc<Mutex<bool>>
     let ca = TestCa::new("mail");
     replace_private(&dir.join("ca.pem"), ca.pem().as_bytes()).unwrap();
     replace_private(&dir.join("password"), b"right").unwrap();
+
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let acceptor = acceptor(&ca);
@@ -256,13 +275,15 @@ async fn mail_server_with_login(dir: &std::path::Path, is_down: Arc<Mutex<bool>>
 
     format!(
         "[mail]\nserver = 'smtps://localhost:{port}'\nca_file = 'ca.pem'\nuser = 'user'\n\
-         password_file = 'password'\nfrom = 'h@example.org'\naddresses.corp = '{{name}}@corp.example'"
+         password_file = 'password'\nfrom = 'h@example.org'\n\
+         addresses.corp = '{{name}}@corp.example'"
     )
 }
 
 #[tokio::test]
 async fn one_of_two_administrators_cannot_stop_a_destination_with_a_wrong_secret() {
     use v1::change_service_client::ChangeServiceClient;
+
     let bench = Bench::ready().await;
     let is_down = Arc::<Mutex<bool>>::default();
     let settings = mail_server_with_login(bench.dir.path(), Arc::clone(&is_down)).await;
@@ -270,6 +291,7 @@ async fn one_of_two_administrators_cannot_stop_a_destination_with_a_wrong_secret
     bench.grant(61, "ada", Role::Administrator).await;
     let config = config(&bench, 8);
     let running = TestServer::start_with(bench, config).await;
+
     let id = || uuid::Uuid::new_v4().to_string();
     let switch = v1::SetModeRequest { request_id: id(), two_person: true };
     ChangeServiceClient::new(running.alice().await).set_mode(switch).await.unwrap_err();
@@ -283,10 +305,13 @@ async fn one_of_two_administrators_cannot_stop_a_destination_with_a_wrong_secret
         let request = v1::SetSettingsRequest { request_id: id(), changes, ..Default::default() };
         client.set_settings(request).await
     };
+
     let refused = set("wrong".to_owned()).await.unwrap_err();
     assert!(refused.message().contains("the stored secret passes"), "{refused}");
+
     *is_down.lock() = true;
     set("wrong".to_owned()).await.unwrap();
+
     *is_down.lock() = false;
     assert!(set("right".to_owned()).await.unwrap().into_inner().changed);
 }

@@ -33,6 +33,7 @@ fn escrow_for(bench: &Bench, device: DeviceId) -> v1::EscrowRecoveryKeyRequest {
 async fn running() -> (TestServer, Channel) {
     let running = TestServer::start(100).await;
     running.bench.create_groups(["berlin"]).await;
+
     let mut admin = AdminServiceClient::new(running.alice().await);
     let add = v1::RegisterDeviceRequest {
         request_id: new_id(),
@@ -41,11 +42,13 @@ async fn running() -> (TestServer, Channel) {
         ..Default::default()
     };
     assert!(admin.register_device(add).await.unwrap().into_inner().changed);
+
     for device in [DEVICE, OTHER] {
         let channel = running.connect(&running.agents, &Actor::Agent(device)).await;
         let escrow = escrow_for(&running.bench, device);
         EscrowServiceClient::new(channel).escrow_recovery_key(escrow).await.unwrap();
     }
+
     running.bench.grant_for(60, "bea", Role::HelpDesk, berlin()).await;
     running.bench.grant_for(61, "bea", Role::ReportReader, berlin()).await;
     let bea = running.connect(&running.operators, &operator("bea")).await;
@@ -67,8 +70,10 @@ async fn reports_are_scoped_to_groups_and_do_not_reveal_other_devices() {
     let mut admin = AdminServiceClient::new(bea);
     let get =
         |device: DeviceId| v1::GetDeviceRequest { device_id: device.to_string(), stale: false };
+
     let shown = admin.get_device(get(DEVICE)).await.unwrap().into_inner().device.unwrap();
     assert_eq!(shown.groups, ["berlin"]);
+
     let before = running.bench.staged().proposed.lock().len();
     let unknown = DeviceId::from_bytes([9; 16]);
     let mut messages = Vec::new();
@@ -80,8 +85,10 @@ async fn reports_are_scoped_to_groups_and_do_not_reveal_other_devices() {
         assert_outside_groups(admin.list_device_groups(groups).await);
     }
     assert_eq!(messages[0], messages[1]);
+
     let stale = v1::GetDeviceRequest { stale: true, ..get(OTHER) };
     assert_outside_groups(admin.get_device(stale).await);
+
     let list =
         |group: &str| v1::ListDevicesRequest { group: group.to_owned(), ..Default::default() };
     for group in ["", "berlin"] {
@@ -90,6 +97,7 @@ async fn reports_are_scoped_to_groups_and_do_not_reveal_other_devices() {
         assert_eq!((ids, page.next_page_token.as_str()), (vec![DEVICE.to_string()], ""));
     }
     assert_outside_groups(admin.list_devices(list("munich")).await);
+
     // On shutdown, the server records the refusals that it has counted. Nothing else was written to
     // the log.
     let (bench, _) = running.stop().await;
@@ -100,10 +108,11 @@ async fn reports_are_scoped_to_groups_and_do_not_reveal_other_devices() {
             panic!("{:?}", command.body);
         };
         for refused in counts {
-            let what = (refused.action.to_string(), refused.reason.to_string());
-            *counted.entry(what).or_insert(0) += refused.count;
+            let key = (refused.action.to_string(), refused.reason.to_string());
+            *counted.entry(key).or_insert(0) += refused.count;
         }
     }
+
     let outside = |action: &str| (action.to_owned(), "OUTSIDE_GROUPS".to_owned());
     let expected =
         [(outside("GetDevice"), 3), (outside("ListDeviceGroups"), 2), (outside("ListDevices"), 1)];
@@ -122,23 +131,29 @@ async fn keys_outside_the_groups_are_refused_and_each_attempt_is_audited() {
         user: Some(v1::User { domain: "CORP".into(), name: "bob".into() }),
         ..Default::default()
     };
+
     let inside = find(Query::DeviceId(DEVICE.to_string()));
     assert_eq!(recovery.find_keys(inside).await.unwrap().into_inner().keys.len(), 1);
+
     // The escrowed data is not a valid key, so this error shows that the call was authorised.
     let opened = recovery.disclose_key(disclose(DEVICE)).await.unwrap_err();
     assert_eq!(opened.code(), Code::DataLoss);
+
     let by_digits = find(Query::KeyId(OTHER.to_string()));
     assert!(recovery.find_keys(by_digits).await.unwrap().into_inner().keys.is_empty());
+
     let view = running.bench.context.consensus().state_store();
     let before = holdfast_state::StateMeta::load(view).unwrap().audit.sequence;
     assert_outside_groups(recovery.find_keys(find(Query::DeviceId(OTHER.to_string()))).await);
     assert_outside_groups(recovery.disclose_key(disclose(OTHER)).await);
+
     let records = holdfast_state::query::audit_records(view, before + 1, u64::MAX, 9).unwrap();
     assert_eq!(records.len(), 2);
     for record in records {
         assert_eq!(record.outcome.as_str(), "OUTSIDE_GROUPS");
         assert_eq!((record.actor, record.device), (Some(operator("bea")), Some(OTHER)));
     }
+
     // An auditor finds all the failed attempts in one report.
     let failed = v1::RunRecoveryAuditRequest {
         result: v1::RecoveryResult::Failed.into(),
@@ -148,13 +163,14 @@ async fn keys_outside_the_groups_are_refused_and_each_attempt_is_audited() {
     let mut parts = reports.run_recovery_audit(failed).await.unwrap().into_inner();
     let head = parts.message().await.unwrap().unwrap().part.unwrap();
     assert_eq!(head.columns[2], "Request Status");
+
     let mut statuses = Vec::new();
     while let Some(part) = parts.message().await.unwrap() {
         let lines = part.part.unwrap().lines.into_iter();
         statuses.extend(lines.map(|line| line.cells[2].value.clone().unwrap()));
     }
     let expected = ["INTEGRITY_CHECK_FAILED", "OUTSIDE_GROUPS", "OUTSIDE_GROUPS"];
-    assert_eq!(statuses, expected.map(|why| Value::Text(format!("Failed ({why})"))));
+    assert_eq!(statuses, expected.map(|reason| Value::Text(format!("Failed ({reason})"))));
 }
 
 #[tokio::test]
@@ -164,6 +180,7 @@ async fn import_in_scope_gets_a_receipt_and_out_of_scope_is_not_proposed() {
     let mia = running.connect(&running.operators, &operator("mia")).await;
     let mut escrow = EscrowServiceClient::new(mia);
     escrow.get_escrow_key(v1::GetEscrowKeyRequest {}).await.unwrap();
+
     let volume = new_id();
     let import = |device| v1::EscrowRecoveryKeyRequest {
         volume_id: volume.clone(),
@@ -172,6 +189,7 @@ async fn import_in_scope_gets_a_receipt_and_out_of_scope_is_not_proposed() {
     };
     let answer = escrow.escrow_recovery_key(import(DEVICE)).await.unwrap().into_inner();
     assert_eq!(answer.receipt.unwrap().device_id, DEVICE.to_string());
+
     let escrows = || {
         let proposed = running.bench.staged().proposed.lock();
         let escrow = |body: &_| matches!(body, holdfast_state::CommandBody::Escrow(_));
@@ -180,11 +198,12 @@ async fn import_in_scope_gets_a_receipt_and_out_of_scope_is_not_proposed() {
     let before = escrows();
     assert_outside_groups(escrow.escrow_recovery_key(import(OTHER)).await);
     assert_eq!(escrows(), before);
+
     let next =
         v1::EscrowRecoveryKeyRequest { expected_version: 1, ..escrow_for(&running.bench, DEVICE) };
-    let own = escrow.escrow_recovery_key(next).await.unwrap_err();
+    let refused = escrow.escrow_recovery_key(next).await.unwrap_err();
     assert_eq!(
-        (own.code(), reason(&own).as_str()),
+        (refused.code(), reason(&refused).as_str()),
         (Code::FailedPrecondition, "ESCROWED_BY_DEVICE")
     );
 }
@@ -193,6 +212,7 @@ async fn import_in_scope_gets_a_receipt_and_out_of_scope_is_not_proposed() {
 async fn group_listing_pages_through_its_devices_among_many() {
     let running = TestServer::start(100).await;
     let bench = &running.bench;
+
     let mut members = Vec::new();
     for n in 0..60_u8 {
         let device = DeviceId::from_bytes([n + 1; 16]);
@@ -203,6 +223,7 @@ async fn group_listing_pages_through_its_devices_among_many() {
             members.push(device.to_string());
         }
     }
+
     let mut admin = AdminServiceClient::new(running.alice().await);
     running.bench.create_groups(["x"]).await;
     for device_id in members.clone() {
@@ -210,25 +231,29 @@ async fn group_listing_pages_through_its_devices_among_many() {
             v1::AddDeviceToGroupRequest { request_id: new_id(), device_id, group: "x".into() };
         admin.add_device_to_group(add).await.unwrap();
     }
+
     let mut message =
         v1::ListDevicesRequest { page_size: 4, group: "x".into(), ..Default::default() };
-    let (mut found, mut sizes) = (Vec::new(), Vec::new());
+    let mut listed = Vec::new();
+    let mut sizes = Vec::new();
     loop {
         let page = admin.list_devices(message.clone()).await.unwrap().into_inner();
         sizes.push(page.devices.len());
-        found.extend(page.devices.into_iter().map(|device| device.device_id));
+        listed.extend(page.devices.into_iter().map(|device| device.device_id));
         message.page_token = page.next_page_token;
         if message.page_token.is_empty() {
             break;
         }
     }
-    assert_eq!((found, sizes), (members, vec![4, 2]));
+
+    assert_eq!((listed, sizes), (members, vec![4, 2]));
 }
 
 #[tokio::test]
 async fn policies_show_only_the_rules_of_the_callers_groups() {
     use v1::disclosure_control_service_client::DisclosureControlServiceClient;
     use v1::policy_service_client::PolicyServiceClient;
+
     let (running, bea) = running().await;
     let alice = running.alice().await;
     running.bench.create_groups(["munich", "berlin.lab", "board"]).await;
@@ -237,11 +262,13 @@ async fn policies_show_only_the_rules_of_the_callers_groups() {
     let set =
         v1::SetCompliancePolicyRequest { request_id: new_id(), replaces: 0, policy: text.into() };
     PolicyServiceClient::new(alice.clone()).set_compliance_policy(set).await.unwrap();
+
     let lab = DeviceScope::of(["berlin.lab".parse().unwrap()]).unwrap();
     running.bench.grant_for(62, "bea", Role::ReportReader, lab).await;
-    let own = "[all]\ngrace_days = 7\n[groups.berlin]\ngrace_days = 2\n\
+
+    let visible = "[all]\ngrace_days = 7\n[groups.berlin]\ngrace_days = 2\n\
                [groups.\"berlin.lab\"]\ngrace_days = 3\n";
-    for (caller, expected) in [(&alice, text), (&bea, own)] {
+    for (caller, expected) in [(&alice, text), (&bea, visible)] {
         let mut client = PolicyServiceClient::new(caller.clone());
         let listed = client.list_compliance_policies(v1::ListCompliancePoliciesRequest::default());
         assert_eq!(listed.await.unwrap().into_inner().policies[0].policy, expected);
@@ -256,6 +283,7 @@ async fn policies_show_only_the_rules_of_the_callers_groups() {
     let set = v1::SetDisclosurePolicyRequest { request_id: new_id(), revision: 0, policy };
     DisclosureControlServiceClient::new(alice.clone()).set_disclosure_policy(set).await.unwrap();
     assert_eq!(policy_of(&alice).await.requester_per_hour, 7);
+
     let mut client = DisclosureControlServiceClient::new(bea);
     let refused = client.get_disclosure_status(v1::GetDisclosureStatusRequest {}).await;
     assert_eq!(refused.unwrap_err().code(), tonic::Code::PermissionDenied);

@@ -12,7 +12,8 @@ const INTRODUCTION: &str = "# Metrics
 
 Each server serves these metrics at `/metrics` on its monitoring port, in the OpenMetrics text
 format. The metrics of an optional feature, such as OIDC, syslog or the checkpoint file, are absent
-unless the feature is configured. A counter or histogram with labels is absent until its first event.
+unless the feature is configured. A counter or histogram with labels is absent until its first \
+event.
 See [Monitoring](../operate/monitoring.md) for what to alert on.
 
 ";
@@ -25,24 +26,29 @@ async fn all_metrics() -> String {
     let dir = bench.dir.path().to_owned();
     let backups = tempfile::tempdir().unwrap();
     let syslog = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+
     let mut config = config(&bench, 8);
     config.audit.checkpoint_file = Some(dir.join("checkpoints.jsonl"));
-    let (records, syslog) = (dir.join("records.jsonl"), syslog.local_addr().unwrap());
+    let records = dir.join("records.jsonl");
+    let syslog = syslog.local_addr().unwrap();
     let more = format!(
         "backup.to = {:?}\n[audit]\nrecords_file = {records:?}\nsyslog = 'tcp://{syslog}'",
         backups.path()
     );
+
     configure(&bench, &oidc::settings(&provider)).await;
     configure(&bench, &more).await;
     network_unlock::enable(&bench).await;
     oidc::grant_groups(&bench).await;
     bench.node.take_snapshot().await.unwrap();
     let running = TestServer::start_with(bench, config).await;
+
     // A call with a token creates the first series of the RPC and OIDC metrics.
     let channel = running.connect_anonymously(running.port).await.unwrap();
     let token = key.token(&provider.claims("alice", &["help-desk"]));
     let request = v1::ListReasonsRequest {}.raw();
     call_with(channel, Some(&token), "RecoveryService/ListReasons", request).await.unwrap();
+
     let (status, text) = running.get("/metrics").await;
     assert_eq!(status, 200);
     text
@@ -60,6 +66,7 @@ fn describe(family: &str) -> (String, String) {
         .filter(|label| *label != "le")
         .map(|label| format!("`{label}`"))
         .collect();
+
     let name = match kind {
         "counter" => format!("{name}_total"),
         "info" => format!("{name}_info"),
@@ -74,6 +81,7 @@ fn describe(family: &str) -> (String, String) {
 async fn metrics_reference_is_current() {
     let text = all_metrics().await;
     let rows: BTreeMap<_, _> = text.split("# HELP ").skip(1).map(describe).collect();
+
     for optional in [
         "audit_forward_lag_seconds",
         "audit_syslog_waiting",
@@ -85,6 +93,7 @@ async fn metrics_reference_is_current() {
     ] {
         assert!(rows.contains_key(&format!("holdfast_{optional}")), "{optional}: {text}");
     }
+
     let mut page = INTRODUCTION.to_owned() + &header(&["Name", "Type", "Labels", "Description"]);
     page.extend(rows.into_values());
     assert_current("metrics.md", &page);

@@ -35,10 +35,13 @@ async fn bound() -> (Bench, Point) {
     let bench = Bench::ready().await;
     enable(&bench).await;
     bench.escrow(luks2_key().as_bytes()).await;
+
     let add = CommandBody::AddToGroup { device: DEVICE, group: "servers".parse().unwrap() };
     let permit = bench.permit(&alice(), Operation::AddDeviceToGroup).unwrap();
     bench.context.change(&permit, request(20), add).await.unwrap();
-    let (version, at) = (KeyVersion::new(1), bench.context.now());
+
+    let version = KeyVersion::new(1);
+    let at = bench.context.now();
     let volume = VolumeCompliance {
         volume: VOLUME,
         kind: VolumeKind::OperatingSystem,
@@ -53,6 +56,7 @@ async fn bound() -> (Bench, Point) {
         .propose(&permit, request(21), CommandBody::ReportCompliance(report))
         .await
         .unwrap();
+
     let permit =
         bench.context.permit(&agent(), Operation::CreateBinding, (Some(DEVICE), None), false);
     let service = NetworkUnlockService::new(bench.context.clone(), bench.sealing.clone());
@@ -60,13 +64,13 @@ async fn bound() -> (Bench, Point) {
     (bench, key)
 }
 
-async fn until<T>(what: &str, check: impl AsyncFn() -> Option<T>) -> T {
+async fn until<T>(condition: &str, check: impl AsyncFn() -> Option<T>) -> T {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        if let Some(found) = check().await {
-            return found;
+        if let Some(value) = check().await {
+            return value;
         }
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {condition}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -89,7 +93,8 @@ async fn start(bench: Bench, change: impl FnOnce(&mut Config)) -> (TestServer, u
 /// Returns an endpoint with other limits than a server has.
 fn endpoint(bench: &Bench, limits: UnlockLimits) -> UnlockEndpoint {
     let settings = query::settings(bench.node.state_store(), &SettingGroup::ALL).unwrap();
-    let (context, scope) = (bench.context.clone(), NetworkUnlockScope::of(&settings));
+    let context = bench.context.clone();
+    let scope = NetworkUnlockScope::of(&settings);
     UnlockEndpoint::new(context, bench.sealing.clone(), scope, Vec::new(), limits)
 }
 
@@ -126,6 +131,7 @@ async fn response(mut stream: TcpStream) -> (u16, String) {
     let mut bytes = Vec::new();
     let read = tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_end(&mut bytes)).await.unwrap();
     assert!(read.err().is_none_or(|error| error.kind() == std::io::ErrorKind::ConnectionReset));
+
     let text = String::from_utf8(bytes).unwrap();
     let Some((head, body)) = text.split_once("\r\n\r\n") else { return (0, text) };
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
@@ -152,14 +158,17 @@ fn audited(bench: &Bench) -> Vec<bool> {
 async fn port_is_open_only_while_the_setting_is_on_and_a_taken_port_is_reported() {
     // No other test uses this address, so none can take the port while it is free.
     let taken = TcpListener::bind("127.0.74.6:0").await.unwrap();
-    let (bench, address) = (Bench::ready().await, taken.local_addr().unwrap());
+    let bench = Bench::ready().await;
+    let address = taken.local_addr().unwrap();
     let config = Config { network_unlock_listen: Some(address), ..config(&bench, 8) };
     let running = TestServer::start_with(bench, config).await;
+
     let is_off =
         async || (!running.get("/metrics").await.1.contains("network_unlock")).then_some(());
     assert!(is_off().await.is_some());
     let failing = "settings_not_applied{group=\"network-unlock\"}";
     metric(&running, failing, 0).await;
+
     let settings = SettingsServiceClient::new(running.alice().await);
     let unset = async |key: &str| {
         let changes = vec![v1::SettingChange { key: key.to_owned(), value: String::new() }];
@@ -185,20 +194,24 @@ async fn port_is_open_only_while_the_setting_is_on_and_a_taken_port_is_reported(
 async fn answers_share_one_audit_record_and_end_when_the_device_is_lost() {
     let (bench, key) = bound().await;
     let (running, port) = start(bench, |_| ()).await;
+
     for _ in 0..3 {
         assert_eq!(ask(1, port, &post(key, TANG_GENERATOR)).await, (200, key.to_jwk()));
         assert_eq!(audited(&running.bench), [true]);
     }
+
     let lost = v1::MarkDeviceLostRequest {
         request_id: request(40).to_string(),
         device_id: DEVICE.to_string(),
         reason: "stolen".to_owned(),
     };
     DeviceServiceClient::new(running.alice().await).mark_device_lost(lost).await.unwrap();
+
     for _ in 0..2 {
         assert_eq!(ask(1, port, &post(key, TANG_GENERATOR)).await, (403, String::new()));
         assert_eq!(audited(&running.bench), [true, false]);
     }
+
     counted(&running, "answered", 3).await;
     counted(&running, "refused", 2).await;
     assert_eq!(running.stop().await.1, Outcome::Stopped);
@@ -210,6 +223,7 @@ async fn invalid_requests_are_counted_and_not_audited() {
     let (running, port) = start(bench, |_| ()).await;
     let valid = post(key, TANG_GENERATOR);
     let padded = |bytes: usize| post(key, &format!("{TANG_GENERATOR:bytes$}"));
+
     for (text, status) in [
         (post(key, "{}"), 400),
         (post(key, &TANG_GENERATOR.replace("axfR", "axfS")), 400),
@@ -222,9 +236,11 @@ async fn invalid_requests_are_counted_and_not_audited() {
     ] {
         assert_eq!(ask(1, port, &text).await, (status, String::new()), "{text}");
     }
+
     counted(&running, "malformed", 6).await;
     counted(&running, "unknown", 2).await;
     assert!(audited(&running.bench).is_empty());
+
     assert_eq!(ask(1, port, &padded(MAX_REQUEST_BYTES)).await.0, 200);
 }
 
@@ -239,9 +255,11 @@ async fn proxies_and_forwarded_addresses_get_no_answer() {
     .await;
     let headers = "Host: x\r\nX-Forwarded-For: 127.0.0.1\r\nForwarded: for=127.0.0.1";
     let text = post(key, TANG_GENERATOR).replace("Host: x", headers);
+
     for (host, status) in [(9, 0), (OUTSIDE, 403), (1, 200)] {
         assert_eq!(ask(host, port, &text).await.0, status, "{host}");
     }
+
     counted(&running, "proxy", 1).await;
     assert_eq!(audited(&running.bench), [false, true]);
 }
@@ -251,9 +269,13 @@ async fn request_is_held_while_sealed_and_outlasts_a_change_of_the_networks() {
     let (bench, key) = bound().await;
     seal(&bench).await;
     let (running, port) = start(bench, |_| ()).await;
-    let (bench, text) = (&running.bench, post(key, TANG_GENERATOR));
-    let (held, abandoned) = (send(1, port, &text).await, send(1, port, &text).await);
+    let bench = &running.bench;
+    let text = post(key, TANG_GENERATOR);
+
+    let held = send(1, port, &text).await;
+    let abandoned = send(1, port, &text).await;
     metric(&running, "network_unlock_held", 2).await;
+
     drop(abandoned);
     metric(&running, "network_unlock_held", 1).await;
     counted(&running, "abandoned", 1).await;
@@ -263,6 +285,7 @@ async fn request_is_held_while_sealed_and_outlasts_a_change_of_the_networks() {
     configure(bench, "backup.to = 'nowhere'").await;
     metric(&running, "settings_not_applied{group=\"backup\"}", 1).await;
     assert!(!audited(bench).contains(&true));
+
     let permit = bench.permit(&alice(), Operation::UnsealCluster).unwrap();
     bench.root_key.unseal(&permit, request(31)).await.unwrap();
     assert_eq!(response(held).await, (200, key.to_jwk()));
@@ -276,6 +299,7 @@ async fn head_body_and_held_request_time_out() {
     let endpoint = Arc::new(endpoint(&bench, limits));
     let port = serve(&endpoint).await;
     seal(&bench).await;
+
     let text = post(key, TANG_GENERATOR);
     let head = send(1, port, "POST /").await;
     let body = send(1, port, text.trim_end()).await;
@@ -296,10 +320,14 @@ async fn held_requests_are_limited_and_idle_connections_lock_nobody_out() {
     let open = UnlockPort::open(&config(&bench, 8), endpoint(&bench, limits)).await.unwrap();
     let port = published(&bench).await;
     seal(&bench).await;
-    let (text, mut idle, mut held) = (post(key, TANG_GENERATOR), Vec::new(), Vec::new());
+
+    let text = post(key, TANG_GENERATOR);
+    let mut idle = Vec::new();
+    let mut held = Vec::new();
     for host in [5, 5, 6, 6, OUTSIDE, OUTSIDE + 1, OUTSIDE + 2] {
         idle.push(send(host, port, "").await);
     }
+
     // The first excess request is over the limit of its address, and the second over the total.
     for (count, (host, excess)) in (1..).zip([(1, None), (1, Some(1)), (2, None), (2, Some(3))]) {
         held.push(send(host, port, &text).await);
@@ -308,7 +336,9 @@ async fn held_requests_are_limited_and_idle_connections_lock_nobody_out() {
             assert_eq!(ask(host, port, &text).await.0, 503);
         }
     }
+
     assert_eq!(response(idle.remove(0)).await.0, 0, "the oldest idle connection was evicted");
+
     open.close().await;
     for stream in held {
         assert_eq!(response(stream).await.0, 0);
@@ -326,6 +356,7 @@ async fn one_binding_has_at_most_eight_held_requests() {
     let endpoint = Arc::new(endpoint(&bench, limits));
     let port = serve(&endpoint).await;
     seal(&bench).await;
+
     let text = post(key, TANG_GENERATOR);
     let _held = futures::future::join_all((1..=8).map(|host| send(host, port, &text))).await;
     until("they are held", async || (endpoint.held.get() == 8).then_some(())).await;
@@ -333,6 +364,7 @@ async fn one_binding_has_at_most_eight_held_requests() {
     let ninth = send(9, port, &text).await;
     // Connections are served in order, so the ninth request is waiting when a later one has ended.
     assert_eq!(ask(10, port, &post(key, "{}")).await.0, 400);
+
     skip(limits.step_timeout).await;
     assert_eq!(response(ninth).await.0, 503);
     assert_eq!(endpoint.held.get(), 8);

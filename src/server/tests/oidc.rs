@@ -13,29 +13,30 @@ use super::*;
 
 /// A test OIDC provider and its signing key.
 pub(super) struct Provider {
-    pub(super) shown: TestProvider,
+    pub(super) server: TestProvider,
     pub(super) key: TestKey,
 }
 
 impl Provider {
     /// Returns a token for alice as a member of `groups`.
     pub(super) fn token(&self, groups: &[&str]) -> String {
-        self.key.token(&self.shown.claims("alice", groups))
+        self.key.token(&self.server.claims("alice", groups))
     }
 }
 
 /// Starts a server that accepts a provider's tokens. Each group maps to the role of the same name.
 pub(super) async fn running() -> (TestServer, Provider) {
     let key = TestKey::ed("k1");
-    let shown = TestProvider::start(&[&key]).await;
-    (start(&[&settings(&shown)]).await, Provider { shown, key })
+    let server = TestProvider::start(&[&key]).await;
+    (start(&[&settings(&server)]).await, Provider { server, key })
 }
 
 /// Returns the settings for a provider, in TOML.
-pub(super) fn settings(shown: &TestProvider) -> String {
-    let TestProvider { issuer, ca_file, .. } = shown;
+pub(super) fn settings(server: &TestProvider) -> String {
+    let TestProvider { issuer, ca_file, .. } = server;
     format!(
-        "[oidc]\nissuer = {issuer:?}\naudience = '{AUDIENCE}'\nalgorithms = 'EdDSA'\nca_file = {ca_file:?}"
+        "[oidc]\nissuer = {issuer:?}\naudience = '{AUDIENCE}'\nalgorithms = 'EdDSA'\n\
+         ca_file = {ca_file:?}"
     )
 }
 
@@ -52,6 +53,7 @@ async fn start(settings: &[&str]) -> TestServer {
     for text in settings {
         configure(&bench, text).await;
     }
+
     let mut config = config(&bench, 100);
     config.limits.max_connections = 40;
     TestServer::start_with(bench, config).await
@@ -73,9 +75,11 @@ async fn connection_without_a_certificate_requires_a_token() {
     let (running, provider) = running().await;
     let channel = running.connect_anonymously(running.port).await.unwrap();
     list_reasons(&channel, Some(&provider.token(&["help-desk"]))).await.unwrap();
+
     let nobody = list_reasons(&channel, None).await.unwrap_err();
-    let found = (nobody.code(), reason(&nobody));
-    assert_eq!(found, (Code::Unauthenticated, "CERTIFICATE_INVALID".to_owned()));
+    let actual = (nobody.code(), reason(&nobody));
+    assert_eq!(actual, (Code::Unauthenticated, "CERTIFICATE_INVALID".to_owned()));
+
     // The other services, which the TLS handshake alone used to protect, also reject the call.
     let request = || HealthCheckRequest { service: String::new() };
     let health = HealthClient::new(channel.clone()).check(request()).await.unwrap_err();
@@ -83,11 +87,13 @@ async fn connection_without_a_certificate_requires_a_token() {
     let bytes = v1::GetEscrowKeyRequest {}.raw();
     let agents = call_with(channel.clone(), None, "EscrowService/GetEscrowKey", bytes).await;
     assert_eq!(agents.unwrap_err().code(), Code::Unauthenticated);
+
     // With a token, the health check succeeds.
-    let mut asked = Request::new(request());
+    let mut with_token = Request::new(request());
     let token = format!("Bearer {}", provider.token(&["auditor"]));
-    asked.metadata_mut().insert("authorization", token.parse().unwrap());
-    HealthClient::new(channel).check(asked).await.unwrap();
+    with_token.metadata_mut().insert("authorization", token.parse().unwrap());
+    HealthClient::new(channel).check(with_token).await.unwrap();
+
     // A caller with a certificate needs no token.
     list_reasons(&running.alice().await, None).await.unwrap();
     running.agent().await;
@@ -96,24 +102,27 @@ async fn connection_without_a_certificate_requires_a_token() {
 /// Starts a server for a provider of the given shape, and searches for a nonexistent device with
 /// that provider's token. Returns the error and the subject that the server identified.
 async fn search_as(shape: impl Fn(&str) -> ProviderProfile) -> (Status, Option<String>) {
-    let shown = TestProvider::start(&[]).await;
-    let shape = shape(&shown.issuer);
-    shown.imitate(&shape);
+    let server = TestProvider::start(&[]).await;
+    let shape = shape(&server.issuer);
+    server.imitate(&shape);
+
     let ProviderProfile { audience, subject_claim, group, .. } = &shape;
-    let own = format!(
+    let overrides = format!(
         "[oidc]\nalgorithms = 'RS256'\naudience = {audience:?}\nsubject_claim = {subject_claim:?}"
     );
-    let running = start(&[&settings(&shown), &own]).await;
+    let running = start(&[&settings(&server), &overrides]).await;
     running.bench.grant(239, &format!("group/{group}"), Role::HelpDesk).await;
+
     let channel = running.connect_anonymously(running.port).await.unwrap();
     let query = Some(v1::find_keys_request::Query::DeviceId(DEVICE.to_string()));
     let request = v1::FindKeysRequest { request_id: uuid::Uuid::new_v4().to_string(), query };
     let token = Some(shape.token.as_str());
     let answer = call_with(channel, token, "RecoveryService/FindKeys", request.raw()).await;
+
     let actor =
         running.bench.staged().proposed.lock().last().map(|command| command.actor.to_string());
-    let own = format!("oidc/{}#", shown.issuer);
-    let subject = actor.and_then(|actor| Some(actor.strip_prefix(&own)?.to_owned()));
+    let prefix = format!("oidc/{}#", server.issuer);
+    let subject = actor.and_then(|actor| Some(actor.strip_prefix(&prefix)?.to_owned()));
     (answer.unwrap_err(), subject)
 }
 
@@ -124,13 +133,15 @@ async fn tokens_in_the_formats_of_common_providers_are_accepted() {
     let size = |groups| entra(groups)("https://localhost:12345").token.len();
     assert!((9_600..10_500).contains(&size(157)), "{}", size(157));
     assert!((11_500..13_500).contains(&size(200)), "{}", size(200));
-    let found = [
+
+    let results = [
         search_as(entra(157)).await,
         search_as(entra(200)).await,
         search_as(|issuer| profiles::ad_fs(issuer, key)).await,
         search_as(|issuer| profiles::keycloak(issuer, key)).await,
         search_as(|issuer| profiles::ping_federate(issuer, key)).await,
     ];
+
     let subjects = [
         "3OBtLXUC2ZrN_ADLNjW9X4o0lcd61py7lgHw3Skh77s",
         "3OBtLXUC2ZrN_ADLNjW9X4o0lcd61py7lgHw3Skh77s",
@@ -138,7 +149,7 @@ async fn tokens_in_the_formats_of_common_providers_are_accepted() {
         "3f2c9a51-7c7e-4a6e-b1d4-5e0f6a7b8c9d",
         "alice",
     ];
-    for ((answer, subject), expected) in found.into_iter().zip(subjects) {
+    for ((answer, subject), expected) in results.into_iter().zip(subjects) {
         assert_eq!(answer.code(), Code::NotFound, "{expected}: {answer}");
         assert_eq!(subject.as_deref(), Some(expected));
     }
@@ -157,13 +168,14 @@ async fn token_with_omitted_groups_gets_a_specific_error() {
 async fn each_bad_token_has_its_own_reason_in_metrics_and_audit_log() {
     let (running, provider) = running().await;
     let channel = running.connect_anonymously(running.port).await.unwrap();
-    let good = || provider.shown.claims("alice", &["help-desk"]);
+    let good = || provider.server.claims("alice", &["help-desk"]);
     let with = |name: &str, value: serde_json::Value| {
         let mut claims = good();
         claims[name] = value;
         provider.key.token(&claims)
     };
     let foreign = TestKey::ed("k1").token(&good());
+
     let cases = [
         ("x".to_owned(), "OIDC_MALFORMED"),
         (with("x", json!("x".repeat(13_000))), "OIDC_TOO_LARGE"),
@@ -180,41 +192,47 @@ async fn each_bad_token_has_its_own_reason_in_metrics_and_audit_log() {
         (with("cnf", json!({ "x5t#S256": "x" })), "OIDC_BINDING"),
         (with("iat", json!("now")), "OIDC_CLAIM"),
     ];
+
     for (token, expected) in &cases {
-        let found = refusal(&channel, token).await;
-        assert_eq!(found, (Code::Unauthenticated, (*expected).to_owned()));
+        let actual = refusal(&channel, token).await;
+        assert_eq!(actual, (Code::Unauthenticated, (*expected).to_owned()));
     }
+
     let nothing = refusal(&channel, &provider.token(&["strangers"])).await;
     assert_eq!(nothing, (Code::PermissionDenied, "OIDC_NO_ROLE".to_owned()));
+
     let (_, metrics) = running.get("/metrics").await;
     for expected in cases.iter().map(|(_, expected)| *expected).chain(["OIDC_NO_ROLE"]) {
         let line = format!("holdfast_oidc_tokens_total{{result=\"{expected}\"}} 1");
-        assert!(metrics.lines().any(|found| found == line), "{line}\n{metrics}");
+        assert!(metrics.lines().any(|actual| actual == line), "{line}\n{metrics}");
     }
+
     let (bench, _) = running.stop().await;
     let CommandBody::Refusals(refusals) = bench.last_proposal() else { panic!() };
-    let of = |expected: &str| -> Vec<&RefusalCount> {
+    let refusals_for = |expected: &str| -> Vec<&RefusalCount> {
         refusals.iter().filter(|refusal| refusal.reason.as_str() == expected).collect()
     };
     for (_, expected) in &cases {
-        assert_eq!(of(expected)[0].action.as_str(), "AccessToken");
+        assert_eq!(refusals_for(expected)[0].action.as_str(), "AccessToken");
     }
+
     // If the token proves an identity, the refusal names that user. Otherwise it is attributed to
     // the node.
-    assert!(matches!(of("OIDC_NO_ROLE")[0].actor, Actor::Oidc(_)));
-    assert!(matches!(of("OIDC_TOO_OLD")[0].actor, Actor::Oidc(_)));
-    assert!(matches!(of("OIDC_SIGNATURE")[0].actor, Actor::Node(_)));
-    assert!(matches!(of("OIDC_AUDIENCE")[0].actor, Actor::Node(_)));
+    assert!(matches!(refusals_for("OIDC_NO_ROLE")[0].actor, Actor::Oidc(_)));
+    assert!(matches!(refusals_for("OIDC_TOO_OLD")[0].actor, Actor::Oidc(_)));
+    assert!(matches!(refusals_for("OIDC_SIGNATURE")[0].actor, Actor::Node(_)));
+    assert!(matches!(refusals_for("OIDC_AUDIENCE")[0].actor, Actor::Node(_)));
 }
 
 #[tokio::test]
 async fn token_takes_precedence_and_the_certificate_is_checked_too() {
     let (running, provider) = running().await;
     // Alice's certificate has all roles, but her token has only one.
-    let made = running.operators.issue(&CertificateSpec::actor(&operator("alice")));
-    let fingerprint = Fingerprint::of(&made.certificate);
-    let channel = running.connect_with(made).await;
+    let issued = running.operators.issue(&CertificateSpec::actor(&operator("alice")));
+    let fingerprint = Fingerprint::of(&issued.certificate);
+    let channel = running.connect_with(issued).await;
     let auditor = provider.token(&["auditor"]);
+
     let find = || {
         let device = DEVICE.to_string();
         let query = Some(v1::find_keys_request::Query::DeviceId(device));
@@ -223,20 +241,24 @@ async fn token_takes_precedence_and_the_certificate_is_checked_too() {
     let call = async |token: Option<&str>| {
         call_with(channel.clone(), token, "RecoveryService/FindKeys", find()).await.unwrap_err()
     };
+
     assert_eq!(call(None).await.code(), Code::NotFound, "there is no such device");
     assert_eq!(reason(&call(Some(&auditor)).await), "ROLE_MISSING");
+
     let help_desk = provider.token(&["help-desk"]);
     assert_eq!(call(Some(&help_desk)).await.code(), Code::NotFound);
     let proposed = running.bench.staged().proposed.lock().last().unwrap().clone();
-    assert_eq!(proposed.actor.to_string(), format!("oidc/{}#alice", provider.shown.issuer));
+    assert_eq!(proposed.actor.to_string(), format!("oidc/{}#alice", provider.server.issuer));
     assert_eq!(proposed.certificate, Some(fingerprint.into()));
     assert_eq!(proposed.claims.groups, ["help-desk".parse().unwrap()].into());
+
     // An invalid token does not fall back to the certificate.
     assert_eq!(reason(&call(Some("a.b.c")).await), "OIDC_MALFORMED");
+
     // A user's token is rejected on a device's connection.
     let device = running.agent().await;
-    let found = refusal(&device, &help_desk).await;
-    assert_eq!(found, (Code::PermissionDenied, "OIDC_FOREIGN_CERTIFICATE".to_owned()));
+    let actual = refusal(&device, &help_desk).await;
+    assert_eq!(actual, (Code::PermissionDenied, "OIDC_FOREIGN_CERTIFICATE".to_owned()));
     running.connect(&running.agents, &Actor::Agent(DeviceId::from_bytes([7; 16]))).await;
 }
 
@@ -245,6 +267,7 @@ async fn watch(channel: &Channel, token: &str) -> tonic::Streaming<HealthCheckRe
     let mut request = Request::new(HealthCheckRequest { service: String::new() });
     let value = format!("Bearer {token}").parse().unwrap();
     request.metadata_mut().insert("authorization", value);
+
     let mut open = HealthClient::new(channel.clone()).watch(request).await.unwrap().into_inner();
     open.message().await.unwrap().unwrap();
     open
@@ -257,24 +280,29 @@ async fn denied_user_is_refused_with_a_token_and_open_calls_end() {
     let token = provider.token(&["help-desk"]);
     list_reasons(&channel, Some(&token)).await.unwrap();
     let mut open = watch(&channel, &token).await;
+
     let mut admin = AdminServiceClient::new(running.alice().await);
     let deny = |subject: String| v1::DenyCertificateRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
         subject,
         reason: "left".to_owned(),
     };
-    let subject = format!("oidc/{}#alice", provider.shown.issuer);
+    let subject = format!("oidc/{}#alice", provider.server.issuer);
     admin.deny_certificate(deny(subject)).await.unwrap();
+
     let ended = super::denials::end_of(&mut open).await;
     assert_eq!(reason(&ended), "CERTIFICATE_DENIED");
     let refused = (Code::PermissionDenied, "CERTIFICATE_DENIED".to_owned());
     assert_eq!(refusal(&channel, &token).await, refused);
+
     // The holder of a denied certificate is refused even with another user's token.
-    let bob = provider.key.token(&provider.shown.claims("bob", &["help-desk"]));
+    let bob = provider.key.token(&provider.server.claims("bob", &["help-desk"]));
     list_reasons(&channel, Some(&bob)).await.unwrap();
+
     let stolen = running.connect(&running.operators, &operator("carl")).await;
     let mut open = watch(&stolen, &bob).await;
     admin.deny_certificate(deny("operator/carl".to_owned())).await.unwrap();
+
     let ended = super::denials::end_of(&mut open).await;
     assert_eq!(reason(&ended), "CERTIFICATE_DENIED");
     assert_eq!(refusal(&stolen, &bob).await, refused);
@@ -284,10 +312,13 @@ async fn denied_user_is_refused_with_a_token_and_open_calls_end() {
 async fn server_without_oidc_rejects_tokens_and_requires_a_certificate() {
     let running = TestServer::start(100).await;
     let token = TestKey::ed("k1").token(&json!({}));
-    let found = refusal(&running.alice().await, &token).await;
-    assert_eq!(found, (Code::Unauthenticated, "OIDC_OFF".to_owned()));
+
+    let actual = refusal(&running.alice().await, &token).await;
+    assert_eq!(actual, (Code::Unauthenticated, "OIDC_OFF".to_owned()));
+
     let channel = running.connect_anonymously(running.port).await.unwrap();
     assert_eq!(list_reasons(&channel, None).await.unwrap_err().code(), Code::Unauthenticated);
+
     let (_, metrics) = running.get("/metrics").await;
     assert!(!metrics.contains("holdfast_oidc"), "{metrics}");
 }
@@ -298,16 +329,19 @@ async fn provider_outage_does_not_affect_callers_with_certificates() {
     let channel = running.connect_anonymously(running.port).await.unwrap();
     let known = provider.token(&["help-desk"]);
     list_reasons(&channel, Some(&known)).await.unwrap();
-    provider.shown.set(Behaviour::Hangs);
-    let new_key = TestKey::ed("k2").token(&provider.shown.claims("alice", &["help-desk"]));
+
+    provider.server.set(Behaviour::Hangs);
+    let new_key = TestKey::ed("k2").token(&provider.server.claims("alice", &["help-desk"]));
     let waiting: Vec<_> = (0..20)
         .map(|_| {
-            let (channel, token) = (channel.clone(), new_key.clone());
+            let channel = channel.clone();
+            let token = new_key.clone();
             tokio::spawn(async move { refusal(&channel, &token).await })
         })
         .collect();
 
-    // No timeout expires while the clock is stopped, so a call that waited for the provider would hang.
+    // No timeout expires while the clock is stopped, so a call that waited for the provider would
+    // hang.
     holdfast_core::testing::time::with_manual_clock(async {
         list_reasons(&running.alice().await, None).await.unwrap();
         // Callers whose signing key is cached are not affected either.

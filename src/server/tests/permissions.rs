@@ -162,6 +162,14 @@ SettingsService/SetSettings           . . . . X . . . .
 SettingsService/TestSettings          . . . . X . . . .
 ";
 
+/// A caller that fills one column of the matrix.
+struct MatrixCaller {
+    /// The letter that stands for an admitted call.
+    mark: char,
+    channel: Channel,
+    token: Option<String>,
+}
+
 pub(super) trait Raw {
     fn raw(&self) -> Bytes;
 }
@@ -193,12 +201,14 @@ pub(super) async fn call_with(
         let value = format!("Bearer {token}").parse().unwrap();
         request.metadata_mut().insert("authorization", value);
     }
+
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.unwrap();
     let path = format!("/holdfast.v1.{rpc}").parse().unwrap();
     let codec = RawRequest;
     let mut answers: Streaming<Any> =
         grpc.server_streaming(request, path, codec).await?.into_inner();
+
     while answers.message().await?.is_some() {}
     Ok(())
 }
@@ -251,17 +261,19 @@ fn every_public_rpc_has_a_line_in_the_permission_matrix() {
 async fn each_rpc_admits_exactly_its_permitted_callers_over_mtls() {
     let running = TestServer::start(100).await;
     let mut callers = Vec::new();
-    for ((n, role), mark) in (60..).zip(Role::ALL).zip(MARKS) {
-        running.bench.grant(n, role.as_str(), role).await;
+    for ((request_number, role), mark) in (60..).zip(Role::ALL).zip(MARKS) {
+        running.bench.grant(request_number, role.as_str(), role).await;
         let channel = running.connect(&running.operators, &operator(role.as_str())).await;
-        callers.push((mark, channel, None));
+        callers.push(MatrixCaller { mark, channel, token: None });
     }
+
     let nobody = running.connect(&running.operators, &operator("nobody")).await;
-    callers.push(('n', nobody, None));
-    callers.push(('a', running.agent().await, None));
+    callers.push(MatrixCaller { mark: 'n', channel: nobody, token: None });
+    callers.push(MatrixCaller { mark: 'a', channel: running.agent().await, token: None });
     let other = running.connect(&running.agents, &Actor::Agent(OTHER)).await;
-    callers.push(('o', other, None));
-    let table = found(&running, &callers).await;
+    callers.push(MatrixCaller { mark: 'o', channel: other, token: None });
+
+    let table = actual_matrix(&running, &callers).await;
     assert_eq!(Table(&table), Table(MATRIX));
 
     // The server audits its refusals at shutdown at the latest.
@@ -269,12 +281,13 @@ async fn each_rpc_admits_exactly_its_permitted_callers_over_mtls() {
     let mut actors: Vec<_> = Role::ALL.iter().map(|role| operator(role.as_str())).collect();
     actors.extend([operator("nobody"), Actor::Agent(DEVICE), Actor::Agent(OTHER)]);
     let recorded = refused(&bench);
+
     for line in table.lines() {
         let method = line.split([' ', '/']).nth(1).unwrap();
         for (column, actor) in actors.iter().enumerate() {
             let refused = line.split_whitespace().nth(1 + column).unwrap() == ".";
-            let found = recorded.contains(&(actor.clone(), method.to_owned()));
-            assert_eq!(found, refused, "{method} by {actor}");
+            let is_recorded = recorded.contains(&(actor.clone(), method.to_owned()));
+            assert_eq!(is_recorded, refused, "{method} by {actor}");
         }
     }
 }
@@ -286,6 +299,7 @@ fn refused(bench: &Bench) -> BTreeSet<(Actor, String)> {
     let refusals = records.into_iter().filter(|record| {
         record.action == AuditAction::Refuse && REFUSALS.contains(&record.outcome.as_str())
     });
+
     let refusals = refusals.map(|record| {
         assert_eq!(record.details.number(Detail::RefusingNode), Some(1));
         (record.actor.unwrap(), record.details.get(Detail::Operation).unwrap().to_owned())
@@ -300,8 +314,13 @@ async fn token_users_have_the_permissions_of_certificate_users_by_role() {
     // The last role, which imports keys, requires a certificate.
     let roles = Role::ALL.into_iter().zip(MARKS).filter(|(role, _)| *role != Role::DataMigration);
     let callers: Vec<_> = roles
-        .map(|(role, mark)| (mark, channel.clone(), Some(provider.token(&[role.as_str()]))))
+        .map(|(role, mark)| MatrixCaller {
+            mark,
+            channel: channel.clone(),
+            token: Some(provider.token(&[role.as_str()])),
+        })
         .collect();
+
     // Only the first columns of the matrix apply, because these callers are known only by their
     // roles. The RPCs for a user's own keys are open to token users alone, whatever their roles.
     let roles_only: String = MATRIX
@@ -314,11 +333,12 @@ async fn token_users_have_the_permissions_of_certificate_users_by_role() {
             }
         })
         .collect();
-    assert_eq!(Table(&found(&running, &callers).await), Table(&roles_only));
+
+    assert_eq!(Table(&actual_matrix(&running, &callers).await), Table(&roles_only));
 }
 
 /// Builds the actual permission matrix by calling every RPC as every caller.
-async fn found(running: &TestServer, callers: &[(char, Channel, Option<String>)]) -> String {
+async fn actual_matrix(running: &TestServer, callers: &[MatrixCaller]) -> String {
     // Refusals are audited together once a minute, which can happen during any call. So those
     // proposals are counted separately.
     let proposals = |of_refusals: bool| {
@@ -326,11 +346,12 @@ async fn found(running: &TestServer, callers: &[(char, Channel, Option<String>)]
         let is_refusals = |body: &CommandBody| matches!(body, CommandBody::Refusals(_));
         proposed.iter().filter(|command| is_refusals(&command.body) == of_refusals).count()
     };
+
     let start = std::time::Instant::now();
-    let mut found = String::new();
+    let mut matrix = String::new();
     for rpc in offered() {
-        write!(found, "{rpc:<37}").unwrap();
-        for (mark, channel, token) in callers {
+        write!(matrix, "{rpc:<37}").unwrap();
+        for MatrixCaller { mark, channel, token } in callers {
             let before = proposals(false);
             let answer = call_with(channel.clone(), token.as_deref(), &rpc, request_of(&rpc)).await;
             let mark = match answer {
@@ -348,12 +369,13 @@ async fn found(running: &TestServer, callers: &[(char, Channel, Option<String>)]
                 Err(status) => panic!("{rpc} {mark}: {status}"),
                 Ok(()) => *mark,
             };
-            write!(found, " {mark}").unwrap();
+            write!(matrix, " {mark}").unwrap();
         }
-        found.push('\n');
+        matrix.push('\n');
     }
+
     assert!(start.elapsed().as_secs() >= 30 || proposals(true) == 0, "refusals are not batched");
-    found
+    matrix
 }
 
 /// Returns whether a call passed authorisation. These codes concern the request, not the caller.
@@ -372,6 +394,7 @@ pub(super) fn request_of(rpc: &str) -> Bytes {
     let name = format!("{method}Request");
     let message = messages.find(|message| message.name() == name).unwrap();
     let device = message.field.iter().find(|field| field.name() == "device_id");
+
     let mut bytes = Vec::new();
     if let Some(field) = device {
         let number = u32::try_from(field.number()).unwrap();

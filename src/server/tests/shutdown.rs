@@ -18,9 +18,9 @@ struct OpenStream {
 
 impl OpenStream {
     async fn begin(channel: Channel) -> Self {
-        let (questions, asked) = mpsc::unbounded_channel();
+        let (questions, requests) = mpsc::unbounded_channel();
         let mut client = ServerReflectionClient::new(channel);
-        let answers = client.server_reflection_info(UnboundedReceiverStream::new(asked)).await;
+        let answers = client.server_reflection_info(UnboundedReceiverStream::new(requests)).await;
         Self { questions, answers: answers.unwrap().into_inner() }
     }
 
@@ -47,9 +47,11 @@ async fn shutdown_reports_not_ready_and_waits_for_calls_but_not_health_watches()
     // Longer than this test's timeout, so the server stops in time only if the calls end.
     config.limits.drain_ms = 600_000;
     let running = TestServer::start_with(bench, config).await;
+
     let channel = running.agent().await;
     let mut client = HealthClient::new(channel.clone());
     health(&mut client, "holdfast.v1.EscrowService", ServingStatus::Serving).await;
+
     let mut watched = Vec::new();
     for service in ["", "holdfast.v1.EscrowService"] {
         let request = HealthCheckRequest { service: service.to_owned() };
@@ -57,6 +59,7 @@ async fn shutdown_reports_not_ready_and_waits_for_calls_but_not_health_watches()
         assert_eq!(next_status(&mut stream).await, Some(ServingStatus::Serving));
         watched.push(stream);
     }
+
     let mut under_way = OpenStream::begin(channel).await;
     under_way.ask().await;
 
@@ -67,12 +70,15 @@ async fn shutdown_reports_not_ready_and_waits_for_calls_but_not_health_watches()
         assert_eq!(next_status(stream).await, Some(ServingStatus::NotServing));
         assert_eq!(next_status(stream).await, None, "it is let go");
     }
+
     let (code, body) = get(http, "/readyz").await;
     assert_eq!(code, 503, "{body}");
     assert!(body.starts_with("stopping"), "{body}");
     assert_eq!(get(http, "/livez").await.0, 200, "it must not be killed while it finishes");
+
     under_way.ask().await;
     assert!(!ended.is_finished());
+
     drop(under_way);
     let outcome =
         tokio::time::timeout(WAIT_TIMEOUT, ended).await.expect("it waits for nobody else");

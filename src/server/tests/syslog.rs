@@ -55,8 +55,11 @@ impl TestSyslogServer {
     async fn start(behaviour: Behaviour, port: u16) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (received, connections) = (Arc::<Mutex<Vec<String>>>::default(), Arc::default());
-        let (sink, counts) = (Arc::clone(&received), Arc::<Mutex<usize>>::clone(&connections));
+        let received = Arc::<Mutex<Vec<String>>>::default();
+        let connections = Arc::default();
+        let sink = Arc::clone(&received);
+        let counts = Arc::<Mutex<usize>>::clone(&connections);
+
         let task = tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
@@ -82,12 +85,14 @@ impl TestSyslogServer {
             let start = "<109>1 20";
             let origin = " localhost holdfast ";
             assert!(header.starts_with(start) && header.contains(origin), "{header}");
+
             let checkpoint = Checkpoint::from_line(text.as_bytes()).unwrap();
             checkpoint.verify(&ca, now()).unwrap();
             let sequence = checkpoint.fields.head.sequence;
             assert!(header.contains(&format!("sequence=\"{sequence}\"")), "{header}");
             sequence
         };
+
         let received = self.received.lock();
         received.iter().filter(|message| message.contains(" checkpoint [")).map(read).collect()
     }
@@ -111,6 +116,7 @@ impl TestSyslogServer {
             if sequences.contains(&head) {
                 return sequences;
             }
+
             assert!(Instant::now() < deadline, "{sequences:?} without {head}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -151,15 +157,15 @@ async fn listen_to(mut stream: impl AsyncRead + AsyncWrite + Unpin, received: &M
 
 /// Splits a stream into its length-prefixed messages.
 fn frames(mut bytes: &[u8]) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut messages = Vec::new();
     while !bytes.is_empty() {
         let blank = bytes.iter().position(|byte| *byte == b' ').unwrap();
         let length: usize = std::str::from_utf8(&bytes[..blank]).unwrap().parse().unwrap();
         let (message, rest) = bytes[blank + 1..].split_at(length);
-        found.push(String::from_utf8(message.to_vec()).unwrap());
+        messages.push(String::from_utf8(message.to_vec()).unwrap());
         bytes = rest;
     }
-    found
+    messages
 }
 
 /// Sets a syslog server on `port`, and returns the server's configuration.
@@ -170,6 +176,7 @@ async fn sending(bench: &Bench, port: u16, ca: Option<&TestCa>) -> Config {
         std::io::Write::write_all(&mut file.unwrap(), ca.pem().as_bytes()).unwrap();
         text = text.replace("tcp://", "tls://") + "\nsyslog_ca_file = 'collector-ca.pem'";
     }
+
     configure(bench, &text).await;
     config(bench, 8)
 }
@@ -197,6 +204,7 @@ async fn wait_for_spooled(bench: &Bench, count: usize) -> Vec<u64> {
         if waiting.len() >= count {
             return waiting;
         }
+
         assert!(Instant::now() < deadline, "{waiting:?} wait, not {count}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -208,19 +216,23 @@ async fn no_checkpoint_is_lost_across_a_syslog_outage_and_a_restart() {
     let bench = Bench::ready().await;
     let config = sending(&bench, collector.address.port(), None).await;
     let running = TestServer::start_with(bench, config.clone()).await;
+
     collector.wait_until_current(&running).await;
     fault(&running, FAILING, 0).await;
     metric(&running, "audit_syslog_waiting", 0).await;
+
     let port = collector.kill().await;
     running.bench.grant(60, "bob", Role::HelpDesk).await;
     fault(&running, FAILING, 1).await;
     wait_for_spooled(&running.bench, 1).await;
+
     // Clients of the server are not affected.
     EscrowServiceClient::new(running.agent().await)
         .escrow_recovery_key(escrow_request(&running.bench))
         .await
         .unwrap();
     let missed = wait_for_spooled(&running.bench, 2).await;
+
     let running =
         TestServer::start_with(running.stop().await.0.started_again().await, config).await;
     let collector = TestSyslogServer::start(Behaviour::Plain, port).await;
@@ -229,10 +241,12 @@ async fn no_checkpoint_is_lost_across_a_syslog_outage_and_a_restart() {
         missed.iter().all(|sequence| received.contains(sequence)),
         "{missed:?} in {received:?}"
     );
+
     fault(&running, FAILING, 0).await;
     metric(&running, "audit_syslog_waiting", 0).await;
     metric(&running, "audit_syslog_lag_seconds", 0).await;
     metric(&running, r#"audit_forward_lag_seconds{to="syslog"}"#, 0).await;
+
     let records = collector.records();
     let head = StateMeta::load(running.bench.node.state_store()).unwrap().audit.sequence;
     assert_eq!(records.last(), Some(&head));
@@ -246,9 +260,11 @@ async fn checkpoints_unread_by_a_crashed_syslog_server_are_resent() {
         let bench = Bench::ready().await;
         let config = sending(&bench, collector.address.port(), None).await;
         let running = TestServer::start_with(bench, config).await;
+
         fault(&running, FAILING, 1).await;
         let missed = wait_for_spooled(&running.bench, 1).await;
         assert!(*collector.connections.lock() > 0);
+
         let collector = TestSyslogServer::start(Behaviour::Plain, collector.kill().await).await;
         let received = collector.wait_until_current(&running).await;
         assert!(
@@ -264,15 +280,18 @@ async fn hung_syslog_server_blocks_neither_requests_nor_shutdown() {
     let bench = Bench::ready().await;
     let config = sending(&bench, collector.address.port(), None).await;
     let running = TestServer::start_with(bench, config).await;
-    for (n, name) in [(60, "bob"), (61, "carol")] {
+
+    for (request_number, name) in [(60, "bob"), (61, "carol")] {
         let before = waiting(&running.bench).len();
-        running.bench.grant(n, name, Role::HelpDesk).await;
+        running.bench.grant(request_number, name, Role::HelpDesk).await;
         wait_for_spooled(&running.bench, before + 1).await;
     }
+
     EscrowServiceClient::new(running.agent().await)
         .escrow_recovery_key(escrow_request(&running.bench))
         .await
         .unwrap();
+
     let (bench, outcome) = running.stop().await;
     assert_eq!(outcome, Outcome::Stopped);
     assert!(waiting(&bench).len() >= 2, "they wait for the next start");
@@ -280,12 +299,15 @@ async fn hung_syslog_server_blocks_neither_requests_nor_shutdown() {
 
 #[tokio::test]
 async fn syslog_over_tls_authenticates_both_sides() {
-    let (bench, collectors) = (Bench::ready().await, TestCa::new("collector"));
+    let bench = Bench::ready().await;
+    let collectors = TestCa::new("collector");
     // The syslog server requires a client certificate from the node CA.
-    let own = identity(collectors.issue(&CertificateSpec::uris(&["https://logs.example.org"])));
-    let acceptor = peer_port_config(&bench.ca.authority(), &own).unwrap();
+    let collector_identity =
+        identity(collectors.issue(&CertificateSpec::uris(&["https://logs.example.org"])));
+    let acceptor = peer_port_config(&bench.ca.authority(), &collector_identity).unwrap();
     let behaviour = Behaviour::Tls(TlsAcceptor::from(acceptor));
     let collector = TestSyslogServer::start(behaviour.clone(), 0).await;
+
     let config = sending(&bench, collector.address.port(), Some(&collectors)).await;
     let running = TestServer::start_with(bench, config).await;
     collector.wait_until_current(&running).await;
@@ -297,10 +319,12 @@ async fn syslog_over_tls_authenticates_both_sides() {
     let other = identity(stranger.issue(&CertificateSpec::uris(&["https://logs.example.org"])));
     let impostor = TlsAcceptor::from(anonymous_port_config(&other).unwrap());
     let impostor = TestSyslogServer::start(Behaviour::Tls(impostor), port).await;
+
     running.bench.grant(60, "bob", Role::HelpDesk).await;
     fault(&running, FAILING, 1).await;
     let missed = wait_for_spooled(&running.bench, 1).await;
     assert!(impostor.received.lock().is_empty());
+
     let collector = TestSyslogServer::start(behaviour, impostor.kill().await).await;
     let received = collector.wait_until_current(&running).await;
     assert!(
@@ -313,9 +337,11 @@ async fn syslog_over_tls_authenticates_both_sides() {
 async fn syslog_servers_behind_one_address_may_differ_in_whether_they_close_tls() {
     let bench = Bench::ready().await;
     let collectors = TestCa::new("collector");
-    let own = identity(collectors.issue(&CertificateSpec::uris(&["https://logs.example.org"])));
-    let acceptor = TlsAcceptor::from(anonymous_port_config(&own).unwrap());
+    let collector_identity =
+        identity(collectors.issue(&CertificateSpec::uris(&["https://logs.example.org"])));
+    let acceptor = TlsAcceptor::from(anonymous_port_config(&collector_identity).unwrap());
     let collector = TestSyslogServer::start(Behaviour::Tls(acceptor.clone()), 0).await;
+
     let config = sending(&bench, collector.address.port(), Some(&collectors)).await;
     let running = TestServer::start_with(bench, config).await;
     collector.wait_until_current(&running).await;

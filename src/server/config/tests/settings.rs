@@ -12,18 +12,23 @@ use super::*;
 const OIDC: &str = "[oidc]\nissuer = \"https://idp.example/realm\"\naudience = \"holdfast\"\n\
     ca_file = 'ca.pem'\n";
 
-/// Validates the settings in a TOML text, in which `ca.pem` is a CA and `secret` a webhook's secret.
+/// Validates the settings in a TOML text, in which `ca.pem` is a CA and `secret` a webhook's
+/// secret.
 fn check(text: &str) -> Result<Settings, FieldError> {
     let dir = tempfile::tempdir().unwrap();
     write(&dir.path().join("ca.pem"), &TestCa::new("provider").pem());
     write(&dir.path().join("secret"), "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
-    let (mut edits, mut secrets) = (Vec::new(), SettingSecrets::new());
+
+    let mut edits = Vec::new();
+    let mut secrets = SettingSecrets::new();
     for (key, value) in assignments(&text.parse().unwrap(), dir.path())? {
         edits.push(SettingEdit::new(&key, &value)?);
-        let secret = SettingDefinition::of(&key).filter(|one| one.kind == SettingKind::Secret);
+        let secret =
+            SettingDefinition::of(&key).filter(|definition| definition.kind == SettingKind::Secret);
         secrets.extend(secret.map(|secret| (secret.name, value.into())));
     }
     let settings = Settings::default().with(&edits);
+
     let (host, text) = valid();
     let config = load(&host, &text, &["--audit-checkpoint-file", "/e/points.jsonl"]).unwrap();
     check_change(&settings, &SettingGroup::ALL.into(), secrets, &ReservedPaths::of(&config))?;
@@ -49,6 +54,7 @@ fn audit_forwarding_destinations_are_validated() {
     let good = "[audit]\nwebhook = 'https://siem.example/in'\nwebhook_ca_file = 'ca.pem'\n\
                 webhook_secret_file = 'secret'\nrecords_file = '/e/records.jsonl'";
     check(good).unwrap();
+
     for (from, to, key) in [
         ("example/", "example:99999/", "audit.webhook"),
         ("https", "http", "audit.webhook"),
@@ -66,9 +72,11 @@ fn audit_forwarding_destinations_are_validated() {
 
 #[test]
 fn bucket_endpoint_holds_no_password_and_cannot_choose_the_whole_path() {
-    let good = "[backup]\nto = 's3://keys'\naccess_key_id = 'a'\nsecret_access_key_file = 'secret'\n\
+    let good = "[backup]\nto = 's3://keys'\naccess_key_id = 'a'\n\
+        secret_access_key_file = 'secret'\n\
                 endpoint = 'https://s3.example'";
     check(good).unwrap();
+
     assert_invalid(&good.replace("//s3.", "//a:secret@s3."), "backup.endpoint");
     for end in ["/restart?x=", "/restart#", "?"] {
         assert_invalid(&good.replace(".example", &format!(".example{end}")), "backup.endpoint");
@@ -105,12 +113,15 @@ fn mail_password_requires_tls() {
     let mail = |server: &str, user: bool| {
         let user = if user { "user = 'holdfast'\npassword_file = 'secret'\n" } else { "" };
         check(&format!(
-            "[mail]\nserver = {server:?}\nfrom = 'a@example.org'\n{user}addresses.CORP = '{{name}}@example.org'"
+            "[mail]\nserver = {server:?}\nfrom = 'a@example.org'\n\
+             {user}addresses.CORP = '{{name}}@example.org'"
         ))
     };
+
     for server in ["smtps://mail.example.org", "smtp://mail.example.org:587?tls=required"] {
         mail(server, true).unwrap();
     }
+
     for server in [
         "smtp://mail.example.org",
         "smtp://mail.example.org?tls=opportunistic",
@@ -129,7 +140,9 @@ fn oidc_is_off_by_default_and_has_the_documented_defaults() {
             .unwrap()
             .tokens
     };
+
     assert!(tokens(&check("oidc.second_factor_amr = ['otp']").unwrap()).is_none());
+
     let settings = check(OIDC).unwrap();
     let tokens = tokens(&settings).unwrap();
     let oidc = tokens.rules();
@@ -138,17 +151,20 @@ fn oidc_is_off_by_default_and_has_the_documented_defaults() {
     let keys = ["oidc.keys_refresh_s", "oidc.keys_max_age_s"];
     assert_eq!(keys.map(|key| settings.get_or_default(key)), ["300", "3600"]);
     assert_eq!((oidc.subject_claim.as_str(), oidc.group_claim.as_str()), ("sub", "groups"));
-    let algorithms: Vec<_> = oidc.algorithms.iter().map(|one| one.as_str()).collect();
+    let algorithms: Vec<_> = oidc.algorithms.iter().map(|algorithm| algorithm.as_str()).collect();
     assert_eq!(algorithms, ["ES256", "RS256"]);
 }
 
 #[test]
 fn invalid_directory_setting_is_reported_with_its_key() {
-    let text = "[portal]\nurl = 'https://keys.example'\n[self_service.claims]\nCORP = 'sAMAccountName'\n\
+    let text = "[portal]\nurl = 'https://keys.example'\n\
+        [self_service.claims]\nCORP = 'sAMAccountName'\n\
          [directory]\ncontrollers = ['ldaps://dc1']\nca_file = 'ca.pem'\nuser = 'svc@corp'\n\
          password_file = 'secret'\n";
     check(text).unwrap();
-    let (five, both) = (["'ldaps://dc1'"; 5].join(", "), format!("{OIDC}[portal]"));
+
+    let five = ["'ldaps://dc1'"; 5].join(", ");
+    let both = format!("{OIDC}[portal]");
     for (from, to, key) in [
         ("ldaps://dc1", "ldap://dc1", "directory.controllers"),
         ("'ldaps://dc1'", five.as_str(), "directory.controllers"),
@@ -181,9 +197,11 @@ fn invalid_oidc_setting_is_reported_with_its_key() {
     ] {
         assert_invalid(&format!("{OIDC}{more}"), key);
     }
+
     for key in ["group_claim", "subject_claim"] {
         assert_invalid(&format!("{OIDC}{key} = '{}'", "x".repeat(257)), &format!("oidc.{key}"));
     }
+
     for (from, to, key) in [
         ("issuer = \"https", "issuer = \"http", "oidc.issuer"),
         ("issuer = ", "#", "oidc.issuer"),
@@ -199,6 +217,7 @@ fn invalid_oidc_setting_is_reported_with_its_key() {
 fn syslog_requires_an_address_and_for_tls_a_ca() {
     let syslog = |to: &str, ca: &str| format!("[audit]\nsyslog = {to:?}\n{ca}");
     let ca = "syslog_ca_file = 'ca.pem'";
+
     for to in ["h:1", "udp://h:1", "tls://h", "tcp://h:0", ""] {
         assert_invalid(&syslog(to, ca), "audit.syslog");
     }
@@ -207,8 +226,10 @@ fn syslog_requires_an_address_and_for_tls_a_ca() {
     {
         assert_invalid(&syslog(to, ca), "audit.syslog_ca");
     }
+
     let udp = check(&syslog("udp://h:1", "")).unwrap_err();
     assert!(udp.to_string().contains("UDP may lose messages"), "{udp}");
+
     for (to, ca) in [("tcp://logs.example.org:514", ""), ("tls://[::1]:6514", ca)] {
         check(&syslog(to, ca)).unwrap();
     }
@@ -218,9 +239,10 @@ fn syslog_requires_an_address_and_for_tls_a_ca() {
 fn syslog_spool_is_next_to_the_data_directory_and_never_in_it() {
     let (dir, text) = valid();
     assert_eq!(load(&dir, &text, &[]).unwrap().audit.syslog_spool, Path::new("/syslog"));
+
     for bad in ["spool", "/d/spool"] {
-        let found = load(&dir, &text, &["--audit-syslog-spool", bad]);
-        assert_eq!(key_at_fault(found), "audit.syslog_spool");
+        let loaded = load(&dir, &text, &["--audit-syslog-spool", bad]);
+        assert_eq!(key_at_fault(loaded), "audit.syslog_spool");
     }
 }
 
@@ -233,15 +255,18 @@ fn settings_reference_is_current() {
         same feature is set. The class states [what a change\n\
         needs](../operate/settings.md#changes-that-wait).\n"
         .to_owned();
+
     for group in SettingGroup::ALL {
         page += &format!("\n## The group `{}`\n\n", group.as_str());
         page += &reference::header(&["Setting", "Kind", "Default", "Class", "Description"]);
-        for one in SETTINGS.iter().filter(|one| one.group == group) {
-            let (name, kind) = (format!("`{}`", one.name), one.kind.to_string());
-            let default = if one.default.is_empty() { "none" } else { one.default };
-            let class = format!("{:?}", one.class).to_lowercase();
-            page += &reference::row(&[&name, &kind, default, &class, one.description]);
+        for definition in SETTINGS.iter().filter(|definition| definition.group == group) {
+            let name = format!("`{}`", definition.name);
+            let kind = definition.kind.to_string();
+            let default = if definition.default.is_empty() { "none" } else { definition.default };
+            let class = format!("{:?}", definition.class).to_lowercase();
+            page += &reference::row(&[&name, &kind, default, &class, definition.description]);
         }
     }
+
     reference::assert_current("settings.md", &page);
 }

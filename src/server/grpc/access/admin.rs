@@ -35,11 +35,32 @@ handlers! {
     DeleteGroup(DeleteGroupRequest) => delete_group;
 }
 
+/// A parsed request to add an entry to the deny-list.
+pub(in crate::grpc) struct DenyRequest {
+    id: RequestId,
+    subject: DenialSubject,
+    reason: Text,
+}
+
+/// A parsed request for a page of devices.
+pub(in crate::grpc) struct DeviceListRequest {
+    page: Page<DeviceId>,
+    filter: DeviceFilter,
+    stale: bool,
+}
+
+/// A parsed request to add a device to a group, or to remove it.
+struct MembershipRequest {
+    id: RequestId,
+    device: DeviceId,
+    group: GroupName,
+}
+
 impl Api {
     async fn deny(
         &self,
         permit: Permit,
-        (id, subject, reason): (RequestId, DenialSubject, Text),
+        DenyRequest { id, subject, reason }: DenyRequest,
     ) -> Result<v1::DenyCertificateResponse, ServiceError> {
         let Changed { changed, position } = self.context.deny(&permit, id, subject, reason).await?;
         let position = Some(encode::position(position));
@@ -51,19 +72,22 @@ impl Api {
         permit: Permit,
         page: Page<DenialSubject>,
     ) -> Result<v1::ListDenialsResponse, ServiceError> {
-        let (after, limit) = (page.after.clone(), page.limit());
-        let found = self
+        let after = page.after.clone();
+        let limit = page.limit();
+        let stored = self
             .context
             .read_linearizable(&permit, move |view| query::denials(view, after.as_ref(), limit))
             .await?;
+
         let mut named = Vec::new();
-        for denial in &found {
+        for denial in &stored {
             let name = match &denial.subject {
                 DenialSubject::Identity(actor) => self.context.login_name(actor)?,
                 DenialSubject::Certificate(_) | DenialSubject::AgentCa(_) => String::new(),
             };
             named.push((&denial.subject, encode_denial(denial, name)));
         }
+
         let (denials, next_page_token) =
             page.cut(&named, |(_, denial)| denial.clone(), |(subject, _)| (*subject).clone());
         Ok(v1::ListDenialsResponse { denials, next_page_token })
@@ -85,9 +109,12 @@ impl Api {
         permit: Permit,
         page: Page<GroupName>,
     ) -> Result<v1::ListGroupsResponse, ServiceError> {
-        let all = self.reports.groups(&permit).await?.into_iter();
-        let found: Vec<_> =
-            all.filter(|(name, _)| Some(name) > page.after.as_ref()).take(page.limit()).collect();
+        let summaries = self.reports.groups(&permit).await?.into_iter();
+        let listed: Vec<_> = summaries
+            .filter(|(name, _)| Some(name) > page.after.as_ref())
+            .take(page.limit())
+            .collect();
+
         let encode = |(name, group): &(GroupName, GroupSummary)| v1::Group {
             name: name.to_string(),
             devices: group.devices,
@@ -96,7 +123,8 @@ impl Api {
             dual_control: group.dual_control,
             in_use: group.is_in_use(),
         };
-        let (groups, next_page_token) = page.cut(&found, encode, |(name, _)| name.clone());
+
+        let (groups, next_page_token) = page.cut(&listed, encode, |(name, _)| name.clone());
         Ok(v1::ListGroupsResponse { groups, next_page_token })
     }
 
@@ -114,7 +142,9 @@ impl Api {
         permit: Permit,
         (name, purpose): (SearchTerm, NamePurpose),
     ) -> Result<v1::ResolveDeviceResponse, ServiceError> {
-        let (selected, found) = self.context.resolve_device(&permit, name.clone(), purpose).await?;
+        let (selected, matches) =
+            self.context.resolve_device(&permit, name.clone(), purpose).await?;
+
         let encode = |known: &KnownDevice| v1::Device {
             matched_by: encode::match_kind(known.device.matched_by(&name)).into(),
             volumes: Vec::new(),
@@ -122,7 +152,7 @@ impl Api {
         };
         Ok(v1::ResolveDeviceResponse {
             device_id: selected.map(|id| id.to_string()).unwrap_or_default(),
-            matches: found.iter().map(encode).collect(),
+            matches: matches.iter().map(encode).collect(),
         })
     }
 
@@ -131,15 +161,17 @@ impl Api {
         permit: Permit,
         page: Page<DeviceId>,
     ) -> Result<v1::ListHostNameMatchesResponse, ServiceError> {
-        let found = self.reports.host_name_matches(&permit, page.after, page.limit()).await?;
-        let encode = |both: &HostNameMatch| v1::HostNameMatch {
-            imported_id: both.imported.to_string(),
-            imported_name: both.imported_name.clone(),
-            device_id: both.device.to_string(),
-            host_name: both.host_name.clone(),
-            ambiguous: both.is_ambiguous,
+        let matched = self.reports.host_name_matches(&permit, page.after, page.limit()).await?;
+
+        let encode = |pair: &HostNameMatch| v1::HostNameMatch {
+            imported_id: pair.imported.to_string(),
+            imported_name: pair.imported_name.clone(),
+            device_id: pair.device.to_string(),
+            host_name: pair.host_name.clone(),
+            ambiguous: pair.is_ambiguous,
         };
-        let (matches, next_page_token) = page.cut(&found, encode, |both| both.imported);
+
+        let (matches, next_page_token) = page.cut(&matched, encode, |pair| pair.imported);
         Ok(v1::ListHostNameMatchesResponse { matches, next_page_token })
     }
 
@@ -153,6 +185,7 @@ impl Api {
         let deletion = self.context.deletion_of(&device.device)?;
         let change = self.context.primary_user_change(device.device.id).await?;
         let unlock = self.context.unlock_overview(&permit, device.device.clone()).await?;
+
         Ok(v1::GetDeviceResponse {
             network_unlock: unlock.as_ref().map(crate::grpc::network_unlock::encode_overview),
             primary_user_change: change.as_ref().map(crate::grpc::devices::users::encode_change),
@@ -167,31 +200,33 @@ impl Api {
     async fn devices(
         &self,
         permit: Permit,
-        (page, filter, stale): (Page<DeviceId>, DeviceFilter, bool),
+        DeviceListRequest { page, filter, stale }: DeviceListRequest,
     ) -> Result<v1::ListDevicesResponse, ServiceError> {
         let range = (page.after, page.limit());
         let search = filter.1.clone();
-        let found = self.context.devices(&permit, range, filter, stale).await?;
+        let listing = self.context.devices(&permit, range, filter, stale).await?;
+
         let encode = |known: &KnownDevice| {
             let kind = search.as_ref().map(|term| known.device.matched_by(term));
             let matched_by = kind.map(encode::match_kind).unwrap_or_default().into();
             v1::Device { matched_by, ..encode_device(known) }
         };
-        let (devices, next) = page.cut(&found.devices, encode, |known| known.device.id);
-        let looked_to = || found.last_scanned.as_ref().map(token_after).unwrap_or_default();
+
+        let (devices, next) = page.cut(&listing.devices, encode, |known| known.device.id);
+        let scanned_token = || listing.last_scanned.as_ref().map(token_after).unwrap_or_default();
         Ok(v1::ListDevicesResponse {
-            next_page_token: if next.is_empty() { looked_to() } else { next },
+            next_page_token: if next.is_empty() { scanned_token() } else { next },
             devices,
-            applied_index: found.read.applied_index,
-            age_ms: encode::age_ms(found.read.age),
+            applied_index: listing.read.applied_index,
+            age_ms: encode::age_ms(listing.read.age),
         })
     }
 }
 
-parser!(v1::DenyCertificateRequest, (RequestId, DenialSubject, Text), |request| {
+parser!(v1::DenyCertificateRequest, DenyRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let subject = decode::id("subject", &request.subject)?;
-    Ok((id, subject, decode::required_reason(request.reason)?))
+    Ok(DenyRequest { id, subject, reason: decode::required_reason(request.reason)? })
 });
 
 parser!(v1::AllowCertificateRequest, ChangeRequest, |request| {
@@ -216,14 +251,21 @@ impl ApiRequest for v1::GetDeviceRequest {
 }
 
 impl ApiRequest for v1::ListDevicesRequest {
-    type Parsed = (Page<DeviceId>, DeviceFilter, bool);
+    type Parsed = DeviceListRequest;
 
     fn parse(self) -> Result<Self::Parsed, ServiceError> {
         let page = Page::read(self.page_size, &self.page_token)?;
         let group = decode::optional_id("group", &self.group)?;
-        let search = (!self.search.is_empty()).then(|| SearchTerm::new("search", &self.search));
-        let state = (self.state != 0).then(|| decode::device_state("state", self.state));
-        Ok((page, (group, search.transpose()?, state.transpose()?), self.stale))
+        let search = match self.search.as_str() {
+            "" => None,
+            _ => Some(SearchTerm::new("search", &self.search)?),
+        };
+        let state = match self.state {
+            0 => None,
+            state => Some(decode::device_state("state", state)?),
+        };
+
+        Ok(DeviceListRequest { page, filter: (group, search, state), stale: self.stale })
     }
 
     fn stale(&self) -> bool {
@@ -232,16 +274,17 @@ impl ApiRequest for v1::ListDevicesRequest {
 }
 
 parser!(v1::AddDeviceToGroupRequest, ChangeRequest, |request| {
-    let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
+    let MembershipRequest { id, device, group } =
+        membership(&request.request_id, &request.device_id, &request.group)?;
     Ok((id, CommandBody::AddToGroup { device, group }))
 });
 
 parser!(v1::RegisterDeviceRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     if request.key_ids.len() > limits::MAX_REGISTERED_KEY_IDS {
-        let most = limits::MAX_REGISTERED_KEY_IDS;
-        let what = format!("has more than {most} ids: send them in parts");
-        return Err(FieldError::new("key_ids", what).into());
+        let max = limits::MAX_REGISTERED_KEY_IDS;
+        let problem = format!("has more than {max} ids: send them in parts");
+        return Err(FieldError::new("key_ids", problem).into());
     }
 
     let key_ids = request.key_ids.iter().map(|id| decode::id("key_ids", id));
@@ -257,7 +300,8 @@ parser!(v1::RegisterDeviceRequest, ChangeRequest, |request| {
 });
 
 parser!(v1::RemoveDeviceFromGroupRequest, ChangeRequest, |request| {
-    let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
+    let MembershipRequest { id, device, group } =
+        membership(&request.request_id, &request.device_id, &request.group)?;
     Ok((id, CommandBody::RemoveFromGroup { device, group }))
 });
 
@@ -285,15 +329,19 @@ fn membership(
     request_id: &str,
     device: &str,
     group: &str,
-) -> Result<(RequestId, DeviceId, GroupName), FieldError> {
-    let id = decode::request_id(request_id)?;
-    Ok((id, decode::id("device_id", device)?, decode::id("group", group)?))
+) -> Result<MembershipRequest, FieldError> {
+    Ok(MembershipRequest {
+        id: decode::request_id(request_id)?,
+        device: decode::id("device_id", device)?,
+        group: decode::id("group", group)?,
+    })
 }
 
 parser!(v1::OrderRotationRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let device = decode::id("device_id", &request.device_id)?;
     let volume = decode::optional_id("volume_id", &request.volume_id)?;
+
     if request.enrol_tpm {
         return Ok((id, CommandBody::OrderTpmEnrolment { device, volume }));
     }
@@ -329,6 +377,7 @@ fn encode_denial(denial: &Denial, name: String) -> v1::Denial {
 fn encode_device(known: &KnownDevice) -> v1::Device {
     let KnownDevice { device, groups, judged } = known;
     let volume = |volume| encode_volume(volume, judged);
+
     v1::Device {
         state: encode::device_state(device.state()).into(),
         retired: device.retired.as_ref().map(encode::mark),
@@ -359,6 +408,7 @@ fn encode_device(known: &KnownDevice) -> v1::Device {
 fn encode_volume(volume: &Volume, judged: &DeviceEvaluation) -> v1::Volume {
     let verdict = judged.volumes.get(&volume.id);
     let status = volume.key_status();
+
     v1::Volume {
         volume_id: volume.id.to_string(),
         volume_kind: encode::volume_kind(volume.kind).into(),
@@ -372,7 +422,7 @@ fn encode_volume(volume: &Volume, judged: &DeviceEvaluation) -> v1::Volume {
         reported_at_ms: encode::millis(volume.compliance.as_ref().map(|(_, at)| *at)),
         reasons: verdict.iter().flat_map(|verdict| verdict.codes.iter()).collect(),
         compliance_status: verdict
-            .map(|one| encode::compliance_status(one.status))
+            .map(|verdict| encode::compliance_status(verdict.status))
             .unwrap_or_default()
             .into(),
     }

@@ -61,12 +61,13 @@ impl Api {
         // A second grant would leave the first in force after a change of scope or a revocation.
         let grants = self.grants_of_role(permit, role).await?;
         if grants.iter().any(|grant| is_stored_by_name(grant, &principal.account_name)) {
-            let what = format!(
+            let problem = format!(
                 "has this role under its name: revoke it from group/{} first, and grant it again",
                 principal.account_name
             );
-            return Err(FieldError::new("grantee", what).into());
+            return Err(FieldError::new("grantee", problem).into());
         }
+
         let name = display_name("", &principal.account_name);
         Ok(NamedGrantee { grantee: Grantee::Group(principal.sid.subject().parse()?), name })
     }
@@ -93,10 +94,12 @@ impl Api {
             [] => {}
             [only] => return Ok(only.grantee.clone()),
             _ => {
-                let what = "is the name of several groups with this role: write group/SID instead";
-                return Err(FieldError::new("grantee", what).into());
+                let problem =
+                    "is the name of several groups with this role: write group/SID instead";
+                return Err(FieldError::new("grantee", problem).into());
             }
         }
+
         if !self.uses_directory()? {
             return Ok(grantee);
         }
@@ -165,6 +168,7 @@ impl Api {
         let unavailable = |cause: &dyn std::fmt::Display| {
             ServiceError::Directory(format!("{cause}. Meanwhile, write ad/SID or group/SID"))
         };
+
         let directory = self.logins.directory.borrow().clone();
         let directory =
             directory.ok_or_else(|| unavailable(&"this server has not applied the settings"))?;
@@ -199,7 +203,7 @@ fn is_stored_by_name(grant: &Grant, name: &str) -> bool {
 }
 
 fn not_in_directory(field: &'static str, kind: PrincipalKind, text: &str) -> FieldError {
-    let what = match kind {
+    let problem = match kind {
         PrincipalKind::Person => format!(
             "Active Directory has no person \"{text}\". Check the account name and its domain, or \
              write group/NAME for a group or operator/NAME for a certificate"
@@ -209,5 +213,6 @@ fn not_in_directory(field: &'static str, kind: PrincipalKind, text: &str) -> Fie
              and its domain"
         ),
     };
-    FieldError::new(field, what)
+
+    FieldError::new(field, problem)
 }

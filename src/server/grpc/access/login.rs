@@ -37,13 +37,16 @@ impl Api {
         (id, digest): (RequestId, [u8; 32]),
     ) -> Result<v1::CreateLoginLinkResponse, ServiceError> {
         let (own_url, fingerprint) = self.logins.portal.as_ref().ok_or_else(|| {
-            let what = "is not set on this server: call a server that serves the portal";
-            FieldError::new("portal_listen", what)
+            let problem = "is not set on this server: call a server that serves the portal";
+            FieldError::new("portal_listen", problem)
         })?;
+
         let link = self.context.create_login_link(&permit, id, digest).await?;
+
         let store = self.context.consensus().state_store();
         let settings = query::settings(store, &[SettingGroup::Portal])?;
         let url = settings.get("portal.url").unwrap_or(own_url);
+
         let Actor::Operator(name) = &link.person else {
             return Err(ServiceError::Unexpected("a login link does not belong to a certificate"));
         };
@@ -63,24 +66,29 @@ impl Api {
         (id, name): (RequestId, Text),
     ) -> Result<v1::UnlockLoginResponse, ServiceError> {
         let directory = self.logins.directory.borrow().clone().ok_or_else(|| {
-            let what = "is not set: Holdfast pauses only the logins of Active Directory accounts";
-            FieldError::new("directory.controllers", what)
+            let problem =
+                "is not set: Holdfast pauses only the logins of Active Directory accounts";
+            FieldError::new("directory.controllers", problem)
         })?;
+
         let actor = name.as_str().parse();
         let wanted = match &actor {
             Ok(Actor::Oidc(login)) => AccountQuery::Sid(login.subject()),
             Ok(_) | Err(_) => AccountQuery::Name(name.as_str()),
         };
-        let found = directory.find(wanted, self.context.now()).await;
-        let found = found.map_err(|error| ServiceError::Directory(error.to_string()))?;
+        let lookup = directory.find(wanted, self.context.now()).await;
+        let lookup = lookup.map_err(|error| ServiceError::Directory(error.to_string()))?;
         let unknown = || FieldError::new("account", "is not the name of a person in the domain");
-        let account = found.ok_or_else(unknown)?.account;
+        let account = lookup.ok_or_else(unknown)?.account;
+
         let paused = self.context.unlock_login(&permit, id, &account).await?;
+
         // A port that is not set up, or that never accepts this account, has no pause to end.
         let store = self.context.consensus().state_store();
         let settings = query::settings(store, &[SettingGroup::Portal])?;
         let has_self_service = settings.get("portal.self_service_url").is_some()
             && account.lockout.self_service_limit() > 0;
+
         Ok(v1::UnlockLoginResponse {
             login: account.caller.actor().to_string(),
             display_name: account.caller.claims().display_name.to_string(),

@@ -82,18 +82,21 @@ impl Api {
         permit: Permit,
         page: Page<(Grantee, Role)>,
     ) -> Result<v1::ListGrantsResponse, ServiceError> {
-        let (after, limit) = (page.after.clone(), page.limit());
-        let found = self
+        let after = page.after.clone();
+        let limit = page.limit();
+        let stored = self
             .context
             .read_linearizable(&permit, move |view| query::grants(view, after, limit))
             .await?;
+
         let mut named = Vec::new();
-        for grant in found {
+        for grant in stored {
             let name = grant.grantee.credential().map(|actor| self.context.login_name(&actor));
             let name = name.transpose()?.filter(|name| !name.is_empty());
             let name = name.unwrap_or_else(|| grant.name.to_string());
             named.push((grant, name));
         }
+
         let (grants, next_page_token) = page.cut(
             &named,
             |(grant, name)| v1::Grant { grantee_name: name.clone(), ..encode_grant(grant) },
@@ -137,12 +140,13 @@ impl Api {
             }
         };
 
-        let (after, limit) = (page.after.clone(), page.limit());
+        let after = page.after.clone();
+        let limit = page.limit();
         let read = self.context.read_linearizable(&permit, move |view| {
             query::credentials(view, &filter, after.as_ref(), limit)
         });
         let (mut credentials, next_page_token) =
-            page.cut(&read.await?, encode_credential, |one| one.identity.clone());
+            page.cut(&read.await?, encode_credential, |status| status.identity.clone());
 
         let selected = selected_name.is_some();
         if let Some(name) = selected_name.filter(|name| !name.is_empty())
@@ -150,6 +154,7 @@ impl Api {
         {
             credential.name = name.to_string();
         }
+
         Ok(v1::ListCredentialsResponse { credentials, next_page_token, selected })
     }
 
@@ -175,6 +180,7 @@ impl Api {
             Ok((query::setup_progress(store, location)?, dismissed))
         });
         let (progress, dismissed) = read.await?;
+
         let step = |step: query::SetupStep| v1::SetupStep {
             configured: step.is_configured,
             done: step.is_done,
@@ -200,6 +206,7 @@ parser!(v1::ListNamesRequest, Vec<String>, |request| {
         let problem = format!("must have at most {} items", limits::MAX_PAGE_ITEMS);
         return Err(FieldError::new("identities", problem).into());
     }
+
     Ok(request.identities)
 });
 
@@ -228,6 +235,7 @@ parser!(v1::ListGrantsRequest, Page<(Grantee, Role)>, |request| {
 parser!(v1::ListCredentialsRequest, (Page<Actor>, CredentialSearch), |request| {
     let page = Page::read(request.page_size, &request.page_token)?;
     let search = Text::free("search", request.search)?.to_string();
+
     let filter = match (search.is_empty(), request.exact) {
         (true, true) => return Err(FieldError::new("search", "must not be empty").into()),
         (true, false) if request.without_role => CredentialFilter::WithoutRole,
@@ -241,12 +249,13 @@ parser!(v1::ListCredentialsRequest, (Page<Actor>, CredentialSearch), |request| {
         }
         (false, false) => CredentialFilter::Containing(search),
     };
+
     Ok((page, CredentialSearch::Filter(filter)))
 });
 
 parser!(v1::LinkCredentialsRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    let credentials = request.credentials.iter().map(|one| decode::id("credentials", one));
+    let credentials = request.credentials.iter().map(|text| decode::id("credentials", text));
     let credentials = credentials.collect::<Result<BTreeSet<Actor>, _>>()?;
     Person::check(&credentials)?;
     Ok((id, CommandBody::LinkCredentials { credentials }))
@@ -257,11 +266,13 @@ parser!(v1::IssueServiceTokenRequest, ChangeRequest, |request| {
     let Ok(Actor::Service(account)) = request.account.parse() else {
         return Err(FieldError::new("account", "must be service/NAME").into());
     };
+
     let digest = <[u8; 32]>::try_from(request.digest.as_ref());
     let digest = digest.map_err(|_| FieldError::new("digest", "must have 32 bytes"))?;
     if !limits::SERVICE_TOKEN_TTL_MS.contains(&request.ttl_ms) {
         return Err(FieldError::new("ttl_ms", "must be from a minute to 366 days").into());
     }
+
     Ok((id, CommandBody::IssueServiceToken { account, digest, ttl_ms: request.ttl_ms }))
 });
 
@@ -293,6 +304,7 @@ fn encode_credential(status: &CredentialStatus) -> v1::Credential {
             names.max().map(Text::to_string).unwrap_or_default()
         }
     };
+
     v1::Credential {
         identity: status.identity.to_string(),
         name,

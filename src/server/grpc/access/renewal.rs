@@ -29,9 +29,11 @@ impl Api {
         permit: Permit,
         id: RequestId,
     ) -> Result<v1::GetRenewalKeyResponse, ServiceError> {
-        let own = Arc::clone(&self.renewals.borrow());
-        let key = self.context.operator_renewal_key(&permit, id, own.secrets.as_ref()).await?;
-        let (period, key) = (key.period.0, Bytes::copy_from_slice(&key.bytes));
+        let renewals = Arc::clone(&self.renewals.borrow());
+        let key = self.context.operator_renewal_key(&permit, id, renewals.secrets.as_ref()).await?;
+
+        let period = key.period.0;
+        let key = Bytes::copy_from_slice(&key.bytes);
         Ok(v1::GetRenewalKeyResponse { period, key })
     }
 }
@@ -73,10 +75,13 @@ impl RenewalService for RenewalApi {
         request: Request<pb::GetRenewalKeyRequest>,
     ) -> Result<Response<pb::GetRenewalKeyResponse>, Status> {
         let caller = self.caller(&request).map_err(|error| self.status(&error.into()))?;
-        let own = Arc::clone(&self.renewals.borrow());
-        let key = self.context.node_renewal_key(&caller, own.secrets.as_ref()).await;
+
+        let renewals = Arc::clone(&self.renewals.borrow());
+        let key = self.context.node_renewal_key(&caller, renewals.secrets.as_ref()).await;
         let key = key.map_err(|error| self.status(&error))?;
-        let (period, key) = (key.period.0, Bytes::copy_from_slice(&key.bytes));
+
+        let period = key.period.0;
+        let key = Bytes::copy_from_slice(&key.bytes);
         Ok(Response::new(pb::GetRenewalKeyResponse { period, key }))
     }
 }

@@ -42,11 +42,14 @@ impl Api {
         if settings.get("backup.to").is_none() {
             return Err(FieldError::new("backup.to", "is missing: save a location first").into());
         }
+
         // A server that lacks the key or has not applied the location lets the client try another.
         self.backup.key().await?;
         let scheduler = self.running.backups.lock().clone();
-        let scheduler = scheduler.filter(|own| own.location_id() == location_id(&settings));
+        let scheduler =
+            scheduler.filter(|scheduler| scheduler.location_id() == location_id(&settings));
         let scheduler = scheduler.ok_or(ServiceError::CatchingUp)?;
+
         self.backup.record(&permit, id).await?;
         let result = scheduler.store_now().await;
         let stored = result == Ok(true);
@@ -73,6 +76,7 @@ impl Api {
             Ok((location_id(&settings), query::backups(store)?))
         });
         let (location, Some(record)) = read.await? else { return Ok(Default::default()) };
+
         let here = record.stored.iter().rev().filter(|file| file.location == location);
         let backups = here.map(|file| v1::StoredBackup {
             name: file.name.to_string(),
@@ -94,7 +98,9 @@ impl Api {
         self.context.read_linearizable(&permit, |_| Ok(())).await?;
         let key = self.backup.key().await?;
         self.backup.record(&permit, id).await?;
-        let (backup, context) = (Arc::clone(&self.backup), Arc::clone(&self.context));
+
+        let backup = Arc::clone(&self.backup);
+        let context = Arc::clone(&self.context);
         Ok(Box::pin(async_stream::try_stream! {
             let mut taking = std::pin::pin!(backup.take(&key));
             let taken = loop {
@@ -105,13 +111,16 @@ impl Api {
                     yield v1::CreateBackupResponse { building_snapshot, ..Default::default() };
                 }
             };
+
             let manifest = Some(taken.manifest().clone());
             yield v1::CreateBackupResponse { manifest, ..Default::default() };
+
             let mut pieces = pieces(taken);
             while let Some(piece) = pieces.next().await {
                 let (data, done_bytes) = piece?;
                 yield v1::CreateBackupResponse { data, done_bytes, ..Default::default() };
             }
+
             yield v1::CreateBackupResponse { complete: true, ..Default::default() };
         }))
     }
@@ -125,6 +134,7 @@ parser!(v1::RecordRehearsalRequest, (RequestId, Rehearsal), |request| {
     let id = decode::request_id(&request.request_id)?;
     let name = request.backup.parse::<BackupName>();
     name.map_err(|error| FieldError::new("backup", error.to_string()))?;
+
     let v1::RecordRehearsalRequest { backup, keys_restored, keys_decrypted, .. } = request;
     Ok((id, Rehearsal { backup: Text::name("backup", backup)?, keys_restored, keys_decrypted }))
 });

@@ -45,9 +45,10 @@ impl Api {
                 backup_time_ms: server.backup_time.as_millis(),
                 root_key_id: reported.unwrap_or(server.root_key).to_string(),
                 state: state.into(),
-                detail: running.map(|running| running.why).unwrap_or_default(),
+                detail: running.map(|running| running.reason).unwrap_or_default(),
             }
         });
+
         Ok(v1::ListFormerServersResponse {
             cluster_id: self.context.cluster().to_string(),
             generation: former.generation,
@@ -77,7 +78,8 @@ impl FenceApi {
 
     fn caller<T>(&self, request: &Request<T>) -> Result<Actor, IdentityError> {
         let peer = request.extensions().get::<PeerCertificates>();
-        let (cluster, now) = (self.context.cluster(), self.context.now());
+        let cluster = self.context.cluster();
+        let now = self.context.now();
         let peer = peer.ok_or(CertificateError::Missing)?;
         Ok(identify_cached(peer, &self.authorities, cluster, now)?.actor().clone())
     }
@@ -94,10 +96,12 @@ impl FenceService for FenceApi {
         request: Request<pb::DescribeRequest>,
     ) -> Result<Response<pb::DescribeResponse>, Status> {
         self.caller(&request).map_err(|error| self.status(error))?;
+
         let node = self.context.consensus();
         // The keyring is read first: a joining server receives it together with its generation.
         let keyring = query::keyring(node.state_store()).map_err(|error| self.status(error))?;
         let Some(keyring) = keyring else { return Ok(Response::new(Default::default())) };
+
         let former =
             query::former_servers(node.state_store()).map_err(|error| self.status(error))?;
         let members = node.statuses(false).await.members.into_iter().map(|status| pb::Member {
@@ -106,6 +110,7 @@ impl FenceService for FenceApi {
             peer_address: status.member.peer_address,
             client_address: status.member.client_address,
         });
+
         Ok(Response::new(pb::DescribeResponse {
             generation: Some(former.generation),
             incarnation: Bytes::copy_from_slice(node.identity().incarnation.as_bytes()),
@@ -121,14 +126,22 @@ impl FenceService for FenceApi {
         let from = self.caller(&request).map_err(|error| self.status(error))?;
         let order = FenceOrder::from_bytes(&request.get_ref().order);
         let order = order.map_err(|error| self.status(error))?;
-        let why = match Arc::clone(&self.fence).receive(order).await {
+
+        let reason = match Arc::clone(&self.fence).receive(order).await {
             Ok(()) => return Ok(Response::new(pb::FenceResponse { refusal: None })),
             Err(FenceRefusal::Service(error)) => return Err(self.status(error)),
             Err(refusal) => refusal.to_string(),
         };
-        if std::mem::replace(&mut *self.logged.lock(), why.clone()) != why {
-            tracing::warn!(%from, why, event = "fence.order_refused", "refused a fence order; this server continues");
+
+        if std::mem::replace(&mut *self.logged.lock(), reason.clone()) != reason {
+            tracing::warn!(
+                %from,
+                why = reason,
+                event = "fence.order_refused",
+                "refused a fence order; this server continues"
+            );
         }
-        Ok(Response::new(pb::FenceResponse { refusal: Some(why) }))
+
+        Ok(Response::new(pb::FenceResponse { refusal: Some(reason) }))
     }
 }

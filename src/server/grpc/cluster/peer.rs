@@ -58,8 +58,10 @@ impl PeerApi {
 
     /// Authenticates and authorises a call from another node, and returns the sender's node id.
     fn check<T>(&self, request: &Request<T>, call: Call) -> Result<NodeId, Status> {
-        let (cluster, now) = (self.node.cluster(), self.clock.now());
+        let cluster = self.node.cluster();
+        let now = self.clock.now();
         let (sender, _) = sender(request, &self.authorities, cluster, now)?;
+
         let checked = self
             .node
             .check(&sender, call)
@@ -86,18 +88,21 @@ pub(in crate::grpc) fn sender<T>(
     let Actor::Node(authenticated) = *caller.actor() else {
         return Err(Status::permission_denied("the certificate is not a node's"));
     };
+
     let metadata = request.metadata();
     let protocol = metadata.get(peer::PROTOCOL).and_then(|value| value.to_str().ok()?.parse().ok());
     // A preview's server shows the message of this code in its log and its status.
     check_protocol(protocol.unwrap_or_default())
         .map_err(|error| Status::permission_denied(error.to_string()))?;
+
     let claimed = NodeId::new(number(metadata, peer::FROM_NODE)?);
     if claimed != authenticated {
-        let what = format!(
+        let problem = format!(
             "the certificate is node {authenticated}'s, the call claims to come from node {claimed}"
         );
-        return Err(Status::permission_denied(what));
+        return Err(Status::permission_denied(problem));
     }
+
     let to_incarnation = metadata.contains_key(peer::TO_INCARNATION);
     let sender = Sender {
         cluster: metadata_str(metadata, peer::CLUSTER)?
@@ -149,6 +154,7 @@ impl PeerService for PeerApi {
         let leads = request.get_ref().acknowledged.is_some() || request.get_ref().discarded;
         let call = if leads { Call::Consensus } else { Call::Handshake };
         let sender = self.check(&request, call)?;
+
         let hello = self.node.hello(sender, request.get_ref());
         Ok(Response::new(pb::HelloResponse {
             protocol_version: PROTOCOL_VERSION,
@@ -214,9 +220,11 @@ impl PeerService for PeerApi {
         request: Request<Streaming<pb::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
         self.check(&request, Call::MembersOnly)?;
+
         let mut commands = request.into_inner();
-        let (sender, answers) = tokio::sync::mpsc::channel(MAX_PENDING_RESPONSES);
+        let (sender, responses) = tokio::sync::mpsc::channel(MAX_PENDING_RESPONSES);
         let node = self.node.clone();
+
         tokio::spawn(async move {
             while let Ok(Some(request)) = commands.message().await {
                 let Ok(permit) = sender.clone().reserve_owned().await else { return };
@@ -228,6 +236,7 @@ impl PeerService for PeerApi {
                         }
                         Err(error) => pb::forward_response::Result::Error(error),
                     };
+
                     permit.send(Ok(pb::ForwardResponse {
                         sequence: request.sequence,
                         result: Some(result),
@@ -235,7 +244,8 @@ impl PeerService for PeerApi {
                 });
             }
         });
-        Ok(Response::new(ReceiverStream::new(answers).boxed()))
+
+        Ok(Response::new(ReceiverStream::new(responses).boxed()))
     }
 
     async fn read_index(
@@ -243,11 +253,13 @@ impl PeerService for PeerApi {
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
         self.check(&request, Call::MembersOnly)?;
+
         let at = self
             .node
             .read_index()
             .await
             .ok_or_else(|| Status::unavailable("this node does not lead"))?;
+
         let log_id = Some(pb::LogId { term: at.term, index: at.index });
         Ok(Response::new(pb::ReadIndexResponse { log_id }))
     }
@@ -280,8 +292,8 @@ impl PeerService for PeerApi {
             holdfast_replication::raft::RaftError::RemovedId(_) => {
                 Status::already_exists(error.to_string())
             }
-            holdfast_replication::raft::RaftError::NotCaughtUp { why, .. } => {
-                Status::out_of_range(why)
+            holdfast_replication::raft::RaftError::NotCaughtUp { why: reason, .. } => {
+                Status::out_of_range(reason)
             }
             other => stopped(other),
         })
@@ -310,6 +322,7 @@ impl PeerService for PeerApi {
         request: Request<pb::FreezeRequest>,
     ) -> Result<Response<pb::FreezeResponse>, Status> {
         let sender = self.check(&request, Call::MembersOnly)?;
+
         let at_most = Duration::from_millis(request.get_ref().at_most_ms);
         let was_frozen = self.node.freeze(sender, at_most).await;
         let was_frozen = was_frozen.map_err(|error| malformed_change(&error))?;
@@ -320,8 +333,8 @@ impl PeerService for PeerApi {
 /// Converts a refused membership change or freeze request to a gRPC status. The caller must correct
 /// the request, so the message is passed back to the user.
 fn malformed_change(error: &holdfast_replication::raft::RaftError) -> Status {
-    let holdfast_replication::raft::RaftError::Membership(what) = error else {
+    let holdfast_replication::raft::RaftError::Membership(problem) = error else {
         return malformed(error);
     };
-    Status::failed_precondition(what.clone())
+    Status::failed_precondition(problem.clone())
 }

@@ -26,14 +26,15 @@ impl Api {
     ) -> Result<v1::ListChangesSinceRestoreResponse, ServiceError> {
         let after = page.after.unwrap_or_default();
         let limit = page.limit();
-        let found = self
+        let changes = self
             .context
             .read_linearizable(&permit, move |store| {
                 query::changes_since_restore(store, after, limit)
             })
             .await?;
 
-        let (records, next_page_token) = page.cut(&found, encode_record, |record| record.sequence);
+        let (records, next_page_token) =
+            page.cut(&changes, encode_record, |record| record.sequence);
         Ok(v1::ListChangesSinceRestoreResponse { records, next_page_token })
     }
 
@@ -53,7 +54,8 @@ parser!(v1::ListChangesSinceRestoreRequest, Page<u64>, |request| {
 });
 
 parser!(v1::ConfirmRestoreRequest, (RequestId, RootKey), |request| {
-    let remedy = "must have 32 bytes: a restore is confirmed with the root key (see \"After a restore\" in the manual)";
+    let remedy = "must have 32 bytes: a restore is confirmed with the root key (see \"After a \
+         restore\" in the manual)";
     let root = RootKey::from_slice(&request.root_key)
         .ok_or_else(|| FieldError::new("root_key", remedy))?;
     Ok((decode::request_id(&request.request_id)?, root))

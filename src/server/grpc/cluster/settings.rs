@@ -24,6 +24,13 @@ handlers! {
     ListSettingHistory(ListSettingHistoryRequest) => setting_history;
 }
 
+/// A parsed request to test a connection with the settings that would result from `change`.
+pub(in crate::grpc) struct SettingsTest {
+    id: RequestId,
+    change: SettingsChange,
+    test: TestRequest,
+}
+
 impl Api {
     async fn settings(
         &self,
@@ -35,12 +42,15 @@ impl Api {
             let current = query::settings(store, &SettingGroup::ALL)?;
             Ok((revision, current, query::pending_changes(store, 0, usize::MAX)?))
         });
-        let ((revision, current, pending), mut settings) = (read.await?, Vec::new());
+        let (revision, current, pending) = read.await?;
+
+        let mut settings = Vec::new();
         let version = query::settings_version(&current, &pending).to_string();
         for definition in SETTINGS {
             let SettingDefinition { name, default, description, .. } = *definition;
             let value = current.shown(name);
-            let (default_value, description) = (default.to_owned(), description.to_owned());
+            let default_value = default.to_owned();
+            let description = description.to_owned();
             settings.push(v1::Setting { key: name.to_owned(), value, default_value, description });
             settings.extend(current.table(name).into_iter().map(|(entry, value)| v1::Setting {
                 key: format!("{name}.{entry}"),
@@ -48,6 +58,7 @@ impl Api {
                 ..Default::default()
             }));
         }
+
         Ok(v1::ListSettingsResponse { settings, version, revision })
     }
 
@@ -59,6 +70,7 @@ impl Api {
         let sealing = (!is_dry_run).then_some(&*self.sealing);
         let (old, edits) = self.context.prepare_settings(&permit, &change, sealing).await?;
         let new = old.clone().with(&edits);
+
         let supplied = SettingsReader { settings: &new, secrets: &change.secrets };
         crate::config::PortalCertificate::check_change(&old, supplied, self.context.now())?;
         check_change(
@@ -68,16 +80,19 @@ impl Api {
             &self.reserved_paths,
         )?;
         old.check_stored_secrets(&new)?;
+
         let differences: Vec<_> =
             old.describe_changes(&new).iter().map(ToString::to_string).collect();
         if is_dry_run {
             let changed = !differences.is_empty();
             return Ok(v1::SetSettingsResponse { changed, differences, ..Default::default() });
         }
+
         self.check_new_secrets(&permit, &change, &old, &new).await?;
         let edits = SettingEdits { values: edits, based_on: change.based_on };
         let (done, replaced_changes) =
             self.context.replacing_change(&permit, id, CommandBody::EditSettings(edits)).await?;
+
         let revision = self.context.settings_revision().await?;
         let position = Some(encode::position(done.position));
         Ok(v1::SetSettingsResponse {
@@ -103,10 +118,12 @@ impl Api {
         {
             return Ok(());
         }
+
         for secret in SETTINGS {
             if secret.kind != SettingKind::Secret || old.get(secret.name) == new.get(secret.name) {
                 continue;
             }
+
             let problem = self.connection_problem(permit, change.clone(), secret.group).await?;
             if !problem.is_empty()
                 && self
@@ -114,16 +131,19 @@ impl Api {
                     .await?
                     .is_empty()
             {
-                let what = format!(
-                    "fails the connection test, which the stored secret passes: {problem}. Make it valid at its host first"
+                let message = format!(
+                    "fails the connection test, which the stored secret passes: {problem}. Make \
+                     it valid at its host first"
                 );
-                return Err(FieldError::new(secret.name, what).into());
+                return Err(FieldError::new(secret.name, message).into());
             }
         }
+
         Ok(())
     }
 
-    /// Returns why the connection of a group fails after `change`; empty if it works or has no test.
+    /// Returns why the connection of a group fails after `change`; empty if it works or has no
+    /// test.
     async fn connection_problem(
         &self,
         permit: &Permit,
@@ -131,13 +151,15 @@ impl Api {
         group: SettingGroup,
     ) -> Result<String, ServiceError> {
         let Some(test) = TestRequest::of(group) else { return Ok(String::new()) };
-        Ok(self.run_test(permit, (RequestId::new(random_uuid()), change, test)).await?.problem)
+
+        let request = SettingsTest { id: RequestId::new(random_uuid()), change, test };
+        Ok(self.run_test(permit, request).await?.problem)
     }
 
     async fn test_settings(
         &self,
         permit: Permit,
-        request: (RequestId, SettingsChange, TestRequest),
+        request: SettingsTest,
     ) -> Result<v1::TestSettingsResponse, ServiceError> {
         self.run_test(&permit, request).await
     }
@@ -145,17 +167,19 @@ impl Api {
     async fn run_test(
         &self,
         permit: &Permit,
-        (id, mut change, mut test): (RequestId, SettingsChange, TestRequest),
+        SettingsTest { id, mut change, mut test }: SettingsTest,
     ) -> Result<v1::TestSettingsResponse, ServiceError> {
         let (old, edits) = self.context.prepare_settings(permit, &change, None).await?;
         let new = old.clone().with(&edits);
         check_change(&new, &[test.group()].into(), change.secrets.clone(), &self.reserved_paths)?;
+
         for stored in test.stored_secrets(&old, &new)? {
             let name = stored.definition().name;
             let opened = self.sealing.decryptor()?.open_setting(name, stored.value());
             let unreadable = |_| FieldError::new(name, "cannot be decrypted: enter it again");
             change.secrets.insert(name, opened.map_err(unreadable)?);
         }
+
         let reader = SettingsReader { settings: &new, secrets: &change.secrets };
         test.address_mail(&self.context, &new).await?;
         let details = test.audit_details(&new, self.context.node());
@@ -165,11 +189,13 @@ impl Api {
             .ok_or(ServiceError::Unexpected("this server tests no connections"))?;
         let sends_mail = test.sends_mail();
         let prepared = tester.prepare(test, reader, &self.reserved_paths)?;
+
         self.context.audit_connection_test(permit, id, details).await?;
         let report = prepared.run(&self.context).await?;
         if sends_mail && report.problem.is_empty() {
             self.context.record_mail_test(permit, &new).await?;
         }
+
         Ok(report)
     }
 
@@ -198,38 +224,43 @@ parser!(v1::SetSettingsRequest, (RequestId, SettingsChange, bool), |request| {
     if request.changes.is_empty() {
         return Err(FieldError::new("changes", "is empty").into());
     }
+
     let based_on = request.based_on.parse()?;
     Ok((id, SettingsChange { based_on, ..decode_changes(request.changes)? }, request.dry_run))
 });
 
-parser!(v1::TestSettingsRequest, (RequestId, SettingsChange, TestRequest), |request| {
+parser!(v1::TestSettingsRequest, SettingsTest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let mut test = TestRequest::new(&request.group)?;
     test.login = LoginInput::parse(&request)?;
-    Ok((id, decode_changes(request.changes)?, test))
+    Ok(SettingsTest { id, change: decode_changes(request.changes)?, test })
 });
 
 fn decode_changes(changes: Vec<v1::SettingChange>) -> Result<SettingsChange, FieldError> {
     decode::check_max_len("changes", &changes, limits::MAX_SETTING_EDITS)?;
-    let mut all = SettingsChange::default();
+
+    let mut decoded = SettingsChange::default();
     for v1::SettingChange { key, value } in changes {
         let value = Zeroizing::new(value);
-        let secret = SettingDefinition::of(&key).filter(|one| one.kind == SettingKind::Secret);
+        let secret =
+            SettingDefinition::of(&key).filter(|definition| definition.kind == SettingKind::Secret);
         if let Some(secret) = secret.filter(|_| !value.is_empty()) {
             let max = limits::MAX_SETTING_SECRET_BYTES;
             if value.len() > max {
                 return Err(FieldError::new(secret.name, format!("has more than {max} bytes")));
             }
-            all.secrets.insert(secret.name, value);
+            decoded.secrets.insert(secret.name, value);
             continue;
         }
+
         let mut edits = SettingEdit::unset_section(&key);
         if edits.is_empty() || !value.is_empty() {
             edits = vec![SettingEdit::new(&key, &value)?];
         }
-        all.secrets.retain(|name, _| edits.iter().all(|edit| edit.key() != *name));
-        all.edits.extend(edits);
+        decoded.secrets.retain(|name, _| edits.iter().all(|edit| edit.key() != *name));
+        decoded.edits.extend(edits);
     }
-    decode::check_max_len("changes", &all.edits, limits::MAX_SETTING_EDITS)?;
-    Ok(all)
+
+    decode::check_max_len("changes", &decoded.edits, limits::MAX_SETTING_EDITS)?;
+    Ok(decoded)
 }

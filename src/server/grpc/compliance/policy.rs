@@ -28,9 +28,12 @@ impl Api {
         permit: Permit,
         page: Page<u64>,
     ) -> Result<v1::ListCompliancePoliciesResponse, ServiceError> {
-        let (before, limit) = (page.after, page.limit());
-        let found = self.context.compliance_policies(&permit, before, limit).await?;
-        let (policies, next_page_token) = page.cut(&found, encode_policy, |found| found.version);
+        let before = page.after;
+        let limit = page.limit();
+        let visible = self.context.compliance_policies(&permit, before, limit).await?;
+
+        let (policies, next_page_token) =
+            page.cut(&visible, encode_policy, |policy| policy.version);
         Ok(v1::ListCompliancePoliciesResponse { policies, next_page_token })
     }
 
@@ -39,10 +42,12 @@ impl Api {
         permit: Permit,
         (filter, page): (ExemptionFilter, ExemptionPage),
     ) -> Result<v1::ListExemptionsResponse, ServiceError> {
-        let (after, limit) = (page.after.clone(), page.limit());
-        let (found, sequence) = self.context.exemptions(&permit, filter, after, limit).await?;
-        let (exemptions, next_page_token) = page.cut(&found, encode_exemption, |one| {
-            (one.exemption.scope(), one.exemption.subject.clone())
+        let after = page.after.clone();
+        let limit = page.limit();
+        let (listed, sequence) = self.context.exemptions(&permit, filter, after, limit).await?;
+
+        let (exemptions, next_page_token) = page.cut(&listed, encode_exemption, |entry| {
+            (entry.exemption.scope(), entry.exemption.subject.clone())
         });
         Ok(v1::ListExemptionsResponse { exemptions, next_page_token, sequence })
     }
@@ -127,14 +132,16 @@ parser!(v1::DecideExemptionRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let days = if request.days == 0 { limits::DEFAULT_EXEMPTION_DAYS } else { request.days };
     if days > limits::MAX_EXEMPTION_DAYS {
-        let what = format!("must be 1 to {}", limits::MAX_EXEMPTION_DAYS);
-        return Err(FieldError::new("days", what).into());
+        let problem = format!("must be 1 to {}", limits::MAX_EXEMPTION_DAYS);
+        return Err(FieldError::new("days", problem).into());
     }
+
     let device = decode::optional_id("device_id", &request.device_id)?;
     if request.user.is_some() && device.is_some() {
-        let what = "must be empty for a user, whose exemption applies to all their devices";
-        return Err(FieldError::new("device_id", what).into());
+        let problem = "must be empty for a user, whose exemption applies to all their devices";
+        return Err(FieldError::new("device_id", problem).into());
     }
+
     let decide = DecideExemption {
         subject: subject(request.user, device, &request.volume_id)?,
         device,

@@ -41,6 +41,16 @@ pub(in crate::grpc) struct ReportOptions {
     csv: bool,
 }
 
+/// A parsed request to run the recovery audit report.
+pub(in crate::grpc) struct RecoveryAuditQuery {
+    query: RecoveryAuditFilter,
+    /// The part of the audit log to read.
+    range: AuditFilter,
+    options: ReportOptions,
+    /// Whether the response has the audit records instead of the report's lines.
+    records: bool,
+}
+
 impl Api {
     async fn run_report(
         &self,
@@ -52,6 +62,7 @@ impl Api {
         if ids_only {
             return Ok(id_parts(running));
         }
+
         let parts = if csv { report_parts::<Csv> } else { report_parts::<Cells> };
         Ok(parts(running, stale))
     }
@@ -59,15 +70,17 @@ impl Api {
     async fn run_recovery_audit(
         &self,
         permit: Permit,
-        (query, filter, options, records): (RecoveryAuditFilter, AuditFilter, ReportOptions, bool),
+        RecoveryAuditQuery { query, range, options, records }: RecoveryAuditQuery,
     ) -> Result<Responses<v1::RunRecoveryAuditResponse>, ServiceError> {
-        let listing = self.audit.list(&permit, filter, options.stale).await?;
+        let listing = self.audit.list(&permit, range, options.stale).await?;
+
         let [named, merged] = self.context.devices_named(&query.computer).await?;
         let user_domains = self.context.user_domains()?;
         let query = RecoveryAuditFilter { named, merged, user_domains, ..query };
         if records {
             return Ok(audit_records(query, listing));
         }
+
         let parts = if options.csv { audit_parts::<Csv> } else { audit_parts::<Cells> };
         let parts = parts(query, listing, self.context.now(), options.stale);
         Ok(Box::pin(
@@ -84,9 +97,11 @@ impl Api {
         stale: bool,
     ) -> Result<Responses<v1::ExportReportsResponse>, ServiceError> {
         let mut export = Export::begin(Arc::clone(&self.context), &permit, stale).await?;
+
         Ok(Box::pin(async_stream::try_stream! {
             let tables = ExportTable::ALL.iter().map(table).collect();
             yield v1::ExportReportsResponse { tables, lines: Vec::new() };
+
             while let Some(lines) = export.next_lines().await? {
                 for lines in split_into_messages(lines.into_iter().map(exported_line)) {
                     yield v1::ExportReportsResponse { tables: Vec::new(), lines };
@@ -123,8 +138,9 @@ impl WireFormat for Csv {
     }
 
     fn parts(self) -> Vec<v1::RunReportResponse> {
-        let all = Bytes::from(self.into_bytes());
-        let pieces = all.chunks(limits::MAX_MESSAGE_BYTES / 2).map(|piece| all.slice_ref(piece));
+        let bytes = Bytes::from(self.into_bytes());
+        let pieces =
+            bytes.chunks(limits::MAX_MESSAGE_BYTES / 2).map(|piece| bytes.slice_ref(piece));
         pieces.map(|csv| v1::RunReportResponse { csv, ..Default::default() }).collect()
     }
 }
@@ -145,11 +161,13 @@ fn report_parts<F: WireFormat>(mut running: ReportStream, stale: bool) -> Parts 
             filter_values: running.filter_values.take().map(filter_values),
             ..F::head(running.report().columns())
         };
+
         while let Some(lines) = running.next_lines::<F>().await? {
             for part in lines.parts() {
                 yield part;
             }
         }
+
         if let Some(next_page_token) = running.next.as_ref().map(token_after) {
             yield v1::RunReportResponse { next_page_token, ..Default::default() };
         }
@@ -163,6 +181,7 @@ fn id_parts(mut running: ReportStream) -> Parts {
             let device_ids = ids.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect();
             yield v1::RunReportResponse { device_ids, ..Default::default() };
         }
+
         let next_page_token = running.next.as_ref().map(token_after).unwrap_or_default();
         yield v1::RunReportResponse { next_page_token, ..Default::default() };
     })
@@ -188,6 +207,7 @@ fn audit_parts<F: WireFormat>(
             linearizable: !stale,
             ..F::head(&AUDIT_COLUMNS)
         };
+
         while let Some(lines) = requests::<F>(&query, &mut listing).await? {
             for part in lines.parts() {
                 yield part;
@@ -218,8 +238,11 @@ async fn requests<L: LineSink>(
     listing: &mut Listing,
 ) -> Result<Option<L>, ServiceError> {
     let Some(records) = listing.next_page().await? else { return Ok(None) };
+
     let mut lines = L::default();
-    records.iter().filter_map(|record| query.line(record)).for_each(|line| lines.line(line));
+    for line in records.iter().filter_map(|record| query.line(record)) {
+        lines.line(line);
+    }
     Ok(Some(lines))
 }
 
@@ -244,7 +267,7 @@ const fn daily_compliance(day: &DailyCompliance) -> v1::DailyCompliance {
 }
 
 impl ApiRequest for v1::RunRecoveryAuditRequest {
-    type Parsed = (RecoveryAuditFilter, AuditFilter, ReportOptions, bool);
+    type Parsed = RecoveryAuditQuery;
 
     fn parse(self) -> Result<Self::Parsed, ServiceError> {
         let [successful, key_type] = [self.result, self.key_type].map(|value| match value {
@@ -253,8 +276,9 @@ impl ApiRequest for v1::RunRecoveryAuditRequest {
             2 => Ok(Some(false)),
             _ => Err("must be one of the named values"),
         });
-        let successful = successful.map_err(|what| FieldError::new("result", what))?;
-        let key_type = key_type.map_err(|what| FieldError::new("key_type", what))?;
+        let successful = successful.map_err(|problem| FieldError::new("result", problem))?;
+        let key_type = key_type.map_err(|problem| FieldError::new("key_type", problem))?;
+
         let query = RecoveryAuditFilter {
             helpdesk_user: decode::name("helpdesk_user", self.helpdesk_user)?.to_string(),
             end_user: decode::name("end_user", self.end_user)?.to_string(),
@@ -266,10 +290,12 @@ impl ApiRequest for v1::RunRecoveryAuditRequest {
             successful,
             key_type: key_type.map(|is_key| if is_key { KeyType::Password } else { KeyType::Id }),
         };
+
         let [since, until] = decode::time_range(self.since_ms, self.until_ms)?;
         let Self { first_sequence: first, last_sequence: last, newest_first, .. } = self;
         let range = AuditFilter { first, last, since, until, newest_first, ..Default::default() };
-        Ok((query, range, ReportOptions { stale: self.stale, csv: self.csv }, self.records))
+        let options = ReportOptions { stale: self.stale, csv: self.csv };
+        Ok(RecoveryAuditQuery { query, range, options, records: self.records })
     }
 
     fn stale(&self) -> bool {
@@ -319,6 +345,7 @@ impl ApiRequest for v1::RunReportRequest {
             FieldError::new("report", format!("must be one of {}", names.join(", ")))
         };
         let report = Report::named(&self.report).ok_or_else(unknown)?;
+
         let status = match self.compliance_status {
             0 => None,
             status => Some(decode::compliance_status("compliance_status", status)?),
@@ -326,6 +353,7 @@ impl ApiRequest for v1::RunReportRequest {
         if self.reason.is_some_and(|code| code >= ReasonCodes::COUNT) {
             return Err(FieldError::new("reason", "must be a code from 0 to 29").into());
         }
+
         let order = match v1::ReportOrder::try_from(self.order) {
             Ok(v1::ReportOrder::Unspecified) => Order::Name,
             Ok(v1::ReportOrder::LastContact) => Order::LastContact,
@@ -334,11 +362,13 @@ impl ApiRequest for v1::RunReportRequest {
                 return Err(FieldError::new("order", "must be one of the named values").into());
             }
         };
+
         let page = Page::<(Order, DeviceCursor)>::read(self.page_size, &self.page_token)?;
-        if page.after.as_ref().is_some_and(|(of, _)| *of != order) {
+        if page.after.as_ref().is_some_and(|(token_order, _)| *token_order != order) {
             return Err(FieldError::new("page_token", "is of a report in another order").into());
         }
         let limit = if self.page_size == 0 { usize::MAX } else { page.size };
+
         // The report table holds users as DOMAIN\name.
         let user = self.user.parse::<User>().map_or(self.user, |user| user.to_string());
         let filter = Filter {
@@ -360,9 +390,11 @@ impl ApiRequest for v1::RunReportRequest {
         if filter.stranded_only && report != Report::KeyHealth {
             return Err(FieldError::new("stranded_only", "is only for key-health").into());
         }
+
         let draft = draft(self.policy, report, order, &filter)?;
         let after = page.after.map(|(_, mark)| mark);
-        let (descending, skip) = (self.descending, self.skip as usize);
+        let descending = self.descending;
+        let skip = self.skip as usize;
         let with_filter_values = self.with_filter_values;
         let selection =
             Selection { filter, draft, order, descending, after, skip, limit, with_filter_values };
@@ -415,17 +447,21 @@ fn listed_state(state: i32) -> Result<Option<DeviceState>, FieldError> {
 
 /// Splits encoded report or export lines into groups that each fit in one response message.
 fn split_into_messages<M: Message>(lines: impl Iterator<Item = M>) -> Vec<Vec<M>> {
-    let (mut out, mut budget, mut part) = (Vec::new(), MessageBudget::default(), Vec::new());
+    let mut parts = Vec::new();
+    let mut budget = MessageBudget::default();
+    let mut part = Vec::new();
+
     for line in lines {
         if !budget.try_add(&line) {
-            out.push(std::mem::take(&mut part));
+            parts.push(std::mem::take(&mut part));
             budget = MessageBudget::default();
             budget.try_add(&line);
         }
         part.push(line);
     }
-    out.push(part);
-    out
+
+    parts.push(part);
+    parts
 }
 
 fn report_line(cells: Vec<Cell>) -> v1::ReportLine {
@@ -434,6 +470,7 @@ fn report_line(cells: Vec<Cell>) -> v1::ReportLine {
 
 fn cell(cell: Cell) -> v1::ReportCell {
     use v1::report_cell::{Status, Value};
+
     let named = |name: &str, status| (Value::Text(name.to_owned()), Some(status));
     let (value, status) = match cell {
         Cell::Text(text) => (Value::Text(text), None),

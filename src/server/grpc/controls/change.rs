@@ -22,31 +22,42 @@ handlers! {
     AppointAdministrator(AppointAdministratorRequest) => appoint_administrator;
 }
 
+/// A parsed request to appoint an administrator with the root key.
+pub(in crate::grpc) struct AppointmentRequest {
+    id: RequestId,
+    /// The appointment, whose `root_check` is not set yet.
+    appointment: Appointment,
+    root: RootKey,
+}
+
 impl Api {
     async fn changes(
         &self,
         permit: Permit,
         page: Page<u64>,
     ) -> Result<v1::ListChangesResponse, ServiceError> {
-        let (after, limit) = (page.after.unwrap_or(0), page.limit());
+        let after = page.after.unwrap_or(0);
+        let limit = page.limit();
         let read = self.context.read_linearizable(&permit, move |view| {
             let settings = query::settings(view, &SettingGroup::ALL)?;
-            let mut found = Vec::new();
+            let mut described = Vec::new();
             for change in query::pending_changes(view, after, limit)? {
-                found.push((query::describe_change(view, &change)?, change));
+                described.push((query::describe_change(view, &change)?, change));
             }
-            Ok((found, settings))
+            Ok((described, settings))
         });
-        let (found, settings) = read.await?;
-        let own =
+        let (described, settings) = read.await?;
+
+        let own_credentials =
             query::credentials_of(self.context.consensus().state_store(), permit.caller().actor())?;
         let mut named = Vec::new();
-        for (description, change) in found {
+        for (description, change) in described {
             let proposer = self.context.display_name(&change.command.actor, change.proposed_at)?;
             let mut encoded = encode_change(&change, &settings, proposer, description);
-            encoded.own = own.contains(&change.command.actor);
+            encoded.own = own_credentials.contains(&change.command.actor);
             named.push(encoded);
         }
+
         let (changes, next_page_token) = page.cut(&named, Clone::clone, |change| change.change_id);
         Ok(v1::ListChangesResponse { changes, next_page_token })
     }
@@ -57,6 +68,7 @@ impl Api {
         (id, approve): ChangeRequest,
     ) -> Result<v1::ApproveChangeResponse, ServiceError> {
         let answer = self.context.propose(&permit, id, approve).await?;
+
         let effective_at_ms = match answer.accepted {
             Accepted::Held(held) => held.effective_at.as_millis(),
             _ => 0,
@@ -68,10 +80,11 @@ impl Api {
     async fn appoint_administrator(
         &self,
         permit: Permit,
-        (id, appointment, root): (RequestId, Appointment, RootKey),
+        AppointmentRequest { id, appointment, root }: AppointmentRequest,
     ) -> Result<v1::AppointAdministratorResponse, ServiceError> {
         let root_check = self.context.root_check_of(&root)?;
         let body = CommandBody::AppointAdministrator(Appointment { root_check, ..appointment });
+
         let done = self.context.change(&permit, id, body).await?;
         let position = Some(encode::position(done.position));
         Ok(v1::AppointAdministratorResponse { changed: done.changed, position })
@@ -97,17 +110,18 @@ parser!(v1::SetModeRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::SetMode(Mode::from_flag(request.two_person))))
 });
 
-parser!(v1::AppointAdministratorRequest, (RequestId, Appointment, RootKey), |request| {
+parser!(v1::AppointAdministratorRequest, AppointmentRequest, |request| {
     let root = RootKey::from_slice(&request.root_key)
         .ok_or_else(|| FieldError::new("root_key", "must have 32 bytes"))?;
     let id = decode::request_id(&request.request_id)?;
+
     let appointment = Appointment {
         administrator: decode::id("administrator", &request.administrator)?,
-        link: request.link.iter().map(|one| decode::id("link", one)).collect::<Result<_, _>>()?,
+        link: request.link.iter().map(|text| decode::id("link", text)).collect::<Result<_, _>>()?,
         root_check: [0; 32],
     };
     appointment.check()?;
-    Ok((id, appointment, root))
+    Ok(AppointmentRequest { id, appointment, root })
 });
 
 pub(in crate::grpc) fn change_id(id: u64) -> Result<u64, FieldError> {
@@ -146,15 +160,17 @@ fn encode_change(
         CommandBody::SetMode(Mode::TwoPerson) => settings.describe_for_review(),
         _ => Vec::new(),
     };
-    let proposed = |one: &AuditDetails| v1::ProposedSetting {
-        key: one.get(Detail::Setting).unwrap_or_default().to_owned(),
-        value: one
+
+    let proposed = |details: &AuditDetails| v1::ProposedSetting {
+        key: details.get(Detail::Setting).unwrap_or_default().to_owned(),
+        value: details
             .get(Detail::OldValue)
-            .or(one.get(Detail::KeptValue))
+            .or(details.get(Detail::KeptValue))
             .unwrap_or_default()
             .to_owned(),
-        proposed: one.get(Detail::NewValue).map(str::to_owned),
+        proposed: details.get(Detail::NewValue).map(str::to_owned),
     };
+
     v1::PendingChange {
         title,
         notes,

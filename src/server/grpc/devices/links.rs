@@ -39,11 +39,13 @@ parser!(v1::EndClaimRequest, ChangeRequest, |request| {
 /// Returns the device that a request names, or `None` for all devices.
 fn one_or_all(device_id: &str, all_devices: bool) -> Result<Option<DeviceId>, FieldError> {
     let device = decode::optional_id("device_id", device_id)?;
+
     // A forgotten device id must not widen the request to all devices.
     if device.is_some() == all_devices {
-        let what = "must be given unless all_devices is set, and must be empty if it is";
-        return Err(FieldError::new("device_id", what));
+        let problem = "must be given unless all_devices is set, and must be empty if it is";
+        return Err(FieldError::new("device_id", problem));
     }
+
     Ok(device)
 }
 
@@ -61,10 +63,12 @@ pub(in crate::grpc) fn encode_links(links: &DeviceLinks) -> v1::DeviceLinks {
         key_id: key_id(source.link),
         holder: source.holder.as_ref().map(encode_device),
     });
+
     let moved = links.moved.iter().map(|(volume, device)| v1::MovedVolume {
         volume_id: volume.to_string(),
         device: Some(encode_device(device)),
     });
+
     v1::DeviceLinks {
         merged_into: links.merged_into.as_ref().map(encode_device),
         restricted_by: restricted_by.collect(),

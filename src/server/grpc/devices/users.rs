@@ -27,14 +27,16 @@ impl Api {
     ) -> Result<v1::ListDeviceUsersResponse, ServiceError> {
         let (excluded, domains) = self.context.self_service_rules()?;
         let now = self.context.cluster_time();
-        let found = self
+
+        let summaries = self
             .context
             .read_device(&permit, device, move |view| {
                 query::device_users(view, device, &excluded, &domains, now)
             })
             .await?
             .ok_or(ServiceError::NoSuchDevice)?;
-        Ok(v1::ListDeviceUsersResponse { users: found.iter().map(user).collect() })
+
+        Ok(v1::ListDeviceUsersResponse { users: summaries.iter().map(user).collect() })
     }
 
     pub(in crate::grpc) async fn plan_key_assignments(
@@ -52,8 +54,10 @@ impl Api {
                     }
                 });
             }
+
             Ok(planned)
         });
+
         Ok(v1::PlanKeyAssignmentsResponse { rows: read.await? })
     }
 }
@@ -106,6 +110,7 @@ fn computer_user(row: v1::ComputerUser) -> Result<ComputerUser, FieldError> {
         Err(_) => Computer::Name(SearchTerm::new("computer", &row.computer)?),
     };
     let keys = if row.key_ids.is_empty() { BTreeSet::new() } else { key_ids(&row.key_ids)? };
+
     Ok(ComputerUser { computer, user: assignable_user(row.user)?, keys })
 }
 
@@ -118,18 +123,21 @@ fn key_ids(ids: &[String]) -> Result<BTreeSet<ProtectorId>, FieldError> {
 /// because a device may report it.
 fn assignable_user(user: Option<v1::User>) -> Result<User, FieldError> {
     let user = decode::named_user(user.unwrap_or_default())?;
+
     for (field, part) in [("user.domain", user.domain()), ("user.name", user.name())] {
-        if let Some(found) = part.chars().find(|c| NOT_IN_ACCOUNTS.contains(*c)) {
-            let what = format!("must not contain `{found}`, which no account has");
-            return Err(FieldError::new(field, what));
+        if let Some(character) = part.chars().find(|c| NOT_IN_ACCOUNTS.contains(*c)) {
+            let problem = format!("must not contain `{character}`, which no account has");
+            return Err(FieldError::new(field, problem));
         }
     }
+
     Ok(user)
 }
 
 fn encode_plan(plan: &PlannedAssignment) -> v1::PlannedKeyAssignment {
     let device_id = plan.device.map(|id| id.to_string()).unwrap_or_default();
     let key_ids: Vec<_> = plan.keys.iter().map(ToString::to_string).collect();
+
     let Some(problem) = plan.problem else {
         let already_assigned = plan.is_assigned;
         return v1::PlannedKeyAssignment {

@@ -12,6 +12,7 @@ parser!(v1::ReportSyncRequest, ChangeRequest, |request| {
     let report = decode::required("report", request.report)?;
     let outcome = mirror!(report.outcome(), v1::SyncOutcome => SyncOutcome)
         .ok_or_else(|| FieldError::new("report.outcome", "is missing or unknown"))?;
+
     let report = SyncReport {
         source: source("report.source", report.source)?,
         outcome,
@@ -38,12 +39,14 @@ fn source(field: &'static str, text: String) -> Result<Text, FieldError> {
     if text.is_empty() || !text.bytes().all(is_plain) {
         return Err(FieldError::new(field, "must be a host name or a tenant, without ldaps://"));
     }
+
     Text::name(field, text)
 }
 
 pub(in crate::grpc) fn encode_status(status: &SyncStatus, now: Timestamp) -> v1::SyncStatus {
     let report = &status.report;
     let outcome = mirror!(report.outcome, SyncOutcome => v1::SyncOutcome);
+
     v1::SyncStatus {
         service: status.service.to_string(),
         report: Some(v1::SyncReport {

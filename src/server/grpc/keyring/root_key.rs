@@ -42,12 +42,12 @@ impl Api {
         permit: Permit,
         (id, share): (RequestId, Share),
     ) -> Result<v1::GiveShareResponse, ServiceError> {
-        let given = self.root_key.give_share(&permit, id, share).await?;
+        let progress = self.root_key.give_share(&permit, id, share).await?;
         Ok(v1::GiveShareResponse {
-            node_id: given.node.get(),
-            unsealed: given.unsealed,
-            shares_given: given.given.into(),
-            threshold: given.threshold.into(),
+            node_id: progress.node.get(),
+            unsealed: progress.unsealed,
+            shares_given: progress.given.into(),
+            threshold: progress.threshold.into(),
         })
     }
 
@@ -56,9 +56,9 @@ impl Api {
         permit: Permit,
         (id, reason): (RequestId, Text),
     ) -> Result<v1::SealClusterResponse, ServiceError> {
-        let done = self.root_key.seal(&permit, id, reason).await?;
-        let position = Some(encode::position(done.position));
-        Ok(v1::SealClusterResponse { changed: done.changed, position })
+        let outcome = self.root_key.seal(&permit, id, reason).await?;
+        let position = Some(encode::position(outcome.position));
+        Ok(v1::SealClusterResponse { changed: outcome.changed, position })
     }
 
     async fn unseal(
@@ -66,9 +66,9 @@ impl Api {
         permit: Permit,
         id: RequestId,
     ) -> Result<v1::UnsealClusterResponse, ServiceError> {
-        let done = self.root_key.unseal(&permit, id).await?;
-        let position = Some(encode::position(done.position));
-        Ok(v1::UnsealClusterResponse { changed: done.changed, position })
+        let outcome = self.root_key.unseal(&permit, id).await?;
+        let position = Some(encode::position(outcome.position));
+        Ok(v1::UnsealClusterResponse { changed: outcome.changed, position })
     }
 
     async fn rotate(
@@ -76,11 +76,11 @@ impl Api {
         permit: Permit,
         (current, above, choice): (Epoch, Epoch, SuiteChoice),
     ) -> Result<v1::RotateEscrowKeyResponse, ServiceError> {
-        let done = self.root_key.rotate(&permit, current, above, choice).await?;
+        let rotation = self.root_key.rotate(&permit, current, above, choice).await?;
         Ok(v1::RotateEscrowKeyResponse {
-            epoch: done.epoch.get(),
-            suite: encode::cipher_suite(done.suite).into(),
-            changed: done.changed,
+            epoch: rotation.epoch.get(),
+            suite: encode::cipher_suite(rotation.suite).into(),
+            changed: rotation.changed,
         })
     }
 
@@ -135,6 +135,7 @@ impl ApiRequest for v1::GetSealStatusRequest {
 parser!(v1::GiveShareRequest, (RequestId, Share), |request| {
     // Wrap the share first, so that it is zeroised even if validation fails.
     let text = Secret::new(request.share.to_vec());
+
     let id = decode::request_id(&request.request_id)?;
     let share = Share::parse(text.expose_secret());
     Ok((id, share.map_err(|fault| FieldError::new("share", fault.to_string()))?))
@@ -150,9 +151,12 @@ parser!(v1::UnsealClusterRequest, RequestId, |request| {
 
 // Decodes to the current epoch, the number that the next epoch must exceed, and its suite.
 parser!(v1::RotateEscrowKeyRequest, (Epoch, Epoch, SuiteChoice), |request| {
-    let suite = (request.suite != 0).then(|| decode::cipher_suite("suite", request.suite));
-    let choice =
-        SuiteChoice { suite: suite.transpose()?, allow_downgrade: request.allow_downgrade };
+    let suite = match request.suite {
+        0 => None,
+        suite => Some(decode::cipher_suite("suite", suite)?),
+    };
+    let choice = SuiteChoice { suite, allow_downgrade: request.allow_downgrade };
+
     match (request.current_epoch, request.above_epoch) {
         (0, _) => Err(FieldError::new("current_epoch", "must be 1 or more").into()),
         (_, u32::MAX) => Err(FieldError::new("above_epoch", "no number is above it").into()),
@@ -166,14 +170,16 @@ parser!(v1::ResealKeysRequest, Option<KeyRef>, |request| Ok(page::decode_page_to
 
 parser!(v1::RekeyRootKeyRequest, NewRootKey, |request| {
     // Wrap the keys first, so that they are zeroised even if validation fails.
-    let (root, current) =
-        (Secret::new(request.root_key.to_vec()), Secret::new(request.current_root_key.to_vec()));
+    let root = Secret::new(request.root_key.to_vec());
+    let current = Secret::new(request.current_root_key.to_vec());
+
     let read = |field: &'static str, key: &Secret| {
         RootKey::from_slice(key.expose_secret())
             .ok_or_else(|| FieldError::new(field, "must have 32 bytes"))
     };
     let root = Arc::new(read("root_key", &root)?);
     let current = read("current_root_key", &current)?;
+
     let shares = request.share_set.as_ref().map(decode_share_set).transpose()?;
     Ok(NewRootKey { current, root, shares })
 });
@@ -190,9 +196,11 @@ parser!(v1::RenewEscrowSignerRequest, Vec<Bytes>, |request| {
 /// Decodes the parameters with which a root key is split into key shares.
 pub(in crate::grpc) fn decode_share_set(set: &v1::ShareSet) -> Result<ShareSet, FieldError> {
     let at = |field: &str| format!("share_set.{field}");
+
     let mut id = [0; 8];
     hex::decode_to_slice(&set.id, &mut id)
         .map_err(|_| FieldError::new(at("id"), "must have 16 hexadecimal digits"))?;
+
     // A value that does not fit in a byte is above the limit anyway, so saturate.
     let byte = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
     ShareSet::new(ShareSetId::from_bytes(id), byte(set.shares), byte(set.threshold)).map_err(
@@ -237,10 +245,11 @@ fn encode_status(status: SealStatus) -> v1::GetSealStatusResponse {
 /// Checks the length of an escrow signer's certificate chain and the size of each certificate.
 pub(in crate::grpc) fn check_signer_chain(chain: &[Bytes]) -> Result<(), FieldError> {
     decode::check_max_len("signer_chain", chain, MAX_CHAIN_CERTIFICATES)?;
+
     match chain.iter().position(|der| der.len() > MAX_CERTIFICATE_BYTES) {
-        Some(i) => {
-            let what = format!("has more than {MAX_CERTIFICATE_BYTES} bytes");
-            Err(FieldError::new(format!("signer_chain[{i}]"), what))
+        Some(index) => {
+            let problem = format!("has more than {MAX_CERTIFICATE_BYTES} bytes");
+            Err(FieldError::new(format!("signer_chain[{index}]"), problem))
         }
         None => Ok(()),
     }

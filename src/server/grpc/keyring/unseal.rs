@@ -43,12 +43,14 @@ impl UnsealService for UnsealApi {
         &self,
         request: Request<pb::GetRootKeyRequest>,
     ) -> Result<Response<pb::GetRootKeyResponse>, Status> {
-        let (cluster, now) = (self.context.cluster(), self.context.now());
+        let cluster = self.context.cluster();
+        let now = self.context.now();
         let (sender, caller) = sender(&request, &self.authorities, cluster, now)?;
         let public_key =
             root_key::decode_request(request.get_ref()).map_err(Status::invalid_argument)?;
-        let given = self.service.send_root_key(&sender, &caller, &public_key).await;
-        let given = given.map_err(|error| status::report(&self.context, &error))?;
-        Ok(Response::new(root_key::encode_response(&given)))
+
+        let sealed_key = self.service.send_root_key(&sender, &caller, &public_key).await;
+        let sealed_key = sealed_key.map_err(|error| status::report(&self.context, &error))?;
+        Ok(Response::new(root_key::encode_response(&sealed_key)))
     }
 }

@@ -36,7 +36,8 @@ const SCHEME: &str = "bearer ";
 /// deny-list.
 const TOKEN_CALL: &str = "AccessToken";
 /// Maximum number of calls without a certificate that may wait for the check of their token. A
-/// forged token can cause such a wait, and the call occupies one of `limits.max_requests` meanwhile.
+/// forged token can cause such a wait, and the call occupies one of `limits.max_requests`
+/// meanwhile.
 const MAX_WAITING_CHECKS: usize = 128;
 /// Maximum number of those calls from one address.
 const MAX_WAITING_CHECKS_PER_ADDRESS: usize = 32;
@@ -156,6 +157,7 @@ impl BearerAuthLayer {
                 error
             }
         };
+
         self.status(&error)
     }
 
@@ -166,13 +168,16 @@ impl BearerAuthLayer {
     ) -> Result<Caller, AuthFailure> {
         let token = token?;
         let now = self.context.now();
-        let shown = peer.filter(|peer| !peer.chain().is_empty());
-        let certificate = match shown {
-            Some(peer) => {
-                self.operator_certificate(peer)?.certificate().map(|shown| shown.fingerprint)
-            }
+
+        let certified_peer = peer.filter(|peer| !peer.chain().is_empty());
+        let certificate = match certified_peer {
+            Some(peer) => self
+                .operator_certificate(peer)?
+                .certificate()
+                .map(|presented| presented.fingerprint),
             None => None,
         };
+
         let caller = match SessionKey::from_access_token(&token) {
             Some(key) => {
                 let session = self.context.session(&key).await.map_err(AuthFailure::Other)?;
@@ -189,6 +194,7 @@ impl BearerAuthLayer {
                 check_access(caller.map_err(AuthFailure::Other)?).map_err(AuthFailure::Token)?
             }
         };
+
         Ok(match peer {
             Some(peer) => caller.with_address(peer.remote()),
             None => caller,
@@ -198,12 +204,14 @@ impl BearerAuthLayer {
     /// Identifies the holder of the certificate presented with a token, who must be a user and not
     /// on the deny-list.
     fn operator_certificate(&self, peer: &PeerCertificates) -> Result<Arc<Caller>, AuthFailure> {
-        let (cluster, now) = (self.context.cluster(), self.context.now());
+        let cluster = self.context.cluster();
+        let now = self.context.now();
         let holder = identify_cached(peer, &self.authorities, cluster, now)
             .map_err(|error| AuthFailure::Other(error.into()))?;
         if !matches!(holder.actor(), Actor::Operator(_)) {
             return Err(TokenError::ForeignCertificate.into());
         }
+
         self.context.refuse_denied(&holder, TOKEN_CALL).map_err(AuthFailure::Other)?;
         Ok(holder)
     }
@@ -225,11 +233,12 @@ impl BearerAuthLayer {
 
 /// Removes the bearer token from a call's headers. Returns `None` if there is none.
 fn take_token(headers: &mut HeaderMap) -> Option<Result<Zeroizing<String>, TokenError>> {
-    let several = headers.get_all(AUTHORIZATION).iter().count() > 1;
+    let has_several = headers.get_all(AUTHORIZATION).iter().count() > 1;
     let value = headers.remove(AUTHORIZATION)?;
-    if several {
+    if has_several {
         return Some(Err(TokenError::Malformed("there are several of them")));
     }
+
     let token = value.to_str().ok().and_then(|text| {
         let (scheme, token) = text.split_at_checked(SCHEME.len())?;
         scheme.eq_ignore_ascii_case(SCHEME).then(|| Zeroizing::new(token.trim().to_owned()))
@@ -286,32 +295,36 @@ where
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let token = take_token(request.headers_mut());
         let peer = request.extensions().get::<PeerCertificates>().cloned();
+
         if let Some(peer) = peer.as_ref().filter(|peer| peer.is_via_device_proxy()) {
             let BearerAuthLayer { context, authorities, .. } = &self.bearer;
-            let (path, has_token) = (request.uri().path(), token.is_some());
+            let path = request.uri().path();
+            let has_token = token.is_some();
             if let Err(error) = device_proxy::check(context, authorities, peer, path, has_token) {
                 return Box::pin(std::future::ready(Ok(self.bearer.status(&error).into_http())));
             }
         }
+
         let Some(token) = token else {
             if peer.is_none_or(|peer| peer.chain().is_empty()) {
-                return Box::pin(std::future::ready(Ok(self
-                    .bearer
-                    .missing_credentials()
-                    .into_http())));
+                let status = self.bearer.missing_credentials();
+                return Box::pin(std::future::ready(Ok(status.into_http())));
             }
             return Box::pin(self.inner.call(request));
         };
+
         // Call the instance that `poll_ready` reported as ready, not its clone.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
         let bearer = self.bearer.clone();
+
         Box::pin(async move {
             let check = bearer.authenticate(token, peer.as_ref());
             let checked = match peer.as_ref().filter(|peer| peer.chain().is_empty()) {
                 Some(peer) => limit_waiting(&bearer.waiting, origin(peer.remote()), check).await,
                 None => check.await,
             };
+
             match checked {
                 Ok(caller) => {
                     if let Some(peer) = &peer {
@@ -336,13 +349,17 @@ mod tests {
     async fn only_token_checks_that_wait_are_limited() {
         use futures::future::{pending, poll_immediate, ready};
 
-        let (waiting, address) = (Slots::new(9, 1), IpAddr::from([192, 0, 2, 1]));
+        let waiting = Slots::new(9, 1);
+        let address = IpAddr::from([192, 0, 2, 1]);
         let wait = || Box::pin(limit_waiting::<()>(&waiting, address, pending()));
+
         let mut first = wait();
         assert!(poll_immediate(&mut first).await.is_none());
+
         let refused = poll_immediate(wait()).await.unwrap().unwrap_err();
         assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
         limit_waiting(&waiting, address, ready(Ok(()))).await.unwrap();
+
         drop(first);
         assert!(poll_immediate(wait()).await.is_none());
     }
@@ -352,6 +369,7 @@ mod tests {
         for value in values {
             headers.append(AUTHORIZATION, HeaderValue::from_str(value).unwrap());
         }
+
         let token = take_token(&mut headers);
         assert!(headers.is_empty(), "it goes no further");
         token.map(|token| token.map(|token| token.to_string()))

@@ -44,6 +44,7 @@ impl CallerLimits {
         let device =
             (max_requests / limits::DEVICE_CALLS_DIVISOR).max(limits::MIN_CONCURRENT_CALLS);
         let other = (max_requests / limits::CALLER_CALLS_DIVISOR).max(limits::MIN_CONCURRENT_CALLS);
+
         Self {
             unprivileged: Slots::new(max_requests.saturating_sub(reserved), device),
             others: Slots::new(usize::MAX, other),
@@ -92,9 +93,12 @@ mod tests {
         let take_all = |caller: &Caller| -> Vec<CallSlot> {
             std::iter::from_fn(|| limits.take(Some(caller))).collect()
         };
-        let held: Vec<_> = (0..20).map(|n| take_all(&oidc_user(&format!("eve{n}"), &[]))).collect();
-        assert_eq!(held[0].len(), 4);
-        assert_eq!(held.iter().map(Vec::len).sum::<usize>(), 56, "an eighth is reserved");
+
+        let slots: Vec<_> =
+            (0..20).map(|n| take_all(&oidc_user(&format!("eve{n}"), &[]))).collect();
+        assert_eq!(slots[0].len(), 4);
+        assert_eq!(slots.iter().map(Vec::len).sum::<usize>(), 56, "an eighth is reserved");
+
         assert!(limits.take(Some(&agent())).is_none());
         assert_eq!(take_all(&oidc_user("ada", &[Role::Administrator])).len(), 16);
         assert_eq!(take_all(&alice()).len(), 16);

@@ -17,19 +17,24 @@ pub(in crate::grpc) fn check(
     path: &str,
     has_token: bool,
 ) -> Result<(), ServiceError> {
-    let identify = || identify_cached(peer, authorities, context.cluster(), context.now());
-    let caller = (!peer.chain().is_empty()).then(identify).transpose()?;
+    let caller = if peer.chain().is_empty() {
+        None
+    } else {
+        Some(identify_cached(peer, authorities, context.cluster(), context.now())?)
+    };
+
     let is_device = caller.as_ref().is_some_and(|caller| matches!(caller.actor(), Actor::Agent(_)));
     if is_device && !has_token && is_device_call(path) {
         return Ok(());
     }
+
     Err(context.refuse_proxied(caller.as_deref(), peer.remote().ip().to_canonical()))
 }
 
 /// Returns true if an agent with a valid certificate may call the RPC at `path`.
 fn is_device_call(path: &str) -> bool {
     let method = path.strip_prefix("/holdfast.v1.").and_then(|rest| rest.split_once('/'));
-    let operation =
-        method.and_then(|(_, method)| Operation::ALL.iter().find(|one| one.name() == method));
+    let operation = method
+        .and_then(|(_, method)| Operation::ALL.iter().find(|operation| operation.name() == method));
     is_health_check(path) || operation.is_some_and(|operation| operation.is_for_devices())
 }

@@ -47,6 +47,7 @@ impl EnrolmentLayer {
         let service = EnrolmentService::new(Arc::clone(context), sealing);
         let service =
             dispatch::routes(service, context, &[ANONYMOUS_HANDLERS], MAX_ENROLMENT_MESSAGE_BYTES);
+
         // A total limit would be something for idle callers to fill. Eviction bounds the total.
         let service = ObserveLayer::new(metrics, usize::MAX).layer(service);
         Self { service, calls: Slots::new(usize::MAX, 1) }
@@ -89,9 +90,11 @@ where
         let Some(remote) = enrolling_caller(&request) else {
             return futures::future::Either::Left(self.inner.call(request));
         };
+
         let slot = self.enrolment.calls.take(remote);
         // A router is always ready.
         let call = slot.map(|slot| (slot, self.enrolment.service.call(request)));
+
         futures::future::Either::Right(Box::pin(async move {
             let Ok((_slot, response)) = call else { return Ok(status::overloaded().into_http()) };
             response.await.map_err(|never| match never {})

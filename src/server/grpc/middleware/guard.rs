@@ -78,6 +78,7 @@ impl CallGuardLayer {
             let peer = peer.filter(|peer| !peer.chain().is_empty()).cloned();
             return Some(IdentifiedCaller { caller: Arc::clone(caller), peer });
         }
+
         let caller = self.identify(peer?).ok()?;
         Some(IdentifiedCaller { caller, peer: peer.cloned() })
     }
@@ -88,14 +89,14 @@ impl CallGuardLayer {
 
     /// Returns the gRPC status that refuses a caller who is denied or whose certificate is no
     /// longer trusted, or `None` if the call may continue. A denial is counted for the audit log.
-    fn refusal(&self, known: &IdentifiedCaller) -> Option<Status> {
-        self.check(known, |caller| self.context.refuse_denied(caller, OPEN_CALL))
+    fn refusal(&self, identified: &IdentifiedCaller) -> Option<Status> {
+        self.check(identified, |caller| self.context.refuse_denied(caller, OPEN_CALL))
     }
 
     /// Returns the gRPC status that refuses a denied or no longer trusted caller, if any. Unlike
     /// `refusal`, it does not count the refusal for the audit log.
-    fn refusal_uncounted(&self, known: &IdentifiedCaller) -> Option<Status> {
-        self.check(known, |caller| self.context.check_denied(caller))
+    fn refusal_uncounted(&self, identified: &IdentifiedCaller) -> Option<Status> {
+        self.check(identified, |caller| self.context.check_denied(caller))
     }
 
     /// Checks the caller against the deny-list, and also the holder of the certificate presented
@@ -103,18 +104,21 @@ impl CallGuardLayer {
     /// of the certificate with which it began.
     fn check(
         &self,
-        known: &IdentifiedCaller,
+        identified: &IdentifiedCaller,
         check_denied: impl Fn(&Caller) -> Result<(), ServiceError>,
     ) -> Option<Status> {
         let expired = IdentityError::Certificate(CertificateError::Expired);
-        let vouched = match known.peer.as_ref().map(|peer| self.identify(peer)) {
-            Some(Ok(holder)) if holder.actor() != known.caller.actor() => check_denied(&holder),
+        let certificate_check = match identified.peer.as_ref().map(|peer| self.identify(peer)) {
+            Some(Ok(holder)) if holder.actor() != identified.caller.actor() => {
+                check_denied(&holder)
+            }
             Some(Err(error)) if error != IdentityError::Expired && error != expired => {
                 Err(error.into())
             }
             _ => Ok(()),
         };
-        self.status(vouched.and_then(|()| check_denied(&known.caller)))
+
+        self.status(certificate_check.and_then(|()| check_denied(&identified.caller)))
     }
 
     fn status(&self, checked: Result<(), ServiceError>) -> Option<Status> {
@@ -123,13 +127,14 @@ impl CallGuardLayer {
 
     /// Watches the deny-list for one direction of a call. Only the response direction counts a
     /// refusal.
-    fn watch(&self, known: &IdentifiedCaller, side: Side) -> DenialWatch {
-        let (guard, known) = (self.clone(), known.clone());
+    fn watch(&self, identified: &IdentifiedCaller, side: Side) -> DenialWatch {
+        let guard = self.clone();
+        let identified = identified.clone();
         DenialWatch {
             changes: WatchStream::from_changes(self.context.denial_changes()),
             refusal: Box::new(move || match side {
-                Side::Request => guard.refusal_uncounted(&known),
-                Side::Response => guard.refusal(&known),
+                Side::Request => guard.refusal_uncounted(&identified),
+                Side::Response => guard.refusal(&identified),
             }),
         }
     }
@@ -168,17 +173,19 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let known = self.guard.caller(&request);
+        let identified = self.guard.caller(&request);
         let path = request.uri().path();
+
         let mut slot = None;
         if let Some(limits) = self.guard.limits.as_ref().filter(|_| !is_health_check(path)) {
-            slot = limits.take(known.as_ref().map(|known| &*known.caller));
+            slot = limits.take(identified.as_ref().map(|identified| &*identified.caller));
             if slot.is_none() {
                 let answer = status::overloaded().into_http();
                 return Box::pin(std::future::ready(Ok(answer)));
             }
         }
-        let Some(known) = known else {
+
+        let Some(identified) = identified else {
             let response = self.inner.call(request);
             return Box::pin(async move {
                 let response = response.await;
@@ -186,17 +193,21 @@ where
                 response
             });
         };
+
         // Subscribe before checking the deny-list, so that no change is missed in between.
-        let request_watch = self.guard.watch(&known, Side::Request);
-        let response_watch = self.guard.watch(&known, Side::Response);
+        let request_watch = self.guard.watch(&identified, Side::Request);
+        let response_watch = self.guard.watch(&identified, Side::Response);
+
         let checks_itself = SELF_CHECKING_PATHS.iter().any(|prefix| path.starts_with(prefix))
             && !slot.as_ref().is_some_and(CallSlot::exceeds_denied_limit);
-        if !checks_itself && let Some(status) = self.guard.refusal(&known) {
+        if !checks_itself && let Some(status) = self.guard.refusal(&identified) {
             return Box::pin(std::future::ready(Ok(status.into_http())));
         }
+
         let request =
             request.map(|body| Body::new(GuardedBody::new(body, request_watch, Side::Request)));
         let response = self.inner.call(request);
+
         Box::pin(async move {
             let response = response.await?;
             drop(slot);
@@ -258,14 +269,15 @@ impl HttpBody for GuardedBody {
         let Some(inner) = &mut self.inner else { return Poll::Ready(None) };
         let frame = Pin::new(inner).poll_frame(task);
         let Some(status) = refusal else { return frame };
+
         // If the call finished at this very moment, let its own trailers through.
         if let Poll::Ready(Some(Ok(frame))) = &frame
             && frame.is_trailers()
         {
-            return Poll::Ready(Some(Ok(Frame::trailers(
-                frame.trailers_ref().cloned().unwrap_or_default(),
-            ))));
+            let trailers = frame.trailers_ref().cloned().unwrap_or_default();
+            return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
         }
+
         self.inner = None;
         Poll::Ready(Some(match self.side {
             Side::Request => Err(status),
@@ -299,22 +311,26 @@ mod tests {
 
     #[tokio::test]
     async fn open_call_survives_certificate_expiry_but_not_loss_of_trust_in_its_ca() {
-        let (bench, operators) = (Bench::ready().await, TestCa::new("operator"));
-        let (node, agent) = (bench.ca.authority(), TestCa::new("agent").authority());
+        let bench = Bench::ready().await;
+        let operators = TestCa::new("operator");
+        let node = bench.ca.authority();
+        let agent = TestCa::new("agent").authority();
         let authorities = Authorities::new(node, agent, operators.authority()).unwrap();
         let guard = CallGuardLayer::new(Arc::clone(&bench.context), Arc::new(authorities));
-        let refused = |made: &TestCertificate| {
+
+        let refused = |issued: &TestCertificate| {
             let address = SocketAddr::from(([127, 0, 0, 1], 1));
-            let peer = PeerCertificates::new(vec![made.certificate.to_vec()], address);
+            let peer = PeerCertificates::new(vec![issued.certificate.to_vec()], address);
             // The caller as identified when the call began.
             let caller = Arc::new(Caller::authenticated(operator("alice"), days_from_now(1), ""));
             guard
                 .refusal(&IdentifiedCaller { caller, peer: Some(peer) })
                 .map(|status| status.code())
         };
-        let order = || CertificateSpec::actor(&operator("alice"));
-        assert_eq!(refused(&operators.issue(&order().expired())), None);
-        let other = TestCa::new("other").issue(&order());
+        let spec = || CertificateSpec::actor(&operator("alice"));
+
+        assert_eq!(refused(&operators.issue(&spec().expired())), None);
+        let other = TestCa::new("other").issue(&spec());
         assert_eq!(refused(&other), Some(tonic::Code::Unauthenticated));
     }
 }

@@ -174,19 +174,18 @@ where
         let method = metrics.method(request.uri().path());
         let id = request_id(&request);
         request.headers_mut().insert(REQUEST_ID, id.clone());
-        let slots =
-            (!is_health_check(request.uri().path())).then(|| Arc::clone(&self.observe.slots));
-        let slot = match slots.map(Semaphore::try_acquire_owned).transpose() {
-            Ok(slot) => slot,
-            Err(_) => {
-                metrics.shed.inc();
-                metrics.record_call(method, Code::ResourceExhausted, began.elapsed());
-                return Box::pin(std::future::ready(Ok(with_id(
-                    status::overloaded().into_http(),
-                    id,
-                ))));
-            }
+
+        let slot = if is_health_check(request.uri().path()) {
+            None
+        } else if let Ok(slot) = Arc::clone(&self.observe.slots).try_acquire_owned() {
+            Some(slot)
+        } else {
+            metrics.shed.inc();
+            metrics.record_call(method, Code::ResourceExhausted, began.elapsed());
+            let response = with_id(status::overloaded().into_http(), id);
+            return Box::pin(std::future::ready(Ok(response)));
         };
+
         let span = tracing::info_span!(
             "rpc",
             request_id = id.to_str().unwrap_or_default(),
@@ -194,10 +193,12 @@ where
             caller = Empty,
             action = Empty,
         );
+
         metrics.in_flight.inc();
         let guard = InFlight(metrics.in_flight.clone());
         let (request, arrived) = track_body_arrival(request);
         let response = self.inner.call(request);
+
         let call = async move {
             let response = tokio::select! {
                 biased;
@@ -205,19 +206,23 @@ where
                 () = request_timeout(arrived) => status::incomplete().into_http(),
             };
             drop((slot, guard));
+
             let status = Status::from_header_map(response.headers());
             let code = status.as_ref().map_or(Code::Ok, Status::code);
             if status.is_some_and(|status| status::is_overloaded(&status)) {
                 metrics.shed.inc();
             }
+
             tracing::debug!(
                 outcome = code_name(code),
                 took_us = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
                 "call done"
             );
             metrics.record_call(method, code, began.elapsed());
+
             Ok(with_id(response, id))
         };
+
         Box::pin(call.instrument(span))
     }
 }
@@ -261,11 +266,12 @@ impl Drop for InFlight {
 /// Returns the client's request id if it is short and contains only safe characters, and otherwise
 /// generates one.
 fn request_id(request: &Request<Body>) -> HeaderValue {
-    let plain = |value: &&HeaderValue| {
+    let is_plain = |value: &&HeaderValue| {
         (1..=64).contains(&value.len())
             && value.as_bytes().iter().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(b))
     };
-    match request.headers().get(REQUEST_ID).filter(plain) {
+
+    match request.headers().get(REQUEST_ID).filter(is_plain) {
         Some(value) => value.clone(),
         None => HeaderValue::from_str(&holdfast_core::runtime::random_uuid().to_string())
             .unwrap_or(HeaderValue::from_static("none")),

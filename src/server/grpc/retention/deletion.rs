@@ -17,9 +17,9 @@ impl Api {
         permit: Permit,
         page: Page<DeviceId>,
     ) -> Result<v1::ListDeletionsResponse, ServiceError> {
-        let found = self.context.deletions(&permit, page.after, page.limit()).await?;
+        let scheduled = self.context.deletions(&permit, page.after, page.limit()).await?;
         let (deletions, next_page_token) =
-            page.cut(&found, encode_deletion, |found| found.deletion.device);
+            page.cut(&scheduled, encode_deletion, |scheduled| scheduled.deletion.device);
         Ok(v1::ListDeletionsResponse { deletions, next_page_token })
     }
 }

@@ -23,9 +23,9 @@ impl Api {
         permit: Permit,
         (request_id, erase): (RequestId, EraseUser),
     ) -> Result<v1::EraseUserResponse, ServiceError> {
-        let done = self.context.erase_user(&permit, request_id, erase).await?;
-        let position = Some(encode::position(done.position));
-        Ok(v1::EraseUserResponse { changed: done.changed, position })
+        let outcome = self.context.erase_user(&permit, request_id, erase).await?;
+        let position = Some(encode::position(outcome.position));
+        Ok(v1::EraseUserResponse { changed: outcome.changed, position })
     }
 
     async fn preview_erasure(
@@ -33,8 +33,8 @@ impl Api {
         permit: Permit,
         change: u64,
     ) -> Result<v1::PreviewErasureResponse, ServiceError> {
-        let found = self.context.preview_erasure(&permit, change).await?;
-        let counts = found.into_iter().map(|(action, count)| v1::ErasureCount {
+        let preview = self.context.preview_erasure(&permit, change).await?;
+        let counts = preview.into_iter().map(|(action, count)| v1::ErasureCount {
             action: action.to_string(),
             callers: count.callers,
             subjects: count.subjects,
@@ -48,8 +48,8 @@ impl Api {
         permit: Permit,
         (): (),
     ) -> Result<v1::ListErasuresResponse, ServiceError> {
-        let found = self.context.erasures(&permit).await?;
-        Ok(v1::ListErasuresResponse { erasures: found.iter().map(encode_erasure).collect() })
+        let erasures = self.context.erasures(&permit).await?;
+        Ok(v1::ListErasuresResponse { erasures: erasures.iter().map(encode_erasure).collect() })
     }
 }
 
@@ -61,6 +61,7 @@ parser!(v1::EraseUserRequest, (RequestId, EraseUser), |request| {
         FieldError::new("logins", "must be operator/NAME or oidc/ISSUER#SUBJECT")
     })?;
     let reason = decode::required_reason(request.reason)?;
+
     let erase = EraseUser { person: DataSubject { user, logins }, reason };
     erase.check()?;
     Ok((id, erase))
@@ -79,6 +80,7 @@ fn encode_erasure(status: &ErasureStatus) -> v1::Erasure {
         ErasureStage::Devices => v1::ErasureStage::Devices,
         ErasureStage::AuditLog => v1::ErasureStage::AuditLog,
     };
+
     v1::Erasure {
         number: erasure.number,
         user: erasure.person.as_ref().map(|person| encode::user(&person.user)),

@@ -29,8 +29,8 @@ impl Review<'_> {
     }
 }
 
-fn index(at: usize) -> i32 {
-    i32::try_from(at).unwrap()
+fn index(position: usize) -> i32 {
+    i32::try_from(position).unwrap()
 }
 
 fn lower_snake(name: &str) -> bool {
@@ -55,18 +55,22 @@ fn upper_snake(name: &str) -> String {
 
 fn review(file: &FileDescriptorProto) -> (usize, Vec<String>) {
     let locations = file.source_code_info.iter().flat_map(|info| &info.location);
-    let comments = locations.map(|at| (at.path.as_slice(), at.leading_comments())).collect();
+    let comments =
+        locations.map(|location| (location.path.as_slice(), location.leading_comments())).collect();
     let mut review = Review { comments, seen: 0, faults: Vec::new() };
+
     for (m, message) in file.message_type.iter().enumerate() {
         let name = message.name();
         review.explained(&[4, index(m)], name);
         review.named(pascal(name), name, "PascalCase");
         review.named(message.nested_type.is_empty(), name, "messages lie at the top");
+
         for (f, field) in message.field.iter().enumerate() {
             let full = format!("{name}.{}", field.name());
             review.explained(&[4, index(m), 2, index(f)], &full);
             review.named(lower_snake(field.name()), &full, "lower_snake_case");
         }
+
         // Skip the synthetic oneofs that protoc generates for optional fields.
         let written = |(_, oneof): &(usize, &OneofDescriptorProto)| !oneof.name().starts_with('_');
         for (o, oneof) in message.oneof_decl.iter().enumerate().filter(written) {
@@ -74,9 +78,11 @@ fn review(file: &FileDescriptorProto) -> (usize, Vec<String>) {
             review.explained(&[4, index(m), 8, index(o)], &full);
         }
     }
+
     for (e, enumeration) in file.enum_type.iter().enumerate() {
         let name = enumeration.name();
         review.explained(&[5, index(e)], name);
+
         let prefix = format!("{}_", upper_snake(name));
         for (v, value) in enumeration.value.iter().enumerate() {
             review.explained(&[5, index(e), 2, index(v)], value.name());
@@ -85,34 +91,42 @@ fn review(file: &FileDescriptorProto) -> (usize, Vec<String>) {
             review.named(zero, value.name(), "zero is unspecified");
         }
     }
+
     for (s, service) in file.service.iter().enumerate() {
         let name = service.name();
         review.explained(&[6, index(s)], name);
         review.named(pascal(name) && name.ends_with("Service"), name, "ends in Service");
+
         for (r, rpc) in service.method.iter().enumerate() {
             let full = format!("{name}.{}", rpc.name());
             review.explained(&[6, index(s), 2, index(r)], &full);
+
             let package = file.package();
             let types = [("Request", rpc.input_type()), ("Response", rpc.output_type())];
-            for (suffix, found) in types {
+            for (suffix, actual) in types {
                 let expected = format!(".{package}.{}{suffix}", rpc.name());
-                review.named(found == expected, &full, "takes and gives messages of its own name");
+                review.named(actual == expected, &full, "takes and gives messages of its own name");
             }
         }
     }
+
     (review.seen, review.faults)
 }
 
 #[test]
 fn public_api_is_fully_documented_and_follows_buf_naming_rules() {
-    let all = FileDescriptorSet::decode(DESCRIPTORS).unwrap();
-    let public: Vec<_> = all.file.iter().filter(|file| file.package() == "holdfast.v1").collect();
-    let (mut seen, mut faults) = (0, Vec::new());
+    let descriptors = FileDescriptorSet::decode(DESCRIPTORS).unwrap();
+    let public: Vec<_> =
+        descriptors.file.iter().filter(|file| file.package() == "holdfast.v1").collect();
+
+    let mut seen = 0;
+    let mut faults = Vec::new();
     for file in public {
-        let (parts, found) = review(file);
+        let (parts, file_faults) = review(file);
         seen += parts;
-        faults.extend(found);
+        faults.extend(file_faults);
     }
+
     assert!(seen > 250, "the descriptors came without their comments: {seen} parts");
     assert!(faults.is_empty(), "{faults:#?}");
 }

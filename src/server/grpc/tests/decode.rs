@@ -31,11 +31,13 @@ fn field<T>(result: Result<T, FieldError>) -> String {
 #[test]
 fn split_root_key_is_accepted_at_its_limits_and_refused_beyond_them() {
     assert!(read(split_init()).unwrap().1.split.is_some());
+
     let fault = |change: fn(&mut v1::InitClusterRequest)| {
         let mut request = split_init();
         change(&mut request);
         field(read(request))
     };
+
     assert_eq!(fault(|r| r.share_set = None), "share_set");
     assert_eq!(fault(|r| r.root_key = Bytes::new()), "root_key");
     assert_eq!(fault(|r| r.root_key = Bytes::from(vec![1; 33])), "root_key");
@@ -48,6 +50,7 @@ fn split_root_key_is_accepted_at_its_limits_and_refused_beyond_them() {
 #[test]
 fn mistyped_key_share_error_names_the_field_but_not_the_share() {
     assert_eq!(read(share()).unwrap().1.label().number, 2);
+
     for text in ["", "holdfast-share-v1:", "holdfast-root-key-v1:471207"] {
         let error = read(v1::GiveShareRequest { share: text.into(), ..share() }).unwrap_err();
         assert_eq!(error.field, "share");
@@ -60,6 +63,7 @@ fn a_seal_needs_a_reason() {
     let seal = |reason: &str| {
         read(v1::SealClusterRequest { request_id: ID.into(), reason: reason.into() })
     };
+
     assert!(seal(&"r".repeat(limits::MAX_NAME_BYTES)).is_ok());
     assert_eq!(field(seal("")), "reason");
     assert_eq!(field(seal(&"r".repeat(limits::MAX_NAME_BYTES + 1))), "reason");
@@ -72,6 +76,7 @@ fn a_search_takes_a_key_id_with_or_without_dashes() {
         let CommandBody::FindKeys(query) = body else { panic!("{body:?}") };
         Ok(query)
     };
+
     let prefix: KeyIdPrefix = "8c9d0e1f".parse().unwrap();
     assert_eq!(find(Query::KeyIdPrefix("8C9D0E1F".into())), Ok(FindQuery::Prefix(prefix)));
     let id = FindQuery::Protector(ID.parse().unwrap());
@@ -80,6 +85,7 @@ fn a_search_takes_a_key_id_with_or_without_dashes() {
     assert_eq!(field(find(Query::KeyIdPrefix("8c9d0e1".into()))), "key_id_prefix");
     assert_eq!(field(find(Query::KeyId("8c9d0e1f".into()))), "key_id");
     assert_eq!(field(find(Query::Term(["123456"; 8].join("-")))), "term");
+
     let volume = v1::VolumeRef { device_id: ID.into(), volume_id: "x".into() };
     assert_eq!(field(find(Query::Volume(volume))), "volume.volume_id");
     let empty = v1::FindKeysRequest { request_id: ID.into(), query: None };
@@ -89,11 +95,13 @@ fn a_search_takes_a_key_id_with_or_without_dashes() {
 #[test]
 fn a_disclosure_without_a_reason_or_beyond_a_limit_is_refused() {
     assert!(read(disclose()).is_ok());
+
     let fault = |change: fn(&mut v1::DiscloseKeyRequest)| {
         let mut request = disclose();
         change(&mut request);
         field(read(request))
     };
+
     assert_eq!(fault(|r| r.reason = None), "reason");
     assert_eq!(fault(|r| r.reason.as_mut().unwrap().text.push('x')), "reason.text");
     assert_eq!(fault(|r| r.reason.as_mut().unwrap().code = "BORED".into()), "reason.code");
@@ -111,19 +119,23 @@ fn a_disclosure_without_a_reason_or_beyond_a_limit_is_refused() {
 #[test]
 fn disclosure_control_requests_are_accepted_only_within_their_limits() {
     assert!(read(approval_request()).is_ok());
+
     let mut long = approval_request();
     long.ticket.push('x');
     assert_eq!(field(read(long)), "ticket");
     let nothing = v1::RequestApprovalRequest { reason: None, ..approval_request() };
     assert_eq!(field(read(nothing)), "reason");
+
     assert!(read(decision()).is_ok());
     let none = v1::DecideApprovalRequest { approval_id: 0, ..decision() };
     assert_eq!(field(read(none)), "approval_id");
+
     let fault = |change: fn(&mut v1::DisclosurePolicy)| {
         let mut request = policy();
         change(request.policy.as_mut().unwrap());
         field(read(request))
     };
+
     assert!(read(policy()).is_ok());
     assert_eq!(fault(|p| p.requester_per_hour = 0), "policy.requester_per_hour");
     assert_eq!(fault(|p| p.requester_per_day += 1), "policy.requester_per_day");
@@ -134,6 +146,7 @@ fn disclosure_control_requests_are_accepted_only_within_their_limits() {
     assert_eq!(fault(|p| p.dual_control_groups.push("vip".into())), groups);
     let none = v1::SetDisclosurePolicyRequest { policy: None, ..policy() };
     assert_eq!(field(read(none)), "policy");
+
     assert!(read(proposal()).is_ok());
     for duration_ms in [299_999, limits::MASS_RECOVERY_MS.end() + 1] {
         let wrong = v1::StartMassRecoveryRequest { duration_ms, ..proposal() };
@@ -141,6 +154,7 @@ fn disclosure_control_requests_are_accepted_only_within_their_limits() {
     }
     let silent = v1::StartMassRecoveryRequest { reason: String::new(), ..proposal() };
     assert_eq!(field(read(silent)), "reason");
+
     let none = v1::EndMassRecoveryRequest { request_id: ID.into(), number: 0 };
     assert_eq!(field(read(none)), "number");
     let none = v1::ApproveChangeRequest { request_id: ID.into(), change_id: 0 };
@@ -154,30 +168,38 @@ fn a_bad_setting_or_deletion_is_refused_with_the_field() {
         read(v1::SetSettingsRequest { request_id: ID.into(), changes, ..Default::default() })
             .map(drop)
     };
+
     assert!(set("mail.password", &"x".repeat(4096)).is_ok() && set("mail", "").is_ok());
     assert_eq!(field(set("mail.password", &"x".repeat(4097))), "mail.password");
     assert_eq!(field(set("mail", "off")), "key");
+
     let repeat = |key: &str, count| {
         let changes = vec![v1::SettingChange { key: key.into(), value: "90".into() }; count];
         read(v1::SetSettingsRequest { request_id: ID.into(), changes, ..Default::default() })
             .map(drop)
     };
+
     assert!(repeat("portal.notice", limits::MAX_SETTING_EDITS).is_ok());
     for count in [0, limits::MAX_SETTING_EDITS + 1] {
         assert_eq!(field(repeat("portal.notice", count)), "changes");
     }
     assert!(repeat("device.retire_after_days", 2).is_ok());
+
     assert!(set("retention.audit_days", "90").is_ok());
     assert_eq!(field(set("retention.audit_days", "89")), "retention.audit_days");
     assert_eq!(field(set("self_service.users", "all")), "self_service.users");
     assert_eq!(field(set("retention.audit", "90")), "key");
+
     let delete = |device: &str, reason: &str| {
-        let (device_id, reason) = (device.into(), reason.into());
+        let device_id = device.into();
+        let reason = reason.into();
         read(v1::DeleteDeviceRequest { request_id: ID.into(), device_id, reason })
     };
+
     assert!(delete(ID, "scrapped").is_ok());
     assert_eq!(field(delete(ID, "")), "reason");
     assert_eq!(field(delete("pc-1", "scrapped")), "device_id");
+
     let cancel = v1::CancelDeletionRequest { request_id: ID.into(), device_id: String::new() };
     assert_eq!(field(read(cancel)), "device_id");
 }
@@ -185,11 +207,13 @@ fn a_bad_setting_or_deletion_is_refused_with_the_field() {
 #[test]
 fn a_new_cluster_beyond_a_limit_is_refused() {
     assert_eq!(read(init()).unwrap().1.nodes.len(), MAX_INITIAL_NODES);
+
     let fault = |change: fn(&mut v1::InitClusterRequest)| {
         let mut request = init();
         change(&mut request);
         field(read(request))
     };
+
     assert_eq!(fault(|r| r.nodes.push(node(10))), "nodes");
     assert_eq!(fault(|r| r.nodes.clear()), "nodes");
     assert_eq!(fault(|r| r.nodes[2].node_id = 0), "nodes[2].node_id");
@@ -213,11 +237,13 @@ fn grants_and_pages_are_checked() {
         let request_id = ID.to_owned();
         read(v1::RevokeRoleRequest { request_id, grantee: operator.to_owned(), role })
     };
+
     let request = revoke("alice", 4).unwrap();
     assert_eq!((request.grantee, request.role), ("alice".parse().unwrap(), Role::Auditor));
     assert_eq!(field(revoke("alice", 0)), "role");
     assert_eq!(field(revoke("", 1)), "grantee");
     assert_eq!(field(revoke(&"o".repeat(limits::MAX_NAME_BYTES + 1), 1)), "grantee");
+
     assert_eq!(decode::page_size(0), Ok(100));
     assert_eq!(decode::page_size(1000), Ok(limits::MAX_PAGE_ITEMS));
     assert_eq!(field(decode::page_size(1001)), "page_size");
@@ -230,15 +256,19 @@ fn grant_can_be_scoped_to_groups_only_for_device_roles_and_within_limits() {
         Ok(request) => request.reach,
         other => panic!("{other:?}"),
     };
+
     assert_eq!(reach(grant()).groups().count(), limits::MAX_GRANT_GROUPS);
+
     let fault = |change: fn(&mut v1::GrantRoleRequest)| {
         let mut request = grant();
         change(&mut request);
         field(read(request))
     };
+
     assert_eq!(fault(|r| r.groups.push("more".into())), "groups");
     assert_eq!(fault(|r| r.groups[3] = "two words".into()), "groups[3]");
     assert_eq!(fault(|r| r.groups[9].clear()), "groups[9]");
+
     for role in [v1::Role::Auditor, v1::Role::Administrator] {
         let mut request = v1::GrantRoleRequest { role: role.into(), ..grant() };
         assert_eq!(field(read(request.clone())), "groups");
@@ -255,17 +285,21 @@ fn a_change_of_a_group_names_a_device_and_a_group() {
         group: "g".repeat(limits::MAX_GROUP_NAME_BYTES),
     };
     read(add.clone()).unwrap();
+
     let with = |change: fn(&mut v1::AddDeviceToGroupRequest)| {
         let mut changed = add.clone();
         change(&mut changed);
         field(read(changed))
     };
+
     assert_eq!(with(|r| r.request_id.clear()), "request_id");
     assert_eq!(with(|r| r.device_id = "pc-1".into()), "device_id");
     assert_eq!(with(|r| r.group.push('g')), "group");
+
     let remove = v1::RemoveDeviceFromGroupRequest { group: "a/b".into(), ..Default::default() };
     assert_eq!(field(read(remove.clone())), "request_id");
-    let (request_id, device_id) = (ID.to_owned(), ID.to_owned());
+    let request_id = ID.to_owned();
+    let device_id = ID.to_owned();
     let remove = v1::RemoveDeviceFromGroupRequest { request_id, device_id, ..remove };
     assert_eq!(field(read(remove)), "group");
 }
@@ -273,7 +307,8 @@ fn a_change_of_a_group_names_a_device_and_a_group() {
 #[test]
 fn requests_that_link_devices_name_their_invalid_field() {
     let merge = |old: &str, new: &str| {
-        let (old_device_id, new_device_id) = (old.into(), new.into());
+        let old_device_id = old.into();
+        let new_device_id = new.into();
         read(v1::MergeDeviceRequest {
             request_id: ID.into(),
             old_device_id,
@@ -281,14 +316,20 @@ fn requests_that_link_devices_name_their_invalid_field() {
             automatic: false,
         })
     };
+
     assert!(merge(ID, ID).is_ok());
     assert_eq!([field(merge("", ID)), field(merge(ID, "pc"))], ["old_device_id", "new_device_id"]);
+
     let unmerge = v1::UnmergeDeviceRequest { request_id: ID.into(), old_device_id: "pc".into() };
     assert_eq!(field(read(unmerge)), "old_device_id");
+
     let end = |volume: &str, device: &str, all_devices| {
-        let (request_id, volume_id, device_id) = (ID.into(), volume.into(), device.into());
+        let request_id = ID.into();
+        let volume_id = volume.into();
+        let device_id = device.into();
         read(v1::EndInheritanceRequest { request_id, volume_id, device_id, all_devices })
     };
+
     assert!(end(ID, ID, false).is_ok() && end(ID, "", true).is_ok());
     assert_eq!(field(end("", ID, false)), "volume_id");
     assert_eq!([field(end(ID, "", false)), field(end(ID, ID, true))], ["device_id"; 2]);
@@ -297,16 +338,20 @@ fn requests_that_link_devices_name_their_invalid_field() {
 #[test]
 fn sync_requests_name_the_invalid_field() {
     let report = |source: &str, outcome, problem: &str| {
-        let (source, problem) = (source.into(), problem.into());
+        let source = source.into();
+        let problem = problem.into();
         let report = v1::SyncReport { source, outcome, problem, ..Default::default() };
         read(v1::ReportSyncRequest { request_id: ID.into(), report: Some(report) })
     };
+
     assert!(report("dc1.corp.example:636", 1, "").is_ok());
     assert_eq!(field(report("dc\"1", 1, "")), "report.source");
     assert_eq!(field(report("dc1", 0, "")), "report.outcome");
     assert_eq!(field(report("dc1", 2, &"x".repeat(1025))), "report.problem");
+
     let forget = v1::ForgetSyncRequest { request_id: ID.into(), source: String::new() };
     assert_eq!(field(read(forget)), "source");
+
     let ids = |count| read(v1::ListMissingImportsRequest { protector_ids: vec![ID.into(); count] });
     assert!(ids(1000).is_ok());
     assert_eq!(field(ids(1001)), "protector_ids");
@@ -322,11 +367,13 @@ fn rotation_order_requires_a_device_and_takes_an_optional_volume() {
     };
     let (_, body) = read(order.clone()).unwrap();
     assert!(matches!(body, CommandBody::OrderRotation { volume: None, .. }));
+
     let with = |change: fn(&mut v1::OrderRotationRequest)| {
         let mut changed = order.clone();
         change(&mut changed);
         field(read(changed))
     };
+
     assert_eq!(with(|r| r.request_id.clear()), "request_id");
     assert_eq!(with(|r| r.device_id.clear()), "device_id");
     assert_eq!(with(|r| r.volume_id = "C:".into()), "volume_id");
@@ -339,6 +386,7 @@ fn an_audit_filter_that_can_match_nothing_is_refused() {
         change(&mut request);
         field(read(request))
     };
+
     assert!(read(v1::ListRecordsRequest::default()).is_ok());
     assert_eq!(fault(|r| (r.first_sequence, r.last_sequence) = (5, 4)), "last_sequence");
     assert_eq!(fault(|r| (r.since_ms, r.until_ms) = (5, 5)), "until_ms");
@@ -386,7 +434,9 @@ fn oversized_search_result_is_marked_as_truncated() {
         audit: Default::default(),
         position: Default::default(),
     };
+
     let reply = encode_found(&answer).unwrap();
+
     assert!(reply.truncated);
     assert!(prost::Message::encoded_len(&reply) <= limits::MAX_MESSAGE_BYTES);
 }
@@ -401,18 +451,21 @@ fn enrolment_token_requires_a_group_and_valid_limits() {
         group: Some(v1::TokenGroup { name: "berlin".into(), count: 100_000 }),
     };
     read(issue.clone()).unwrap();
+
     let with = |change: fn(&mut v1::IssueTokenRequest)| {
         let mut changed = issue.clone();
         change(&mut changed);
         field(read(changed))
     };
     let group = |name: &str, count| Some(v1::TokenGroup { name: name.into(), count });
+
     assert_eq!(with(|issue| issue.request_id.clear()), "request_id");
     assert_eq!(with(|issue| issue.token_id.clear()), "token_id");
     assert_eq!(with(|issue| issue.digest.clear()), "digest");
     assert_eq!(with(|issue| issue.ttl_ms = 59_999), "ttl_ms");
     assert_eq!(with(|issue| issue.ttl_ms = 366 * 86_400_000 + 1), "ttl_ms");
     assert_eq!(with(|issue| issue.group = None), "group");
+
     let bad = [(group("two words", 1), "group.name"), (group("berlin", 0), "group.count")];
     for (group, expected) in bad {
         let changed = v1::IssueTokenRequest { group, ..issue.clone() };
@@ -428,11 +481,13 @@ fn denial_requires_a_subject_and_a_reason_of_at_most_256_bytes() {
         reason: "r".repeat(256),
     };
     read(deny.clone()).unwrap();
+
     let with = |change: fn(&mut v1::DenyCertificateRequest)| {
         let mut changed = deny.clone();
         change(&mut changed);
         field(read(changed))
     };
+
     assert_eq!(with(|deny| deny.request_id.clear()), "request_id");
     assert_eq!(with(|deny| deny.subject = "bob".into()), "subject");
     assert_eq!(with(|deny| deny.subject = "sha256:00".into()), "subject");
@@ -449,14 +504,18 @@ fn an_erasure_request_is_refused_beyond_its_limits() {
         reason: reason.into(),
     };
     let logins = |count: usize| (0..count).map(|n| format!("operator/o{n}")).collect::<Vec<_>>();
+
     assert!(read(request(logins(limits::MAX_ERASURE_LOGINS), "left")).is_ok());
     assert_eq!(field(read(request(logins(limits::MAX_ERASURE_LOGINS + 1), "left"))), "logins");
+
     let long = ["a", "b", "c"].map(|name| format!("operator/{}", name.repeat(250))).to_vec();
     assert!(read(request(long.clone(), "1234567")).is_ok(), "800 bytes");
     assert_eq!(field(read(request(long, "12345678"))), "logins");
+
     for login in ["eve", "node/1"] {
         assert_eq!(field(read(request(vec![login.into()], "left"))), "logins");
     }
+
     assert_eq!(field(read(request(Vec::new(), ""))), "reason");
     let nobody = v1::EraseUserRequest { user: None, ..request(Vec::new(), "left") };
     assert_eq!(field(read(nobody)), "user");
@@ -473,13 +532,16 @@ fn user_change_splits_a_qualified_name() {
     };
     let Ok((_, CommandBody::AssignUser(change))) = read(valid.clone()) else { panic!() };
     assert_eq!((change.user.domain(), change.user.name()), ("corp.example", "ivan"));
+
     let assign = |name: &str| {
         let user = Some(v1::User { domain: String::new(), name: name.into() });
         read(v1::AssignUserRequest { user, ..valid.clone() })
     };
+
     assert!(matches!(assign("a b"), Ok((_, CommandBody::AssignUser(_)))));
     assert_eq!(field(assign("a b<>")), "user.name");
     assert_eq!(field(assign("x@@")), "user.domain");
+
     let v1::AssignUserRequest { request_id, device_id, .. } = valid;
     let nobody = v1::RemoveUserRequest { request_id, device_id, user: None };
     assert_eq!(field(read(nobody)), "user.name");

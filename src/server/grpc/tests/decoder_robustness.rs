@@ -24,6 +24,7 @@ fn escrow_decoder_survives_arbitrary_bytes() {
         users: vec![valid::user("eve"); 2],
         ..valid::escrow()
     };
+
     survives(vec![message.encode_to_vec()], is_valid::<v1::EscrowRecoveryKeyRequest>);
 }
 
@@ -32,6 +33,7 @@ fn compliance_report_decoder_survives_arbitrary_bytes() {
     let mut message = valid::report();
     message.volumes.truncate(2);
     message.users.truncate(2);
+
     survives(vec![message.encode_to_vec()], is_valid::<v1::ReportComplianceRequest>);
 }
 
@@ -45,8 +47,10 @@ fn search_and_disclosure_decoders_survive_arbitrary_bytes() {
         Query::Volume(volume),
     ]
     .map(|query| v1::FindKeysRequest { request_id: valid::ID.into(), query: Some(query) });
+
     let searches = searches.iter().map(Message::encode_to_vec).collect();
     survives(searches, is_valid::<v1::FindKeysRequest>);
+
     survives(vec![valid::disclose().encode_to_vec()], is_valid::<v1::DiscloseKeyRequest>);
 }
 
@@ -75,6 +79,7 @@ fn audit_filter_decoder_survives_arbitrary_bytes() {
         newest_first: true,
         limit: 7,
     };
+
     survives(vec![message.encode_to_vec()], is_valid::<v1::ListRecordsRequest>);
 }
 
@@ -86,18 +91,21 @@ fn erasure_decoder_survives_arbitrary_bytes() {
         logins: vec!["operator/ivan".into(), "oidc/https://idp.example#17".into()],
         reason: "left".into(),
     };
+
     survives(vec![message.encode_to_vec()], is_valid::<v1::EraseUserRequest>);
 }
 
 #[test]
 fn administration_decoders_survive_arbitrary_bytes() {
     survives(vec![valid::grant().encode_to_vec()], is_valid::<v1::GrantRoleRequest>);
+
     let add = v1::AddDeviceToGroupRequest {
         request_id: valid::ID.into(),
         device_id: valid::ID.into(),
         group: "berlin".into(),
     };
     survives(vec![add.encode_to_vec()], is_valid::<v1::AddDeviceToGroupRequest>);
+
     let assign = v1::AssignUserRequest {
         key_id: String::new(),
         request_id: add.request_id,
@@ -105,6 +113,7 @@ fn administration_decoders_survive_arbitrary_bytes() {
         user: Some(v1::User { domain: "CORP".into(), name: "ivan".into() }),
     };
     survives(vec![assign.encode_to_vec()], is_valid::<v1::AssignUserRequest>);
+
     let deny = v1::DenyCertificateRequest {
         request_id: valid::ID.into(),
         subject: format!("sha256:{}", "0f".repeat(32)),
@@ -113,11 +122,14 @@ fn administration_decoders_survive_arbitrary_bytes() {
     let other = v1::DenyCertificateRequest { subject: "operator/bob".into(), ..deny.clone() };
     let both = vec![deny.encode_to_vec(), other.encode_to_vec()];
     survives(both, is_valid::<v1::DenyCertificateRequest>);
+
     let inits = [valid::init(), valid::split_init()].map(|init| init.encode_to_vec());
     survives(inits.to_vec(), is_valid::<v1::InitClusterRequest>);
+
     let seal = v1::SealClusterRequest { request_id: valid::ID.into(), reason: "incident".into() };
     survives(vec![seal.encode_to_vec()], is_valid::<v1::SealClusterRequest>);
     survives(vec![valid::share().encode_to_vec()], is_valid::<v1::GiveShareRequest>);
+
     let learner =
         v1::AddLearnerRequest { request_id: valid::ID.into(), node: Some(valid::node(3)) };
     survives(vec![learner.encode_to_vec()], is_valid::<v1::AddLearnerRequest>);
@@ -125,14 +137,20 @@ fn administration_decoders_survive_arbitrary_bytes() {
 
 #[test]
 fn device_state_decoders_survive_arbitrary_bytes_and_require_a_reason() {
-    let (request_id, device_id) = (valid::ID.to_owned(), valid::ID.to_owned());
+    let request_id = valid::ID.to_owned();
+    let device_id = valid::ID.to_owned();
     let lost = v1::MarkDeviceLostRequest { request_id, device_id, reason: "stolen".into() };
     // The requests of all five transitions have the same fields and share one decoder.
     survives(vec![lost.encode_to_vec()], is_valid::<v1::MarkDeviceLostRequest>);
+
     for reason in [String::new(), "x".repeat(257), "two\nlines".to_owned()] {
         let error = v1::MarkDeviceLostRequest { reason, ..lost.clone() }.parse().unwrap_err();
-        assert!(matches!(&error, ServiceError::Field(it) if it.field == "reason"), "{error:?}");
+        assert!(
+            matches!(&error, ServiceError::Field(invalid) if invalid.field == "reason"),
+            "{error:?}"
+        );
     }
+
     let evidence =
         v1::GetDeviceEvidenceRequest { request_id: lost.request_id, device_id: lost.device_id };
     survives(vec![evidence.encode_to_vec()], is_valid::<v1::GetDeviceEvidenceRequest>);
@@ -147,6 +165,7 @@ fn enrolment_decoders_survive_arbitrary_bytes() {
         csr: vec![7; 40].into(),
     };
     survives(vec![enrol.encode_to_vec()], is_valid::<v1::EnrolRequest>);
+
     let expired = v1::RenewExpiredCertificateRequest {
         request_id: valid::ID.into(),
         device_id: valid::ID.into(),
@@ -155,6 +174,7 @@ fn enrolment_decoders_survive_arbitrary_bytes() {
         signature: vec![7; 70].into(),
     };
     survives(vec![expired.encode_to_vec()], is_valid::<v1::RenewExpiredCertificateRequest>);
+
     let group = v1::TokenGroup { name: "berlin".into(), count: 7 };
     let issues = [group].map(|group| v1::IssueTokenRequest {
         request_id: valid::ID.into(),
@@ -165,6 +185,7 @@ fn enrolment_decoders_survive_arbitrary_bytes() {
     });
     let issues = issues.iter().map(Message::encode_to_vec).collect();
     survives(issues, is_valid::<v1::IssueTokenRequest>);
+
     assert!(!format!("{enrol:?}").contains("0f0f"), "no token is printed");
 }
 
@@ -179,12 +200,14 @@ fn page_token_decoder_survives_arbitrary_text() {
             }
         }
     }
+
     let tokens = [
         token_after(&DeviceId::from_bytes([7; 16])),
         token_after(&("alice".parse::<Grantee>().unwrap(), Role::Auditor)),
         token_after::<DenialSubject>(&"operator/alice".parse().unwrap()),
         token_after(&TokenId::from_bytes([7; 16])),
     ];
+
     survives(tokens.map(String::into_bytes).to_vec(), |bytes| {
         let text = String::from_utf8_lossy(bytes);
         is_cursor::<DeviceId>(&text)
@@ -205,10 +228,11 @@ fn debug_output_of_messages_contains_no_secrets() {
     let init =
         v1::InitClusterRequest { signer_private_key: b"private"[..].into(), ..valid::split_init() };
     let (_, decoded) = init.clone().parse().unwrap();
-    let own = v1::DiscloseOwnKeyResponse { recovery_key: text.into(), ..Default::default() };
+    let own_key = v1::DiscloseOwnKeyResponse { recovery_key: text.into(), ..Default::default() };
     let other = v1::DisclosedKey { recovery_key: text.into(), ..Default::default() };
+
     let shown = [
-        format!("{own:?} {other:?}"),
+        format!("{own_key:?} {other:?}"),
         format!("{disclosed:?} {disclosed:#?}"),
         format!("{:?}", tonic::Response::new(disclosed)),
         format!("{init:?} {:?}", tonic::Request::new(init.clone())),
@@ -216,6 +240,7 @@ fn debug_output_of_messages_contains_no_secrets() {
         format!("{decoded:?}"),
         format!("{:?} {:?}", valid::share(), valid::share().parse()),
     ];
+
     let bytes = |secret: &[u8]| format!("{secret:?}").trim_matches(['[', ']']).to_owned();
     for shown in &shown {
         assert!(!shown.contains("471207") && !shown.contains("693451"), "{shown}");
@@ -236,11 +261,14 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         users: vec![valid::user("eve"); 2],
         ..valid::escrow()
     };
+
     let mut report = valid::report();
     report.volumes.truncate(2);
     report.users.truncate(2);
+
     let volume = v1::VolumeRef { device_id: id(), volume_id: id() };
     let find = |query| v1::FindKeysRequest { request_id: id(), query: Some(query) }.encode_to_vec();
+
     let records = v1::ListRecordsRequest {
         first_sequence: 3,
         last_sequence: 9,
@@ -253,6 +281,7 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         stale: true,
         ..Default::default()
     };
+
     let deny = v1::DenyCertificateRequest {
         request_id: id(),
         subject: format!("sha256:{}", "0f".repeat(32)),
@@ -265,8 +294,10 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     let list = |page_token| {
         v1::ListDevicesRequest { page_size: 7, page_token, ..Default::default() }.encode_to_vec()
     };
+
     let alice: Grantee = "alice".parse().unwrap();
     let subject: DenialSubject = "operator/alice".parse().unwrap();
+
     [
         ("rpc_escrow", "escrow", escrow.encode_to_vec()),
         ("rpc_compliance", "report", report.encode_to_vec()),
@@ -311,6 +342,7 @@ fn enrolment_seeds() -> [RawSeed; 6] {
     let token = "holdfast-enrol-v1:".to_owned() + &"07".repeat(48);
     let csr: bytes::Bytes = vec![0x30; 150].into();
     let enrol = v1::EnrolRequest { request_id: id(), firmware_uuid: id(), token, csr: csr.clone() };
+
     let issue = |group| v1::IssueTokenRequest {
         request_id: id(),
         token_id: id(),
@@ -320,11 +352,13 @@ fn enrolment_seeds() -> [RawSeed; 6] {
     };
     let group = v1::TokenGroup { name: "berlin".into(), count: 200 };
     let group_token = issue(group);
+
     let revoke = v1::RevokeTokenRequest { request_id: id(), token_id: id() };
     let create = v1::CreateAgentCaRequest { request_id: id(), number: 1 };
     let renew = v1::RenewCertificateRequest { request_id: id(), csr, device_id: id() };
     let page_token = token_after(&TokenId::from_bytes([7; 16]));
     let tokens = v1::ListTokensRequest { page_size: 7, page_token };
+
     [
         ("rpc_enrolment", "enrol", enrol.encode_to_vec()),
         ("rpc_enrolment", "issue-group", group_token.encode_to_vec()),
@@ -341,15 +375,18 @@ fn root_key_seeds() -> [RawSeed; 7] {
     let unseal = v1::UnsealClusterRequest { request_id: id() };
     let rotate =
         v1::RotateEscrowKeyRequest { current_epoch: 3, above_epoch: 0, ..Default::default() };
+
     let set = v1::ShareSet { id: "0f".repeat(8), shares: 5, threshold: 3 };
     let rekey = v1::RekeyRootKeyRequest {
         root_key: vec![0x4b; 32].into(),
         share_set: Some(set),
         current_root_key: vec![0x4a; 32].into(),
     };
+
     let signer = v1::RenewEscrowSignerRequest { signer_chain: vec![vec![0x30; 150].into()] };
     let key = KeyRef { protector: ProtectorId::from_bytes([7; 16]), version: KeyVersion::new(2) };
     let reseal = v1::ResealKeysRequest { page_token: token_after(&key) };
+
     [
         ("rpc_root_key", "share", valid::share().encode_to_vec()),
         ("rpc_root_key", "seal", seal.encode_to_vec()),
@@ -366,6 +403,7 @@ fn member_seeds() -> [holdfast_core::fuzzing::Seed; 3] {
         v1::AddLearnerRequest { request_id: valid::ID.into(), node: Some(valid::node(4)) };
     let promote = v1::PromoteNodeRequest { request_id: valid::ID.into(), node_id: 4 };
     let transfer = v1::TransferLeadershipRequest { request_id: valid::ID.into(), node_id: 0 };
+
     [
         ("learner", learner.encode_to_vec()),
         ("promote", promote.encode_to_vec()),
@@ -378,6 +416,7 @@ fn disclosure_seeds() -> [holdfast_core::fuzzing::Seed; 6] {
     let end = v1::EndMassRecoveryRequest { request_id: valid::ID.into(), number: 3 };
     let page_token = token_after(&ApprovalId::after(16));
     let approvals = v1::ListApprovalsRequest { page_size: 7, page_token };
+
     [
         ("request", valid::approval_request().encode_to_vec()),
         ("decision", valid::decision().encode_to_vec()),
@@ -398,7 +437,11 @@ fn registration_has_at_most_100_key_ids() {
         key_ids: std::iter::repeat_with(id).take(count).collect(),
         ..Default::default()
     };
+
     assert!(request(100).parse().is_ok());
     let error = request(101).parse().unwrap_err();
-    assert!(matches!(&error, ServiceError::Field(it) if it.field == "key_ids"), "{error:?}");
+    assert!(
+        matches!(&error, ServiceError::Field(invalid) if invalid.field == "key_ids"),
+        "{error:?}"
+    );
 }

@@ -41,6 +41,7 @@ fn count(number: impl Into<u64>) -> String {
 fn time(ms: u64) -> String {
     let minutes = ms / MINUTE_MS;
     assert_eq!(minutes * MINUTE_MS, ms);
+
     let (number, unit) = if minutes > 24 * 60 && minutes.is_multiple_of(24 * 60) {
         (minutes / (24 * 60), "day")
     } else if minutes.is_multiple_of(60) {
@@ -48,6 +49,7 @@ fn time(ms: u64) -> String {
     } else {
         (minutes, "minute")
     };
+
     format!("{number} {unit}{}", if number == 1 { "" } else { "s" })
 }
 
@@ -116,20 +118,24 @@ fn of_calls() -> Vec<(&'static str, String)> {
         (
             "Compliance reports of a device",
             format!(
-                "{REPORTS_PER_RECORD} times the audit record limit per day; a burst equals that limit"
+                "{REPORTS_PER_RECORD} times the audit record limit per day; a burst equals that \
+                 limit"
             ),
         ),
         ("Audit records of a device's accepted reports", "as many again as that limit".to_owned()),
         (
             "Work of a device, per server",
             format!(
-                "{DEVICE_WORK_PER_SECOND_KIB} KiB a second after a burst of {DEVICE_WORK_BURST_KIB} KiB; raising `limits.records_per_device` raises both in proportion"
+                "{DEVICE_WORK_PER_SECOND_KIB} KiB a second after a burst of \
+                 {DEVICE_WORK_BURST_KIB} KiB; raising `limits.records_per_device` raises both in \
+                 proportion"
             ),
         ),
         (
             "Work that one call of a device counts as",
             format!(
-                "{DEVICE_WORK_PER_CALL_KIB} KiB, its request, and half of the device's stored record"
+                "{DEVICE_WORK_PER_CALL_KIB} KiB, its request, and half of the device's stored \
+                 record"
             ),
         ),
         (
@@ -228,9 +234,15 @@ fn of_identities() -> Vec<(&'static str, String)> {
 fn of_disclosures() -> Vec<(&'static str, String)> {
     let usual = DisclosurePolicy::default().parts();
     assert_eq!(usual.requester_hour, DEFAULT_REQUESTER_PER_HOUR);
-    let quota = |usual: u32, most: u32| {
-        format!("{} unless the policy specifies otherwise; {} at most", count(usual), count(most))
+
+    let quota = |usual: u32, maximum: u32| {
+        format!(
+            "{} unless the policy specifies otherwise; {} at most",
+            count(usual),
+            count(maximum)
+        )
     };
+
     vec![
         ("Disclosures per user in an hour", quota(usual.requester_hour, MAX_REQUESTER_PER_HOUR)),
         ("Disclosures per user in a day", quota(usual.requester_day, MAX_REQUESTER_PER_DAY)),
@@ -398,10 +410,12 @@ fn the_documented_limits_are_those_of_the_program() {
         of_the_cluster(),
     ]
     .concat();
-    let rows: Vec<_> = rows.iter().map(|(what, most)| format!("| {what} | {most} |")).collect();
+    let rows: Vec<_> = rows.iter().map(|(name, value)| format!("| {name} | {value} |")).collect();
+
     let page = include_str!("../../../../docs/reference/errors.md");
     let table = page.split_once("| Limit | Value |\n|---|---|\n").unwrap().1;
     let documented: Vec<_> = table.lines().take_while(|line| line.starts_with('|')).collect();
+
     assert_eq!(documented, rows, "the table should be\n{}", rows.join("\n"));
 }
 
@@ -411,6 +425,7 @@ fn no_limit_is_missing_from_the_documented_ones() {
         text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
     };
     let here: BTreeSet<_> = words(include_str!("limits.rs")).collect();
+
     let constants = include_str!("../../../core/domain/limits.rs").lines();
     let constants = constants.filter_map(|line| words(line.strip_prefix("pub const ")?).next());
     let missing: Vec<_> = constants.filter(|name| !here.contains(name)).collect();

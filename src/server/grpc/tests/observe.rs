@@ -39,7 +39,9 @@ async fn request_id_header_is_kept_out_of_the_hpack_table() {
 async fn incomplete_request_times_out_but_a_complete_one_may_take_longer() {
     let never = futures::stream::pending::<Result<Frame<Bytes>, Status>>();
     let began = tokio::time::Instant::now();
+
     assert_eq!(call(Body::new(StreamBody::new(never))).await, Code::Unavailable);
     assert_eq!(began.elapsed(), REQUEST_BODY_TIMEOUT);
+
     assert_eq!(call(Body::empty()).await, Code::Ok);
 }

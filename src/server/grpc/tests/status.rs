@@ -93,9 +93,10 @@ fn errors() -> Vec<ServiceError> {
         IdentityError::Expired,
     ];
     let tokens = tokens().map(IdentityError::Token);
+
     let held =
         holdfast_state::Held { id: 3, effective_at: NOW, needs_approval: false, replaced: vec![1] };
-    let own = [
+    let service = [
         ServiceError::Field(FieldError::new("users[3].name", "must not be empty")),
         ServiceError::NoQuorumContact { age: Duration::from_secs(2) },
         ServiceError::CatchingUp,
@@ -121,6 +122,7 @@ fn errors() -> Vec<ServiceError> {
         ServiceError::Store(StoreError::Engine("/secret/path".into())),
         ServiceError::Unexpected("/secret/path"),
     ];
+
     let csr = [
         CsrError::Size,
         CsrError::Malformed,
@@ -132,7 +134,9 @@ fn errors() -> Vec<ServiceError> {
     let shares = ShareErrorKind::ALL.map(|unfit| ShareError { kind: unfit, what: "no".to_owned() });
     let denied =
         DENIED_REASONS.map(|reason| ServiceError::Denied(Denied::new(reason, "no".to_owned())));
-    own.into_iter()
+
+    service
+        .into_iter()
         .chain(denied)
         .chain(csr.map(ServiceError::Csr))
         .chain(shares.map(ServiceError::Share))
@@ -158,8 +162,9 @@ fn reason(status: &Status) -> String {
 
 #[test]
 fn the_documentation_lists_every_reason_with_its_code_and_no_other() {
-    let made: BTreeMap<String, &str> =
+    let returned: BTreeMap<String, &str> =
         statuses().iter().map(|status| (reason(status), code_name(status.code()))).collect();
+
     let page = include_str!("../../../../docs/reference/errors.md");
     let documented: BTreeMap<String, &str> = page
         .lines()
@@ -169,7 +174,8 @@ fn the_documentation_lists_every_reason_with_its_code_and_no_other() {
             Some((reason.to_owned(), rest.split_once(" |")?.0))
         })
         .collect();
-    assert_eq!(documented, made);
+
+    assert_eq!(documented, returned);
 }
 
 #[test]
@@ -242,6 +248,7 @@ fn details_name_the_field_precondition_or_limit() {
             _ => {}
         }
     }
+
     let field = ServiceError::Field(FieldError::new("users[3].name", "must not be empty"));
     let bad = from_error(&field, NOW).get_details_bad_request().unwrap();
     assert_eq!(bad.field_violations[0].field, "users[3].name");
@@ -250,11 +257,13 @@ fn details_name_the_field_precondition_or_limit() {
 #[test]
 fn exceeded_quota_reports_when_it_resets() {
     let status = from_error(&ServiceError::Rejected(quota_exceeded()), NOW);
+
     let retry = status.get_details_retry_info().unwrap();
     assert_eq!(retry.retry_delay, Some(Duration::from_secs(60)));
-    let told = status.get_details_error_info().unwrap().metadata;
+
+    let metadata = status.get_details_error_info().unwrap().metadata;
     for (name, value) in [("scope", "cluster-hour"), ("limit", "200"), ("until_ms", "1060000")] {
-        assert_eq!(told.get(name).map(String::as_str), Some(value));
+        assert_eq!(metadata.get(name).map(String::as_str), Some(value));
     }
 }
 

@@ -187,6 +187,7 @@ pub(super) fn share() -> v1::GiveShareRequest {
         (5, 3),
         &mut rng,
     );
+
     let share = Bytes::copy_from_slice(shares.unwrap()[1].expose_text().as_bytes());
     v1::GiveShareRequest { request_id: ID.into(), share }
 }

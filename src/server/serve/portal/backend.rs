@@ -246,9 +246,8 @@ impl Backend for LocalBackend {
     }
 
     fn sends_mail(&self) -> Result<bool> {
-        Ok(self
-            .convert(self.context.settings_of(SettingGroup::Mail))?
-            .has_group(SettingGroup::Mail))
+        let settings = self.convert(self.context.settings_of(SettingGroup::Mail))?;
+        Ok(settings.has_group(SettingGroup::Mail))
     }
 
     async fn mail_addresses(&self, people: &[Actor]) -> Result<Vec<Vec<String>>> {
@@ -257,6 +256,9 @@ impl Backend for LocalBackend {
         let book = self.convert(book.map_err(|error| crate::config::field_error(error).into()))?;
 
         let addresses = self.convert(book.of_staff(&self.context, people).await)?;
-        Ok(addresses.iter().map(|own| own.iter().map(ToString::to_string).collect()).collect())
+        Ok(addresses
+            .iter()
+            .map(|mailboxes| mailboxes.iter().map(ToString::to_string).collect())
+            .collect())
     }
 }

@@ -24,6 +24,7 @@ async fn one_request_shows_the_keys_of_the_boot_by_mount_point() {
         assert_in_order(&list, &["(/, /home, [SWAP])", "<td>/</td>", "<td>/home<", "<td>[SWAP]<"]);
         assert_eq!(list.matches("Use the current key").count(), 1, "{list}");
     }
+
     let page = hugo.get("/?q=03030303").await;
     assert!(page.body.contains("shown together: /, /home, [SWAP]"), "{}", page.body);
     let shown = hugo.disclose(&page, &[("user", "CORP\\bob")]).await.body;
@@ -40,7 +41,9 @@ async fn one_request_shows_the_keys_of_the_boot_by_mount_point() {
     let page = bob.get("/me").await;
     assert_eq!(page.body.matches("formaction").count(), 1, "{}", page.body);
     assert!(page.body.contains("/, /home, [SWAP]"), "{}", page.body);
-    let (token, id) = (page.field("token"), page.field("request_id"));
+
+    let token = page.field("token");
+    let id = page.field("request_id");
     let form = [("token", &*token), ("request_id", &id), ("reason", "LOST_PIN")];
     // The order does not depend on which key is requested.
     let shown = bob.post(&format!("/me/keys/{}", "70".repeat(16)), &form).await.body;

@@ -39,21 +39,25 @@ impl Browser {
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = handshake.unwrap();
         let driver = tokio::spawn(connection);
+
         let cookies = self.cookies.iter().map(|(name, value)| format!("{name}={value}"));
         let mut request = request.body(Full::new(Bytes::from(body))).unwrap();
         let headers = request.headers_mut();
         headers.entry(HOST).or_insert("keys.example.org".parse().unwrap());
         headers.insert(COOKIE, cookies.collect::<Vec<_>>().join("; ").parse().unwrap());
+
         let answer = sender.send_request(request).await.unwrap();
         let (parts, body) = answer.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
         driver.abort();
+
         for cookie in parts.headers.get_all(SET_COOKIE) {
             let cookie = cookie.to_str().unwrap();
             assert!(cookie.contains("; Path=/; Secure; HttpOnly; SameSite=Lax"), "{cookie}");
             let (name, value) = cookie.split(';').next().unwrap().split_once('=').unwrap();
             self.cookies.insert(name.to_owned(), value.to_owned());
         }
+
         let body = String::from_utf8(body.to_vec()).unwrap();
         Page { status: parts.status.as_u16(), headers: parts.headers, body }
     }
@@ -76,13 +80,15 @@ impl Browser {
         let fields = inputs.map(|input| input.split_once("\" value=\"").unwrap());
         let fields: Vec<_> =
             fields.map(|(name, rest)| (name, rest.split('"').next().unwrap())).collect();
+
         self.post(action, &fields).await
     }
 
     /// Submits the disclosure form of a page.
     pub(super) async fn disclose(&mut self, page: &Page, rest: &[(&str, &str)]) -> Page {
-        let (token, id) = (page.field("token"), page.field("request_id"));
-        let own = [("token", token.as_str()), ("request_id", &id), ("reason", "NOT_KNOWN_YET")];
-        self.post(&format!("/keys/{PROTECTOR}.1/disclose"), &[&own[..], rest].concat()).await
+        let token = page.field("token");
+        let id = page.field("request_id");
+        let common = [("token", token.as_str()), ("request_id", &id), ("reason", "NOT_KNOWN_YET")];
+        self.post(&format!("/keys/{PROTECTOR}.1/disclose"), &[&common[..], rest].concat()).await
     }
 }

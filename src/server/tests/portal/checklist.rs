@@ -21,9 +21,11 @@ async fn steps_are_ticked_by_logins_and_not_by_grants() {
     let portal = Portal::start().await;
     let mut root = portal.logged_in("root", &["administrator"]).await;
     let auditor = "Add an auditor";
+
     assert_eq!(status(&mut root, "Set up the login").await, "Done");
     assert_eq!(status(&mut root, "Schedule backups").await, "To do");
     assert_eq!(status(&mut root, auditor).await, "Started");
+
     let mut ada = portal.logged_in("ada", &["auditor"]).await;
     assert!(!ada.get("/home").await.body.contains(auditor));
     assert_eq!(status(&mut root, auditor).await, "Done");
@@ -62,6 +64,7 @@ async fn import_ticks_its_step_and_home_leads_with_the_computers_that_have_a_key
     });
     let request_id = holdfast_service::testing::request(91);
     bench.context.change(&permit, request_id, report).await.unwrap();
+
     let home = root.get("/home").await;
     home.shows("<strong>1,950</strong> with a key, <strong>50</strong> without");
 
@@ -74,12 +77,14 @@ async fn import_ticks_its_step_and_home_leads_with_the_computers_that_have_a_key
 async fn administrator_lands_on_the_checklist_and_can_dismiss_it() {
     let portal = Portal::start().await;
     let mut root = portal.browser();
+
     for (groups, first) in [(DESK, "/"), (&["help-desk", "administrator"][..], "/home")] {
         let begun = root.get("/login?again=true").await;
         let callback =
             portal.authenticate(begun.location(), "root", groups, &serde_json::json!({}));
         assert_eq!(root.get(&callback).await.location(), first);
     }
+
     let mail = [
         ("mail.server", "smtp://127.0.0.1:1"),
         ("mail.from", "a@b"),
@@ -89,6 +94,7 @@ async fn administrator_lands_on_the_checklist_and_can_dismiss_it() {
     assert_eq!(root.save("mail", &mail).await.status, 303);
     root.save("mail", &[("test", "mail")]).await.shows("failed at");
     assert_eq!(status(&mut root, "Set up mail").await, "Started");
+
     let done = root.save("portal", &[("from", "checklist"), ("portal.checklist", "hidden")]).await;
     let home = root.get(done.location()).await;
     assert!(!home.shows("is dismissed").body.contains("steps done"));
@@ -141,22 +147,25 @@ fn certificate_that_would_lock_browsers_out_is_refused() {
         let edits = edits.map(|(key, value)| SettingEdit::new(key, value).unwrap());
         let secrets =
             key.iter().map(|key| ("portal.private_key", (*key).to_owned().into())).collect();
+
         let new = SettingsReader { settings: &Settings::default().with(&edits), secrets: &secrets };
         let now = holdfast_core::domain::Timestamp::from_millis(1_800_000_000_000);
         PortalCertificate::check_change(&Settings::default(), new, now)
-            .map_err(|why| why.to_string())
+            .map_err(|error| error.to_string())
     };
+
     let [good, old] = [2100, 2020].map(|year| issue(&["*.example.org"], year));
     let other = issue(&["example.org"], 2100);
+
     assert_eq!(check(&good.0, Some(&good.1)), Ok(()));
-    for (refused, why) in [
+    for (refused, expected) in [
         (check(&good.0, None), "must be given"),
         (check(&good.0, Some("text")), "PEM format"),
         (check(&good.0, Some(&other.1)), "does not belong"),
         (check(&old.0, Some(&old.1)), "has expired"),
         (check(&other.0, Some(&other.1)), "valid for keys.example.org"),
     ] {
-        assert!(refused.unwrap_err().contains(why), "{why}");
+        assert!(refused.unwrap_err().contains(expected), "{expected}");
     }
 }
 
@@ -165,15 +174,20 @@ async fn certificate_in_the_settings_replaces_that_of_the_host_without_a_restart
     let mut portal = Portal::start().await;
     let (certificate, key) = issue(&["keys.example.org", "localhost"], 2100);
     let mut root = portal.logged_in("root", &["administrator"]).await;
+
     let form = root.get("/settings/portal").await;
-    let (token, version, chain) = (form.field("token"), form.field("version"), certificate.pem());
+    let token = form.field("token");
+    let version = form.field("version");
+    let chain = certificate.pem();
     let values = [
         ("token", &*token),
         ("version", &version),
         ("portal.certificate", &chain),
         ("portal.private_key", &key),
     ];
+
     assert_eq!(root.post("/settings/portal", &values).await.status, 303);
+
     portal.ca = certificate.der().clone();
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while portal.browser().connector.connect("localhost", portal.port).await.is_err() {

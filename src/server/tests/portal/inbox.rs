@@ -20,33 +20,39 @@ impl Browser {
 
 #[tokio::test]
 async fn each_request_is_counted_for_and_mailed_to_those_who_can_decide_it() {
-    let (portal, taken) = Portal::start_with_mail().await;
+    let (portal, mails) = Portal::start_with_mail().await;
     portal.enter_two_person_mode().await;
-    portal.take_mail(&taken).await;
+    portal.take_mail(&mails).await;
+
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     let mut rita = portal.logged_in("rita", ADMINISTRATOR).await;
     let mut ida = portal.logged_in("ida", &["advanced-help-desk"]).await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let mailed = async || {
-        let (names, texts) = portal.take_mail(&taken).await;
+        let (names, texts) = portal.take_mail(&mails).await;
         assert!(texts.iter().all(|text| text.contains("/inbox") && !text.contains("typed")));
         names
     };
+
     hugo.request_key().await;
     assert_eq!(mailed().await, "ida rita root");
+
     let device = DEVICE.to_string();
     let values = [("device", device.as_str()), ("reason", "typed"), ("hours", "1")];
     for _ in 0..2 {
         hugo.act("exemption-request", &values).await;
     }
     assert_eq!(mailed().await, "rita root");
+
     for action in ["hold", "lift-hold", "lift-hold", "mass-recovery"] {
         assert_eq!(root.act(action, &values).await.status, 303);
     }
     assert_eq!(mailed().await, "rita rita");
-    for (who, count) in [(&mut hugo, 0), (&mut ida, 1), (&mut root, 2), (&mut rita, 4)] {
-        assert_eq!(who.inbox_count().await, count);
+
+    for (browser, count) in [(&mut hugo, 0), (&mut ida, 1), (&mut root, 2), (&mut rita, 4)] {
+        assert_eq!(browser.inbox_count().await, count);
     }
+
     let page = rita.get("/inbox").await;
     assert_eq!(
         page.shows("known for 2 people")
@@ -56,6 +62,7 @@ async fn each_request_is_counted_for_and_mailed_to_those_who_can_decide_it() {
             .count(),
         4
     );
+
     rita.get("/inbox/recipients")
         .await
         .shows("ida@corp.example")
@@ -70,27 +77,32 @@ async fn outdated_page_overturns_no_decision_and_both_reasons_are_kept() {
     let mut rita = portal.logged_in("rita", ADMINISTRATOR).await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let device = DEVICE.to_string();
+
     hugo.act("exemption-request", &[("device", &device), ("reason", "Old firmware")]).await;
     assert_eq!(root.inbox_count().await, 1);
+
     let form = root.get(&format!("/actions/exemption-approve?device_id={device}")).await;
     let seen = form.shows("hugo").shows("Old firmware").field("seen");
     let values = |seen, reason| {
         [("device_id", device.as_str()), ("device", &device), ("seen", seen), ("reason", reason)]
     };
+
     assert_eq!(rita.act("exemption-deny", &values(&seen, "Update it")).await.status, 303);
     assert_eq!(root.inbox_count().await, 0);
+
     assert_eq!(root.act("exempt", &values(&seen, "Fine")).await.status, 409);
     let refused = root.act("exemption-approve", &values(&seen, "Fine")).await;
     assert_eq!(refused.shows("rita").shows("Update it").status, 409);
+
     let seen = refused.field("seen");
     assert_eq!(root.act("exemption-approve", &values(&seen, "Fine")).await.status, 303);
     hugo.get("/exemptions").await.shows("Old firmware").shows("Fine");
 
     hugo.request_key().await;
-    for (who, decision, status) in [(&mut rita, "grant", 303), (&mut root, "deny", 409)] {
-        let token = who.cookies["__Host-form"].clone();
+    for (browser, decision, status) in [(&mut rita, "grant", 303), (&mut root, "deny", 409)] {
+        let token = browser.cookies["__Host-form"].clone();
         assert_eq!(
-            who.post("/approvals/1", &[("token", &token), ("decision", decision)]).await.status,
+            browser.post("/approvals/1", &[("token", &token), ("decision", decision)]).await.status,
             status
         );
     }

@@ -35,6 +35,7 @@ async fn help_desk_and_user_are_told_that_a_key_is_not_on_its_volume() {
         volumes: vec![volume],
         ..empty_report()
     };
+
     let bench = &portal.running.bench;
     let permit = bench.permit(&agent(), holdfast_auth::Operation::ReportCompliance).unwrap();
     bench.context.report(&permit, request(70), report).await.unwrap();
@@ -42,9 +43,11 @@ async fn help_desk_and_user_are_told_that_a_key_is_not_on_its_volume() {
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let missing = hugo.get("/?q=09090909").await.body;
     assert!(missing.contains("pc-9") && missing.contains("but the key is missing"), "{missing}");
+
     let list = hugo.get(&format!("/devices/{DEVICE}")).await.body;
     let row = "<td colspan=\"6\"><p class=\"warning\">This key will probably not unlock the disk";
     assert!(list.contains(row), "{list}");
+
     let page = hugo.get("/?q=03030303").await;
     let shown = hugo.disclose(&page, &[("user", "CORP\\bob")]).await;
     for body in [page.body, shown.body] {
@@ -55,7 +58,9 @@ async fn help_desk_and_user_are_told_that_a_key_is_not_on_its_volume() {
     let german = http::Request::get("/me").header("accept-language", "de");
     let page = bob.send(german, String::new()).await;
     assert!(page.body.contains("nicht mehr auf dem Laufwerk"), "{}", page.body);
-    let (token, id) = (page.field("token"), page.field("request_id"));
+
+    let token = page.field("token");
+    let id = page.field("request_id");
     let form = [("token", &*token), ("request_id", &id), ("reason", "LOST_PIN")];
     let shown = bob.post(&format!("/me/keys/{PROTECTOR}"), &form).await.body;
     assert!(shown.contains("will probably not unlock the computer"), "{shown}");

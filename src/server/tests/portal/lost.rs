@@ -12,7 +12,9 @@ async fn lost_device_offers_its_evidence_and_promises_neither_self_service_nor_a
     let claims = serde_json::json!({ "name": "Ann Lee", "preferred_username": "ann" });
     let answer = portal.begin_login_with(&mut root, "luGmzX", &["administrator"], claims).await;
     root.get(&answer).await;
-    let (device, path) = (DEVICE.to_string(), format!("/devices/{DEVICE}"));
+
+    let device = DEVICE.to_string();
+    let path = format!("/devices/{DEVICE}");
     let evidence = format!("{path}/evidence");
     assert!(!root.get(&path).await.shows("self-service</span>").body.contains(&evidence));
     assert_eq!(root.get(&evidence).await.status, 403);
@@ -20,11 +22,13 @@ async fn lost_device_offers_its_evidence_and_promises_neither_self_service_nor_a
     let mark = [("device", device.as_str()), ("reason", "on a train")];
     assert_eq!(root.act("lost", &mark).await.status, 303);
     assert!(!root.act("lost", &mark).await.shows("already marked").body.contains("holdfast "));
+
     let page = root.get(&path).await;
     assert_eq!(page.shows(">Lost</span>").shows(&evidence).body.matches("as LOST").count(), 1);
     for absent in ["self-service</span>", "Rotate keys", "oidc/"] {
         assert!(!page.body.contains(absent), "{absent}: {}", page.body);
     }
+
     root.get(&evidence)
         .await
         .shows("by Ann Lee (ann), oidc/")
@@ -47,9 +51,11 @@ async fn disclosed_key_of_a_refused_device_is_not_said_to_stop_working() {
         .deny_certificate(request)
         .await
         .unwrap();
+
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let page = hugo.get("/?q=03030303").await;
     let page = hugo.disclose(&page, &[("user", "CORP\\bob")]).await;
+
     assert!(!page.shows("cannot replace this key").body.contains("stop working"));
     hugo.get("/reports/disclosed-not-rotated").await.shows("Blocked while denied");
 }

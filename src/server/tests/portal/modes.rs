@@ -36,29 +36,32 @@ impl Portal {
     }
 
     pub(super) async fn start_with_mail() -> (Self, AcceptedMails) {
-        let (server, taken) = mail_server().await;
+        let (server, accepted) = mail_server().await;
         let mail = "from = 'holdfast@example.org'\naddresses.corp = '{name}@corp.example'";
         let portal =
             Self::start_with(&format!("[mail]\nserver = {server:?}\n{mail}"), |_| ()).await;
-        portal.take_mail(&taken).await;
-        (portal, taken)
+
+        portal.take_mail(&accepted).await;
+        (portal, accepted)
     }
 
     /// Waits until all mail is sent. Returns the names of the recipients, and the texts.
-    pub(super) async fn take_mail(&self, taken: &AcceptedMails) -> (String, Vec<String>) {
+    pub(super) async fn take_mail(&self, accepted: &AcceptedMails) -> (String, Vec<String>) {
         let view = self.running.bench.context.consensus().state_store();
         let last = holdfast_state::StateMeta::load(view).unwrap().audit.sequence;
         let deadline = Instant::now() + WAIT_TIMEOUT;
-        while !query::forwarded(view).is_ok_and(|to| to.mail >= last && to.mail_pending.is_empty())
+        while !query::forwarded(view)
+            .is_ok_and(|forwarded| forwarded.mail >= last && forwarded.mail_pending.is_empty())
         {
             assert!(Instant::now() < deadline, "the mail is not finished");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let mut mails = std::mem::take(&mut *taken.lock());
+
+        let mut mails = std::mem::take(&mut *accepted.lock());
         mails.sort();
         let names: Vec<_> =
-            mails.iter().map(|(to, _)| to.split(['<', '@']).nth(1).unwrap()).collect();
-        (names.join(" "), mails.iter().map(|(_, text)| text.replace("=\r\n", "")).collect())
+            mails.iter().map(|mail| mail.to.split(['<', '@']).nth(1).unwrap()).collect();
+        (names.join(" "), mails.iter().map(|mail| mail.text.replace("=\r\n", "")).collect())
     }
 }
 
@@ -68,12 +71,14 @@ async fn lone_administrator_waits_only_for_destruction_which_home_shows() {
     let mut root = portal.logged_in("root", &["administrator", "help-desk"]).await;
     let device = DEVICE.to_string();
     let values = [("device", device.as_str()), ("reason", "x"), ("hours", "1"), ("number", "1")];
+
     root.act("lost", &values).await;
     root.request_key().await;
     let token = root.get("/approvals/1").await.shows("your own request").field("token");
-    let own = [("token", token.as_str()), ("decision", "grant"), ("own", "true")];
-    assert_eq!(root.post("/approvals/1", &own).await.location(), "/approvals/1");
+    let own_decision = [("token", token.as_str()), ("decision", "grant"), ("own", "true")];
+    assert_eq!(root.post("/approvals/1", &own_decision).await.location(), "/approvals/1");
     root.get("/approvals/1").await.shows("id=\"go-on\"");
+
     for action in ["found", "hold", "lift-hold", "mass-recovery", "retire"] {
         assert!(root.act(action, &values).await.location().ends_with(action), "{action}");
     }
@@ -90,6 +95,7 @@ async fn lone_administrator_waits_only_for_destruction_which_home_shows() {
             .shows("Delete the device pc-1");
     }
     assert!(!root.get("/inbox").await.shows("Your changes").body.contains("For you to decide"));
+
     root.act("deletion-cancel", &values).await;
     root.act("change-cancel", &[("number", "2")]).await;
     assert!(!root.get("/home").await.shows(">Standard<").body.contains("Waiting destruction"));
@@ -100,18 +106,23 @@ async fn approver_of_the_switch_sees_the_grants_and_logins_and_a_change_voids_it
     let portal = Portal::start().await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     let mut rita = portal.logged_in("rita", ADMINISTRATOR).await;
+
     root.get("/limits").await.shows("does not stop an administrator");
     root.act("two-person-mode", &[]).await.shows("two administrators with certificates");
+
     portal.add_second_certificate().await;
     root.act("two-person-mode", &[]).await;
     assert!(!root.get("/inbox").await.shows("Your changes").body.contains("change-approve"));
+
     root.act("grant", &[("grantee", "operator/puppet"), ("role", "administrator")]).await;
     rita.act("change-approve", &[("number", "1")]).await.shows("no longer pending");
+
     root.act("two-person-mode", &[]).await;
     let form = rita.get("/actions/change-approve?number=2").await;
-    form.shows("puppet").shows(&portal.provider.shown.issuer).shows("root key");
+    form.shows("puppet").shows(&portal.provider.server.issuer).shows("root key");
     form.shows("a certificate that works");
     rita.submit(&form, "/actions/change-approve").await;
+
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     root.get("/home").await.shows(">Two-person<");
     assert_eq!(root.act("standard-mode", &[]).await.location(), "/inbox?done=pending");
@@ -119,14 +130,16 @@ async fn approver_of_the_switch_sees_the_grants_and_logins_and_a_change_voids_it
 
 #[tokio::test]
 async fn bulk_action_is_one_mail_and_a_removal_is_mailed_to_its_subject() {
-    let (portal, taken) = Portal::start_with_mail().await;
+    let (portal, mails) = Portal::start_with_mail().await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     portal.logged_in("rita", ADMINISTRATOR).await;
     portal.logged_in("hugo", DESK).await;
+
     for n in 0..51 {
         root.act("grant", &[("grantee", &format!("operator/u{n}")), ("role", "auditor")]).await;
     }
-    let (names, texts) = portal.take_mail(&taken).await;
+
+    let (names, texts) = portal.take_mail(&mails).await;
     assert_eq!(names, "rita root");
     for part in ["51 sensitive changes", "#root", "u49", "and 1 more"] {
         assert!(texts[0].contains(part), "{part}: {}", texts[0]);
@@ -134,7 +147,7 @@ async fn bulk_action_is_one_mail_and_a_removal_is_mailed_to_its_subject() {
 
     root.act("revoke", &[("grantee", "group/help-desk"), ("role", "help-desk")]).await;
     root.act("deny", &[("subject", "rita"), ("reason", "typed")]).await;
-    let (names, texts) = portal.take_mail(&taken).await;
+    let (names, texts) = portal.take_mail(&mails).await;
     assert_eq!(names, "hugo rita");
     assert!(texts[0].contains("help-desk") && !texts[1].contains("typed"), "{texts:?}");
 
@@ -149,15 +162,17 @@ async fn bulk_action_is_one_mail_and_a_removal_is_mailed_to_its_subject() {
 
 #[tokio::test]
 async fn turning_mail_off_does_not_hide_what_was_done_just_before() {
-    let (portal, taken) = Portal::start_with_mail().await;
+    let (portal, mails) = Portal::start_with_mail().await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     portal.logged_in("rita", ADMINISTRATOR).await;
+
     root.act("grant", &[("grantee", "operator/puppet"), ("role", "help-desk")]).await;
     root.act("deny", &[("subject", "rita"), ("reason", "x")]).await;
     assert_eq!(root.save("mail", &[("off", "mail.server")]).await.status, 303);
+
     let deadline = Instant::now() + WAIT_TIMEOUT;
     for part in ["has the old settings", "puppet", "was denied"] {
-        while !taken.lock().iter().any(|(_, text)| text.contains(part)) {
+        while !mails.lock().iter().any(|mail| mail.text.contains(part)) {
             assert!(Instant::now() < deadline, "no mail has {part:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -24,6 +24,7 @@ async fn start(method: UnlockMethod) -> Portal {
         group: "board".to_owned(),
     };
     AdminServiceClient::new(portal.running.alice().await).add_device_to_group(add).await.unwrap();
+
     let mut volume = VolumeCompliance {
         volume: VOLUME,
         kind: VolumeKind::OperatingSystem,
@@ -35,6 +36,7 @@ async fn start(method: UnlockMethod) -> Portal {
     let report = ReportCompliance { volumes: vec![volume], ..testing::empty_report() };
     let permit = bench.permit(&testing::agent(), Operation::ReportCompliance).unwrap();
     bench.context.report(&permit, testing::request(70), report).await.unwrap();
+
     portal
 }
 
@@ -46,14 +48,17 @@ async fn enable(root: &mut Browser) {
 /// Creates a binding, has one request answered, and reports the binding as ready.
 async fn bind(portal: &Portal) {
     let mut agent = NetworkUnlockServiceClient::new(portal.running.agent().await);
-    let (device_id, volume_id) = (DEVICE.to_string(), VOLUME.to_string());
+    let device_id = DEVICE.to_string();
+    let volume_id = VOLUME.to_string();
     let created = agent.create_binding(v1::CreateBindingRequest { device_id, volume_id }).await;
     let point = Point::from_sec1(&created.unwrap().into_inner().public_key).unwrap();
+
     let request = ExchangeRequest { device: DEVICE, binding: point.thumbprint(), point };
     let bench = &portal.running.bench;
     let service = NetworkUnlockService::new(Arc::clone(&bench.context), Arc::clone(&bench.sealing));
     let answer = service.answer(&request, ADDRESS.parse().unwrap());
     tokio::time::timeout(WAIT_TIMEOUT, answer).await.unwrap().unwrap();
+
     let report = v1::ReportBindingRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
         device_id: DEVICE.to_string(),
@@ -71,6 +76,7 @@ async fn section_appears_once_enabled_and_only_an_auditor_sees_the_address() {
     let mut auditor = portal.logged_in("audrey", &["auditor"]).await;
     let path = format!("/devices/{DEVICE}");
     assert!(!root.get(&path).await.shows("Drives").body.contains("etwork unlock"));
+
     enable(&mut root).await;
     root.get(&path).await.shows("has no binding").shows("holdfast-agent status");
     let evidence = auditor.get(&format!("{path}/evidence")).await;
@@ -91,14 +97,18 @@ async fn lost_machine_is_said_to_have_stopped_only_without_another_unattended_me
         let mut root = portal.logged_in("root", &["administrator"]).await;
         enable(&mut root).await;
         bind(&portal).await;
-        let (device, path) = (DEVICE.to_string(), format!("/devices/{DEVICE}"));
+
+        let device = DEVICE.to_string();
+        let path = format!("/devices/{DEVICE}");
         let mark = [("device", device.as_str()), ("reason", "burglary")];
         assert_eq!(root.act("lost", &mark).await.status, 303);
+
         for path in [path.clone(), format!("{path}/evidence")] {
             let page = root.get(&path).await;
             page.shows(text).shows("the binding is revoked").shows(ADDRESS);
             assert_eq!(page.body.contains(STOPPED), text == STOPPED, "{}", page.body);
         }
+
         let mut hugo = portal.logged_in("hugo", DESK).await;
         assert!(!hugo.get(&path).await.shows(text).body.contains(ADDRESS));
     }

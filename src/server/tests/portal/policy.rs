@@ -20,16 +20,19 @@ async fn form_changes_one_section_and_the_device_and_the_history_show_the_result
     let portal = Portal::start().await;
     let mut root = portal.logged_in("root", &["administrator"]).await;
     root.get(EDITOR).await.shows("<option value=\"required\" selected>");
+
     let refused = root.dry_run(&[("replaces", "0"), ("grace_days", "366")]).await;
     assert_eq!(refused.shows("Grace period in days: must be 0 to 365").field("grace_days"), "366");
 
     portal.running.bench.create_groups(["lab"]).await;
     let values = [("replaces", "0"), ("tpm", "with-pin")];
-    let all = root.dry_run(&values).await;
+    let for_all = root.dry_run(&values).await;
     let lab = root.dry_run(&[("replaces", "0"), ("group", "lab"), ("grace_days", "9")]).await;
-    let applied = root.submit(all.shows("href=\"/devices?draft="), EDITOR).await;
+
+    let applied = root.submit(for_all.shows("href=\"/devices?draft="), EDITOR).await;
     assert_eq!(applied.location(), "/policies?done=policy");
     assert!(!root.dry_run(&values).await.shows("already in force").body.contains("Apply the"));
+
     let conflict = root.submit(&lab, EDITOR).await;
     assert_eq!(conflict.shows("set version 1 while").status, 409);
     assert_eq!(root.submit(&conflict, EDITOR).await.status, 303);
@@ -66,6 +69,7 @@ async fn draft_that_is_too_long_for_a_link_still_has_a_dry_run() {
     portal.running.bench.create_groups((0..70).map(|number| format!("{number:060}"))).await;
     let section = |number| format!("[groups.{number:060}]\ngrace_days = 1\n");
     let file: String = (0..70).map(section).collect();
+
     let page = root.dry_run(&[("replaces", "0"), ("policy", &file)]).await;
     assert!(!page.shows("too many rules for a link").shows("Apply the").body.contains("draft="));
 }

@@ -9,6 +9,7 @@ async fn login_without_auth_time_names_the_setting_and_succeeds_with_it() {
     for (setting, status) in [("", 502), ("portal.reauthentication = 'prompt'", 303)] {
         let portal = Portal::start_with(setting, |_| ()).await;
         let mut hugo = portal.browser();
+
         for auth_time in [json!(0), json!(null)] {
             let more = json!({ "auth_time": auth_time });
             let answer = portal.begin_login_with(&mut hugo, "hugo", DESK, more).await;
@@ -16,6 +17,7 @@ async fn login_without_auth_time_names_the_setting_and_succeeds_with_it() {
             assert_eq!(page.status, status, "{}", page.body);
             assert_eq!(page.body.contains("portal.reauthentication"), setting.is_empty());
         }
+
         let more = json!({ "nonce": "other" });
         let answer = portal.begin_login_with(&mut hugo, "hugo", DESK, more).await;
         assert_eq!(hugo.get(&answer).await.status, 502, "the other checks remain");
@@ -27,17 +29,21 @@ async fn person_who_comes_back_from_an_unfinished_login_gets_advice_once() {
     let portal = Portal::start().await;
     let wait = |seconds| portal.running.bench.clock.forward(Duration::from_secs(seconds));
     let mut hugo = portal.browser();
+
     assert_eq!(hugo.get("/login").await.status, 303);
     assert_eq!(hugo.get("/login").await.status, 303, "a second tab is no unfinished login");
+
     wait(10);
     let page = hugo.get("/login?to=%2Fapprovals").await;
     assert!(page.status == 401 && page.body.contains("max-age"), "{}", page.body);
     assert!(page.body.contains("href=\"/login?to=%2Fapprovals\""), "{}", page.body);
     assert_eq!(hugo.get("/login").await.status, 303);
+
     wait(600);
     // A login that has reached the callback is finished, even if it was refused.
     let answer = portal.begin_login_with(&mut hugo, "hugo", DESK, json!({ "auth_time": 0 })).await;
     assert_eq!(hugo.get(&answer).await.status, 502);
+
     wait(10);
     assert_eq!(hugo.get("/login").await.status, 303);
 }
@@ -50,12 +56,15 @@ async fn refresh_is_silent_and_falls_back_once_if_the_provider_refuses() {
         let refuse = |url: &str| {
             format!("{}&error={error}", portal.authenticate(url, "hugo", DESK, &json!({})))
         };
+
         let silent = hugo.get("/login?to=%2Fapprovals").await;
         assert!(silent.location().contains("prompt=none"), "{}", silent.location());
+
         let refused = hugo.get(&refuse(silent.location())).await;
         let second = hugo.get(refused.location()).await;
         assert!(!second.location().contains("prompt="), "{}", second.location());
         assert_eq!(hugo.get(&refuse(second.location())).await.status, 403);
+
         let callback = portal.authenticate(second.location(), "hugo", DESK, &json!({}));
         assert_eq!(hugo.get(&callback).await.location(), "/approvals");
     }

@@ -12,7 +12,9 @@ impl Portal {
     /// Creates an account with the role help-desk, and returns a token that is valid for an hour.
     async fn service_token(&self) -> String {
         let mut admin = AdminServiceClient::new(self.running.alice().await);
-        let (new_id, account) = (|| uuid::Uuid::new_v4().to_string(), "service/tickets".to_owned());
+        let new_id = || uuid::Uuid::new_v4().to_string();
+        let account = "service/tickets".to_owned();
+
         let grant = v1::GrantRoleRequest {
             request_id: new_id(),
             grantee: account.clone(),
@@ -20,8 +22,10 @@ impl Portal {
             groups: Vec::new(),
         };
         admin.grant_role(grant).await.unwrap();
+
         let token = service_token::generate(&mut system_rng());
-        let (digest, ttl_ms) = (service_token::digest(&token).to_vec().into(), 3_600_000);
+        let digest = service_token::digest(&token).to_vec().into();
+        let ttl_ms = 3_600_000;
         let issue = v1::IssueServiceTokenRequest { request_id: new_id(), account, digest, ttl_ms };
         admin.issue_service_token(issue).await.unwrap();
         token.to_string()
@@ -56,15 +60,19 @@ fn assert_problem(page: &Page, status: u16, reason: &str) {
 #[tokio::test]
 async fn service_account_discloses_once_despite_a_retry_until_its_token_expires() {
     let portal = Portal::start().await;
-    let (token, (path, body)) = (portal.service_token().await, disclosure());
+    let token = portal.service_token().await;
+    let (path, body) = disclosure();
+
     for repeated in [false, true] {
         let disclosed = portal.call_api(&token, &path, Some(&body)).await.json();
         assert_eq!(disclosed["recovery_key"], portal.secret.as_str());
         assert_eq!(disclosed["repeated"], repeated);
     }
     assert_eq!(disclosures(&portal), ["ok", "repeated"]);
+
     let forged = portal.call_api(&format!("{token}0"), FIND, None).await;
     assert_problem(&forged, 401, "SERVICE_TOKEN_INVALID");
+
     portal.running.bench.clock.forward(Duration::from_secs(3601));
     assert_problem(&portal.call_api(&token, FIND, None).await, 401, "SERVICE_TOKEN_INVALID");
 }
@@ -72,7 +80,9 @@ async fn service_account_discloses_once_despite_a_retry_until_its_token_expires(
 #[tokio::test]
 async fn mistake_gets_a_problem_that_names_its_field_and_discloses_nothing() {
     let portal = Portal::start().await;
-    let (token, (path, body)) = (portal.service_token().await, disclosure());
+    let token = portal.service_token().await;
+    let (path, body) = disclosure();
+
     for (path, body, field) in [
         ("/api/v1/devices?pageToken=1", None, "pageToken"),
         ("/api/v1/devices?page_token=1", None, "page_token"),
@@ -86,8 +96,10 @@ async fn mistake_gets_a_problem_that_names_its_field_and_discloses_nothing() {
         assert_problem(&page, 400, "INVALID_FIELD");
         assert_eq!(page.json()["field"], field, "{}", page.body);
     }
+
     assert_problem(&portal.call_api(&token, "/api/v2/keys", None).await, 404, "NOT_FOUND");
     assert_problem(&portal.call_api(&token, &path, None).await, 405, "METHOD_NOT_ALLOWED");
+
     let page = portal.call_api(&token, &format!("/keys/{PROTECTOR}/disclose"), Some(&body)).await;
     assert!(page.status == 401 && page.body.contains("/api/v1"), "{}", page.body);
     assert!(disclosures(&portal).is_empty());
@@ -96,7 +108,9 @@ async fn mistake_gets_a_problem_that_names_its_field_and_discloses_nothing() {
 #[tokio::test]
 async fn service_account_is_no_second_factor() {
     let portal = Portal::start_with("oidc.second_factor_amr = ['otp']", |_| ()).await;
-    let (token, (path, body)) = (portal.service_token().await, disclosure());
+    let token = portal.service_token().await;
+    let (path, body) = disclosure();
+
     assert_eq!(portal.call_api(&token, FIND, None).await.status, 200);
     let refused = portal.call_api(&token, &path, Some(&body)).await;
     assert_problem(&refused, 403, "SECOND_FACTOR_REQUIRED");

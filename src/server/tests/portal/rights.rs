@@ -61,9 +61,11 @@ fn matrix_covers_every_route_that_needs_a_role() {
     let mut routes: BTreeSet<_> = source.map(|rest| rest.split('"').next().unwrap()).collect();
     // These need no role. The tests of the login and of self-service cover them.
     let open = ["log", "me", "portal.", "healthz", "failover"];
+
     routes.retain(|path| !open.iter().any(|open| path.starts_with(open)));
     routes.insert("policies/edit");
     routes.insert("settings/{subject}");
+
     assert_eq!(routes, MATRIX.iter().map(|(route, _)| route.split_once(" /").unwrap().1).collect());
     assert!(action_names().len() > 20);
 }
@@ -85,6 +87,7 @@ async fn each_role_may_use_exactly_its_routes() {
             requests.push((method, path.replace("{subject}", "backups"), roles));
             continue;
         }
+
         for name in action_names() {
             let roles = if name == "exemption-request" { "hHA" } else { roles };
             requests.extend(
@@ -92,17 +95,20 @@ async fn each_role_may_use_exactly_its_routes() {
             );
         }
     }
+
     // The device is unknown, so that no action changes what the next role sees.
     let device = uuid::Uuid::from_u128(7).to_string();
     for (index, (letter, groups)) in ROLES.into_iter().enumerate() {
         let mut browser = portal.logged_in(&format!("user-{index}"), groups).await;
         let token = browser.cookies["__Host-form"].clone();
         let form = [("token", &*token), ("device", &device), ("decision", "deny")];
+
         for (method, path, roles) in &requests {
             let page = match *method {
                 "GET" => browser.get(&format!("{path}?device={device}&q=03030303")).await,
                 _ => browser.post(path, &form).await,
             };
+
             let is_refused = page.status == 403 && page.body.contains("ROLE_MISSING");
             assert_eq!(
                 is_refused,
@@ -117,6 +123,7 @@ async fn each_role_may_use_exactly_its_routes() {
             );
         }
     }
+
     let mut administrator = portal.logged_in("root", &["administrator"]).await;
     for (_, path, _) in requests.iter().filter(|(method, ..)| *method == "POST") {
         let forged = administrator.post(path, &[("token", "guessed")]).await;

@@ -26,9 +26,10 @@ impl Browser {
     }
 
     async fn save_from(&mut self, page: &Page, subject: &str, values: &[(&str, &str)]) -> Page {
-        let (token, version) = (page.field("token"), page.field("version"));
-        let own = [("token", token.as_str()), ("version", &version)];
-        self.post(&format!("/settings/{subject}"), &[values, &own[..]].concat()).await
+        let token = page.field("token");
+        let version = page.field("version");
+        let hidden = [("token", token.as_str()), ("version", &version)];
+        self.post(&format!("/settings/{subject}"), &[values, &hidden[..]].concat()).await
     }
 
     pub(super) async fn wait_for_text(&mut self, path: &str, text: &str) {
@@ -49,9 +50,10 @@ impl Portal {
     /// Returns the values in the audit record of each connection test.
     fn audited_tests(&self) -> Vec<Vec<String>> {
         let store = self.running.bench.context.consensus().state_store();
-        let mut all = query::audit_records(store, 1, u64::MAX, 1000).unwrap();
-        all.retain(|one| one.details.code(Detail::Event) == Some(AuditCode::ConnectionTest));
-        all.iter().map(|one| one.details.all(Detail::Tested).to_vec()).collect()
+        let mut records = query::audit_records(store, 1, u64::MAX, 1000).unwrap();
+        records
+            .retain(|record| record.details.code(Detail::Event) == Some(AuditCode::ConnectionTest));
+        records.iter().map(|record| record.details.all(Detail::Tested).to_vec()).collect()
     }
 }
 
@@ -67,28 +69,35 @@ fn mail(server: &str) -> Vec<(&str, &str)> {
 async fn every_setting_has_a_field_and_no_page_repeats_a_secret() {
     let portal = Portal::start().await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
-    let (overview, mut missing) =
-        (root.get("/settings").await, SETTINGS.iter().collect::<Vec<_>>());
+    let overview = root.get("/settings").await;
+    let mut missing = SETTINGS.iter().collect::<Vec<_>>();
+
     for subject in SUBJECTS {
         let path = format!("/settings/{subject}");
         overview.shows(&path);
         let page = root.get(&path).await;
-        let own =
-            missing.extract_if(.., |one| page.body.contains(&format!("name=\"{}\"", one.name)));
-        for secret in own.filter(|one| one.kind == SettingKind::Secret) {
-            let (token, value) = (page.field("token"), (secret.name, "canary"));
+
+        let on_page = missing.extract_if(.., |definition| {
+            page.body.contains(&format!("name=\"{}\"", definition.name))
+        });
+        for secret in on_page.filter(|definition| definition.kind == SettingKind::Secret) {
+            let token = page.field("token");
+            let value = (secret.name, "canary");
             let refused = root.save(subject, &[value, ("version", "x")]).await;
             let logged_out = portal.browser().post(&path, &[value, ("token", &token)]).await;
             let old = http::Request::post(&path).header("sec-fetch-site", "same-origin");
             let old = root.send(old, format!("{}=canary", secret.name)).await;
+
             for (page, status) in [(&refused, 400), (&logged_out, 401), (&old, 403)] {
                 assert!(page.status == status && !page.body.contains("canary"), "{}", page.body);
             }
+
             assert_eq!(refused.field("withheld"), secret.name);
             root.submit(&logged_out, &path).await.shows("must be entered again");
         }
     }
     assert!(missing.is_empty(), "{missing:?}");
+
     let large = "x".repeat(holdfast_portal::MAX_SETTINGS_FORM_BYTES);
     root.save("portal", &[("portal.logo", &large[1000..])]).await.shows("Logo: has");
     assert!(!root.save("portal", &[("portal.logo", &large)]).await.body.contains("Logo: has"));
@@ -100,17 +109,21 @@ async fn stale_form_overwrites_neither_a_value_nor_a_pending_change() {
     let mut ann = portal.logged_in("ann", ADMINISTRATOR).await;
     let mut bob = portal.logged_in("bob", ADMINISTRATOR).await;
     let old = ann.get("/settings/portal").await;
+
     bob.save("portal", &[("portal.notice", "From Bob")]).await;
-    let own = [("portal.notice", ""), ("portal.help_desk", "112")];
-    let refused = ann.save_from(&old, "portal", &own).await;
+    let values = [("portal.notice", ""), ("portal.help_desk", "112")];
+    let refused = ann.save_from(&old, "portal", &values).await;
     assert_eq!(refused.shows("From Bob").field("portal.help_desk"), "112");
     assert_eq!(portal.stored_settings().get("portal.notice"), Some("From Bob"));
-    assert_eq!(ann.save_from(&refused, "portal", &own).await.status, 303);
+
+    assert_eq!(ann.save_from(&refused, "portal", &values).await.status, 303);
+
     // A change of another group is no conflict, and neither is a double click.
     for _ in 0..2 {
         let proposed = ann.save_from(&old, "mail", &mail("smtp://first.example")).await;
         assert_eq!(proposed.location(), "/settings/mail?done=pending");
     }
+
     let refused = ann.save_from(&old, "mail", &mail("smtp://second.example")).await;
     refused.shows("nothing was saved").shows("A change is waiting").shows("first.example");
     assert!(!bob.get("/settings/login").await.body.contains("A change is waiting"));
@@ -120,16 +133,22 @@ async fn stale_form_overwrites_neither_a_value_nor_a_pending_change() {
 async fn login_is_turned_off_with_self_service_but_keeps_its_restrictions() {
     let portal = Portal::start_with("self_service.without = ['board']", |_| ()).await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+
     root.get("/settings/self-service").await.shows("value=\"board\" checked");
     let ticked = [("self_service.without", "board"), ("self_service.without", "")];
     assert!(root.save("self-service", &ticked).await.location().ends_with("unchanged"));
+
     portal.enter_two_person_mode().await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     assert!(root.save("self-service", &ticked[1..]).await.location().ends_with("pending"));
+
     assert_eq!(root.save("login", &[("off", "oidc.issuer")]).await.status, 303);
     portal.approve("3").await;
     let left = portal.stored_settings().group(SettingGroup::Login);
-    assert_eq!(left.iter().map(|one| one.key()).collect::<Vec<_>>(), ["self_service.without"]);
+    assert_eq!(
+        left.iter().map(|setting| setting.key()).collect::<Vec<_>>(),
+        ["self_service.without"]
+    );
 }
 
 #[tokio::test]
@@ -137,11 +156,13 @@ async fn test_names_the_failed_step_and_uses_no_secret_of_another_connection() {
     let portal = Portal::start().await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     root.save("login", &[("portal.client_secret", "stored")]).await;
-    let (server, taken) = crate::tests::mail::mail_server().await;
+
+    let (server, mails) = crate::tests::mail::mail_server().await;
     let mut unaddressed = mail(&server);
     unaddressed.retain(|(key, _)| *key != "mail.addresses");
     unaddressed.extend([("mail.addresses", "OTHER = {name}@other.example"), ("test", "mail")]);
     root.save("mail", &unaddressed).await.shows("no administrator has a known address");
+
     for (to, result) in [
         ("al@example.org", "succeeded"),
         (
@@ -153,11 +174,13 @@ async fn test_names_the_failed_step_and_uses_no_secret_of_another_connection() {
         root.save("mail", &form).await.shows(result);
         assert_eq!(portal.audited_tests().pop().unwrap(), [server.as_str(), "a@example.org", to]);
     }
-    assert_eq!((taken.lock().len(), portal.stored_settings().get("mail.server")), (1, None));
+    assert_eq!((mails.lock().len(), portal.stored_settings().get("mail.server")), (1, None));
+
     let moved = [("oidc.issuer", "https://localhost:1"), ("test", "login")];
     assert_eq!(root.save("login", &moved[..1]).await.shows("must be given again").status, 400);
     root.save("login", &moved).await.shows("Client secret: must be entered for this test");
     assert_eq!(portal.audited_tests().len(), 2);
+
     let typed = [moved[0], moved[1], ("portal.client_secret", "typed")];
     root.save("login", &typed).await.shows("failed at “Connection”");
 }
@@ -166,9 +189,12 @@ async fn test_names_the_failed_step_and_uses_no_secret_of_another_connection() {
 async fn test_repeats_no_response() {
     let portal = Portal::start().await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (http, smtp) = (format!("http://{address}"), format!("smtp://{address}"));
+    let http = format!("http://{address}");
+    let smtp = format!("smtp://{address}");
+
     let bucket = vec![
         ("backup.to", "s3://keys"),
         ("backup.endpoint", &http),
@@ -177,6 +203,7 @@ async fn test_repeats_no_response() {
         ("test", "backup"),
     ];
     let mail = [mail(&smtp), vec![("test", "mail"), ("mail.administrators", "a@b")]].concat();
+
     for (subject, form, response) in [
         ("backups", &bucket, "HTTP/1.1 400 canary\r\ncontent-length: 6\r\n\r\ncanary"),
         ("mail", &mail, "SSH-2.0-canary\r\n"),
@@ -190,9 +217,11 @@ async fn test_repeats_no_response() {
             stream.write_all(response.as_bytes()).await.unwrap();
             stream
         };
+
         let (page, _stream) = tokio::join!(root.save(subject, form), serve);
         assert!(!page.shows("failed at").body.contains("canary"), "{}", page.body);
     }
+
     drop(listener);
     root.save("backups", &bucket).await.shows("failed at “Connection”");
 }
@@ -203,6 +232,7 @@ async fn tests_are_audited_before_they_connect_and_limited_in_number_and_time() 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = format!("smtp://{}", listener.local_addr().unwrap());
     let form = [mail(&server), vec![("test", "mail")]].concat();
+
     let test = async |who| portal.logged_in(who, ADMINISTRATOR).await.save("mail", &form).await;
     let third = async {
         let silent = (listener.accept().await.unwrap(), listener.accept().await.unwrap());
@@ -211,6 +241,7 @@ async fn tests_are_audited_before_they_connect_and_limited_in_number_and_time() 
         skip(crate::connection_test::TEST_TIMEOUT).await;
         silent
     };
+
     let (first, second, _silent) = tokio::join!(test("ann"), test("bob"), third);
     for page in [first, second] {
         page.shows("“Greeting of the mail server”: there was no response within 12 seconds");
@@ -219,21 +250,27 @@ async fn tests_are_audited_before_they_connect_and_limited_in_number_and_time() 
 
 #[tokio::test]
 async fn requested_backup_is_listed_and_its_failure_is_shown() {
-    let (portal, share) = (Portal::start().await, tempfile::tempdir().unwrap());
+    let portal = Portal::start().await;
+    let share = tempfile::tempdir().unwrap();
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+
     let now = [("backup", "now")];
     root.save("backups", &now).await.shows("save a location first");
+
     let to = ("backup.to", share.path().to_str().unwrap());
     root.save("backups", &[to, ("test", "backup")]).await.shows("succeeded");
     assert_eq!(std::fs::read_dir(&share).unwrap().count(), 0);
+
     root.save("backups", &[to]).await;
     root.wait_for_text("/settings", "Up to date").await;
+
     let store = portal.running.bench.context.consensus().state_store();
     let newest = || query::backups(store).unwrap().unwrap().stored.pop().unwrap().name.to_string();
     let scheduled = newest();
     assert_eq!(root.save("backups", &now).await.location(), "/settings/backups?done=backup");
     assert!(newest() != scheduled && share.path().join(newest()).is_file());
     root.get("/settings/backups").await.shows(&newest());
+
     drop(share);
     root.save("backups", &now).await.shows("The backup failed").shows("Failing");
 }

@@ -16,8 +16,10 @@ fn escrow_at_all_its_limits_is_accepted() {
 
 #[test]
 fn too_many_users_or_volumes_are_refused_with_their_own_reason() {
-    let (users, volumes) = (limits::MAX_DEVICE_USERS, limits::MAX_DEVICE_VOLUMES);
+    let users = limits::MAX_DEVICE_USERS;
+    let volumes = limits::MAX_DEVICE_VOLUMES;
     assert_eq!(decode::check_device_limits(users, volumes), Ok(()));
+
     let refused =
         |users, volumes| decode::check_device_limits(users, volumes).unwrap_err().reason();
     assert_eq!(refused(users + 1, volumes), "TOO_MANY_USERS");
@@ -27,7 +29,7 @@ fn too_many_users_or_volumes_are_refused_with_their_own_reason() {
 #[test]
 fn an_escrow_beyond_a_limit_is_refused_with_the_field() {
     let long = || "x".repeat(limits::MAX_NAME_BYTES + 1);
-    for (expected, found) in [
+    for (expected, actual) in [
         ("host_name", escrow_fault(|r| r.host_name = long())),
         ("users[1].name", escrow_fault(|r| r.users[1].name = long())),
         ("users[2].domain", escrow_fault(|r| r.users[2].domain = long())),
@@ -42,13 +44,13 @@ fn an_escrow_beyond_a_limit_is_refused_with_the_field() {
             }),
         ),
     ] {
-        assert_eq!(found, expected);
+        assert_eq!(actual, expected);
     }
 }
 
 #[test]
 fn an_escrow_with_a_malformed_field_is_refused_with_the_field() {
-    for (expected, found) in [
+    for (expected, actual) in [
         ("request_id", escrow_fault(|r| r.request_id.clear())),
         ("request_id", escrow_fault(|r| r.request_id = "0".repeat(32))),
         ("device_id", escrow_fault(|r| r.device_id = "pc-1".into())),
@@ -68,7 +70,7 @@ fn an_escrow_with_a_malformed_field_is_refused_with_the_field() {
         ("host_name", escrow_fault(|r| r.host_name = "a\nb".into())),
         ("users[0].name", escrow_fault(|r| r.users[0].name.clear())),
     ] {
-        assert_eq!(found, expected);
+        assert_eq!(actual, expected);
     }
 }
 
@@ -86,7 +88,7 @@ fn report_at_all_its_limits_is_accepted() {
 #[test]
 fn a_report_beyond_a_limit_is_refused_with_the_field() {
     let long = || "x".repeat(limits::MAX_NAME_BYTES + 1);
-    for (expected, found) in [
+    for (expected, actual) in [
         ("host_name", report_fault(|r| r.host_name.push('h'))),
         ("host_name", report_fault(|r| r.host_name = "Call 555 0100 now".into())),
         ("operating_system", report_fault(|r| r.operating_system = long())),
@@ -109,6 +111,6 @@ fn a_report_beyond_a_limit_is_refused_with_the_field() {
             report_fault(|r| r.volumes[1].volume_id = r.volumes[0].volume_id.clone()),
         ),
     ] {
-        assert_eq!(found, expected);
+        assert_eq!(actual, expected);
     }
 }
