@@ -79,7 +79,12 @@ pub struct ListArgs {
     #[arg(long, default_value = "")]
     actor: String,
     /// Filter by action
-    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new(AuditAction::ALL.map(AuditAction::as_str)))]
+    #[arg(
+        long,
+        value_parser = clap::builder::PossibleValuesParser::new(
+            AuditAction::ALL.map(AuditAction::as_str)
+        )
+    )]
     action: Option<String>,
     /// Filter by device id, or by the host name that the device had at the time
     #[arg(long, value_name = "DEVICE", value_parser = named::device)]
@@ -104,6 +109,7 @@ async fn execute(context: &Context, command: AuditCommand) -> CommandResult {
     {
         return evidence::verify(context, path, args, known(args)?);
     }
+
     let client = context.connection.client()?;
     match command {
         AuditCommand::List(args) => {
@@ -112,6 +118,7 @@ async fn execute(context: &Context, command: AuditCommand) -> CommandResult {
         AuditCommand::Head { stale } => {
             let answer = client.audit_head(stale).await?;
             let head = answer.head.unwrap_or_default();
+
             context.printer.print(&HeadView {
                 sequence: head.sequence,
                 hash: hex::encode(&head.hash),
@@ -126,6 +133,7 @@ async fn execute(context: &Context, command: AuditCommand) -> CommandResult {
             return evidence::checkpoint(context, &client, &out, stale).await;
         }
     }
+
     Ok(Exit::Ok)
 }
 
@@ -149,6 +157,7 @@ async fn list(context: &Context, client: &Client, args: ListArgs) -> Result<Reco
         until_ms,
         stale: args.stale,
     };
+
     let mut listing = client.audit_records(&filter);
     let mut records = Vec::new();
     while let Some(page) = listing.next().await? {
@@ -156,10 +165,12 @@ async fn list(context: &Context, client: &Client, args: ListArgs) -> Result<Reco
             records.push(RecordView::try_from(record)?);
         }
     }
+
     if let Some(wanted) = host_name {
         let is_named = |record: &RecordView| host_name_matches(&record.host_name, &wanted);
         let named = records.iter().filter(|record| is_named(record));
         let devices: BTreeSet<String> = named.map(|record| record.device_id.clone()).collect();
+
         // A record has no host name before the device's first report, or after an erasure.
         records.retain(|record| {
             is_named(record) || record.host_name.is_empty() && devices.contains(&record.device_id)
@@ -174,60 +185,75 @@ async fn list(context: &Context, client: &Client, args: ListArgs) -> Result<Reco
     })
 }
 
-fn known(args: &VerifyArgs) -> Result<Option<(u64, [u8; 32])>, CliError> {
+fn known(args: &VerifyArgs) -> Result<Option<AuditPosition>, CliError> {
     args.known.as_deref().map(parse_known).transpose()
 }
 
-fn parse_known(text: &str) -> Result<(u64, [u8; 32]), CliError> {
-    let bad = || CliError::usage("--known must be NUMBER:HASH with 64 hexadecimal digits");
-    let (number, hash) = text.split_once(':').ok_or_else(bad)?;
-    let mut bytes = [0; 32];
-    hex::decode_to_slice(hash, &mut bytes).map_err(|_| bad())?;
-    Ok((number.parse().map_err(|_| bad())?, bytes))
+fn parse_known(text: &str) -> Result<AuditPosition, CliError> {
+    let invalid = || CliError::usage("--known must be NUMBER:HASH with 64 hexadecimal digits");
+    let (number, hex_hash) = text.split_once(':').ok_or_else(invalid)?;
+
+    let mut hash = [0; 32];
+    hex::decode_to_slice(hex_hash, &mut hash).map_err(|_| invalid())?;
+    let sequence = number.parse().map_err(|_| invalid())?;
+
+    Ok(AuditPosition { sequence, hash })
 }
 
 /// Streams all audit records and verifies the hash chain, which must contain the record `known`
 /// (sequence number and hash).
 pub(crate) async fn verify(
     client: &Client,
-    known: Option<(u64, [u8; 32])>,
+    known: Option<AuditPosition>,
 ) -> Result<VerifiedView, CliError> {
     let mut listing = client.audit_records(&AuditFilter::default());
     let mut next = listing.next().await?;
     let mut chain = listing.verifier()?;
     let start = chain.head();
-    if let Some((number, _)) = known.filter(|(number, _)| *number < start.sequence) {
-        let what = format!("record {number} is archived: verify the archive that contains it");
-        return Err(CliError::new(Exit::NotFound, what));
+
+    if let Some(AuditPosition { sequence, .. }) = known
+        && sequence < start.sequence
+    {
+        let message = format!("record {sequence} is archived: verify the archive that contains it");
+        return Err(CliError::new(Exit::NotFound, message));
     }
+
     let check_known = |at: AuditPosition| match known {
-        Some((number, hash)) if number == at.sequence && hash != at.hash => Err(CliError::failed(
-            format!("record {number} does not have the hash given with --known"),
-        )),
+        Some(AuditPosition { sequence, hash }) if sequence == at.sequence && hash != at.hash => {
+            Err(CliError::failed(format!(
+                "record {sequence} does not have the hash given with --known"
+            )))
+        }
         Some(_) | None => Ok(()),
     };
     check_known(start)?;
+
     while let Some(page) = next {
         if listing.archived().is_some_and(|last| last.sequence > chain.head().sequence) {
-            let what = "records were archived during the verification: run it again";
-            return Err(CliError::new(Exit::Conflict, what));
+            let message = "records were archived during the verification: run it again";
+            return Err(CliError::new(Exit::Conflict, message));
         }
+
         for record in &page {
             chain.verify_next(record)?;
             check_known(chain.head())?;
         }
+
         next = listing.next().await?;
     }
+
     let head = listing.head().cloned().unwrap_or_default();
     chain.finish(&head)?;
     let end = verify_later_erasures(client, &mut chain).await?;
-    if let Some((number, _)) = known
-        && number > end.sequence
+
+    if let Some(AuditPosition { sequence, .. }) = known
+        && sequence > end.sequence
     {
-        let what =
-            format!("record {number} is missing: the audit log ends at record {}", end.sequence);
-        return Err(CliError::failed(what));
+        let message =
+            format!("record {sequence} is missing: the audit log ends at record {}", end.sequence);
+        return Err(CliError::failed(message));
     }
+
     Ok(VerifiedView {
         verified: true,
         erased: chain.erasures().erased(),
@@ -250,12 +276,14 @@ async fn verify_later_erasures(
         while let Some(page) = listing.next().await? {
             page.iter().try_for_each(|record| chain.verify_next(record))?;
         }
+
         if chain.head().sequence < last {
             return Err(CliError::failed(format!(
                 "a record is marked as erased by record {last}, which does not exist"
             )));
         }
     }
+
     Ok(chain.head())
 }
 
@@ -298,6 +326,7 @@ impl Show for VerifiedView {
                 let Self { archived_sequence: number, archived_hash: hash, .. } = self;
                 format!("{notice}; verify the newest archive with --known {number}:{hash}")
             }));
+
         match self.erased {
             0 => output,
             erased => output.line(format!("{erased} records are erased, as erasure records list")),
@@ -353,6 +382,7 @@ impl TryFrom<v1::AuditRecord> for RecordView {
             CliError::failed(format!("audit record {}: {error}", record.sequence))
         })?;
         let reason = record.reason.unwrap_or_default();
+
         Ok(Self {
             user: record.user.as_ref().map(user_text).unwrap_or_default(),
             index: record.position.map_or(0, |position| position.index),
@@ -394,6 +424,7 @@ fn about(wording: &Wording, record: &AuditRecord) -> String {
         Some(id) if record.protector.is_none() => format!("device {id}"),
         _ => String::new(),
     };
+
     let times = if record.count > 1 { format!("{} times", record.count) } else { String::new() };
     wording.joined([device, wording.description(record), times])
 }
@@ -421,6 +452,7 @@ impl Show for RecordsView {
                 record.hash.get(..12).unwrap_or_default().to_owned(),
             ]
         });
+
         TextOutput::new()
             .table(["#", "time", "who", "what", "outcome", "about", "hash"], rows)
             .lines(archived_notice(self.archived_sequence))

@@ -146,19 +146,23 @@ impl std::str::FromStr for NodeArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || {
-            "must be ID=HOST or ID=CLIENT_HOST:PORT,PEER_HOST:PORT, where ID is the node_id in that server's configuration".to_owned()
+        let invalid = || {
+            "must be ID=HOST or ID=CLIENT_HOST:PORT,PEER_HOST:PORT, where ID is the node_id in \
+             that server's configuration"
+                .to_owned()
         };
-        let (id, addresses) = text.split_once('=').ok_or_else(bad)?;
-        let node_id: u64 = id.parse().ok().filter(|id| *id > 0).ok_or_else(bad)?;
+
+        let (id, addresses) = text.split_once('=').ok_or_else(invalid)?;
+        let node_id: u64 = id.parse().ok().filter(|id| *id > 0).ok_or_else(invalid)?;
         let (client, peer) = match addresses.split_once(',') {
             Some((client, peer)) => (client.to_owned(), peer.to_owned()),
             None => {
-                let host = parse_host(addresses).map_err(|_| bad())?;
+                let host = parse_host(addresses).map_err(|_| invalid())?;
                 (host_and_port(&host, 7401), host_and_port(&host, 7402))
             }
         };
-        let address = |text: String| text.parse::<Address>().map_err(|_| bad());
+
+        let address = |text: String| text.parse::<Address>().map_err(|_| invalid());
         Ok(Self(v1::NodeSpec {
             node_id,
             client_address: address(client)?.to_string(),
@@ -188,6 +192,7 @@ async fn execute(context: &Context, command: ClusterCommand) -> CommandResult {
         ClusterCommand::FinishUpgrade => {
             let v1::FinishUpgradeResponse { changed, state_version } =
                 client.finish_upgrade().await?;
+
             let result =
                 if changed { "the upgrade is finished" } else { "there is nothing to finish" };
             let what = format!("{result}: state version {state_version} is active");
@@ -205,25 +210,30 @@ async fn execute(context: &Context, command: ClusterCommand) -> CommandResult {
             Change::Transfer(Some(node.id(client).await?.get()))
         }
     };
+
     let removes_server = matches!(change, Change::Remove(_));
     context.printer.print(&change.apply(context.printer, client).await?)?;
     if removes_server {
         crate::warn_of_stranded_machines(context.printer, client).await;
     }
+
     Ok(Exit::Ok)
 }
 
 async fn init(context: &Context, client: &Client, args: InitArgs) -> CommandResult {
     let signer = args.pki()?.signer(SystemClock.now())?;
     let nodes: Vec<_> = args.nodes.into_iter().map(|NodeArg(node)| node).collect();
+
     let initialise = || client.init_cluster(nodes.clone(), &args.admin, &signer);
     let created = retry_while_servers_start(context.printer, initialise).await?;
+
     context.printer.print(&InitView {
         cluster_id: created.cluster_id,
         epoch: created.epoch,
         first_administrator: args.admin.to_string(),
     })?;
     note_caller(context, &args.admin);
+
     drop(tokio::time::timeout(UNSEAL_TIMEOUT, wait_until_unsealed(client)).await);
     Ok(Exit::Ok)
 }
@@ -248,7 +258,8 @@ pub(crate) fn note_caller(context: &Context, admin: &OperatorName) {
         && caller != admin.as_str()
     {
         context.printer.progress(format!(
-            "note: {admin} is the administrator; {caller}, whose certificate initialised the cluster, has no role in it"
+            "note: {admin} is the administrator; {caller}, whose certificate initialised the \
+             cluster, has no role in it"
         ));
     }
 }
@@ -278,11 +289,14 @@ mod tests {
     fn node_argument_parses_id_client_address_and_peer_address() {
         let NodeArg(node) = "4=db4.example:7900,[::1]:7901".parse().unwrap();
         assert_eq!((node.node_id, node.peer_address.as_str()), (4, "[::1]:7901"));
+
         let NodeArg(node) = "4=db4".parse().unwrap();
         assert_eq!([node.client_address, node.peer_address], ["db4:7401", "db4:7402"]);
+
         for text in ["4=fd00::4", "4=[fd00::4]"] {
             assert_eq!(text.parse::<NodeArg>().unwrap().0.peer_address, "[fd00::4]:7402");
         }
+
         for bad in ["4", "4=", "db4", "0=a:1,b:2", "x=a:1,b:2", "4=a:1", "4=a,b:2"] {
             assert!(bad.parse::<NodeArg>().is_err(), "{bad}");
         }

@@ -89,10 +89,12 @@ impl ConnectionArgs {
     pub fn options(&self) -> Result<ClientOptions, CliError> {
         let options = self.anonymous_options()?;
         self.refuse_expired()?;
+
         let options = match &self.access_token_file {
             Some(file) => options.with_access_token(file),
             None => options,
         };
+
         match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => Ok(options.with_identity(cert, key)),
             (None, Some(_)) => Err(self.missing("--cert", "HOLDFAST_CERT")),
@@ -108,7 +110,8 @@ impl ConnectionArgs {
     /// Returns the expiry of the client certificate, if it is a user's. A file that cannot be read
     /// is reported when the client is created.
     fn expiry(&self) -> Option<Expiry> {
-        let leaf = Leaf::read(read_pem_chain(self.cert.as_deref()?).ok()?.first()?).ok()?;
+        let chain = read_pem_chain(self.cert.as_deref()?).ok()?;
+        let leaf = Leaf::read(chain.first()?).ok()?;
         operator_of(&leaf).map(|_| Expiry::of_leaf(leaf.not_before, leaf.not_after))
     }
 
@@ -119,12 +122,14 @@ impl ConnectionArgs {
         let Some(expiry) = self.expiry().filter(|expiry| expiry.not_after < now) else {
             return Ok(());
         };
-        let what = format!(
-            "your certificate expired at {}, and this machine's clock shows {}. An expired certificate can't be renewed: obtain a new one from `holdfast user create`",
+
+        let message = format!(
+            "your certificate expired at {}, and this machine's clock shows {}. An expired \
+             certificate can't be renewed: obtain a new one from `holdfast user create`",
             time(expiry.not_after.as_millis()),
             time(now.as_millis())
         );
-        Err(CliError::new(Exit::Denied, what))
+        Err(CliError::new(Exit::Denied, message))
     }
 
     /// Returns a warning if the user's certificate is still valid but has to be renewed.
@@ -166,8 +171,10 @@ impl ConnectionArgs {
         let Some(file) = &self.file_status else {
             return CliError::usage(format!("give {flag} or set {variable}"));
         };
+
         CliError::usage(format!(
-            "no {flag}: {file}. Save the connection with `holdfast setup client`, give {flag}, or set {variable}; `holdfast login` needs no certificate"
+            "no {flag}: {file}. Save the connection with `holdfast setup client`, give {flag}, or \
+             set {variable}; `holdfast login` needs no certificate"
         ))
     }
 }

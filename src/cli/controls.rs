@@ -83,6 +83,7 @@ pub enum KeyApprovalCommand {
 
 async fn run_key(context: &Context, command: KeyApprovalCommand) -> CommandResult {
     let client = context.connection.client()?;
+
     match command {
         KeyApprovalCommand::Request(args) => {
             let request = args.request()?;
@@ -95,25 +96,29 @@ async fn run_key(context: &Context, command: KeyApprovalCommand) -> CommandResul
         }
         KeyApprovalCommand::Approve { number, reason } => {
             let expires_at_ms = client.decide_approval(number, true, &reason).await?;
-            let (approval_id, approved) = (number.get(), true);
+            let approval_id = number.get();
+            let approved = true;
             context.printer.print(&DecidedView { approval_id, approved, expires_at_ms })?;
         }
         KeyApprovalCommand::Deny { number, reason } => {
             client.decide_approval(number, false, &reason).await?;
-            let (approval_id, approved) = (number.get(), false);
+            let approval_id = number.get();
+            let approved = false;
             context.printer.print(&DecidedView { approval_id, approved, expires_at_ms: 0 })?;
         }
         KeyApprovalCommand::List { all } => {
             let now = SystemClock.now().as_millis();
-            let found = client.approvals().await?.into_iter();
-            let found = found.map(|approval| ApprovalView::new(approval, now));
-            let mut approvals: Vec<_> = found.filter(|approval| all || approval.open()).collect();
+            let views = client.approvals().await?.into_iter();
+            let views = views.map(|approval| ApprovalView::new(approval, now));
+            let mut approvals: Vec<_> = views.filter(|approval| all || approval.open()).collect();
+
             context
                 .add_names(&client, approvals.iter_mut().map(|approval| &mut approval.decided_by))
                 .await;
             context.printer.print(&ApprovalsView { approvals })?;
         }
     }
+
     Ok(Exit::Ok)
 }
 
@@ -134,7 +139,8 @@ impl Show for RequestedView {
             ])
             .line(format!("An approver runs: holdfast approval key approve {number}"))
             .line(format!(
-                "Then use the approval for one disclosure, with the same user and ticket: holdfast key disclose {} --approval {number} ...",
+                "Then use the approval for one disclosure, with the same user and ticket: \
+                 holdfast key disclose {} --approval {number} ...",
                 self.key_id
             ))
     }

@@ -165,8 +165,10 @@ async fn execute(context: &Context, command: DeviceCommand) -> CommandResult {
             let mut device = answer
                 .device
                 .ok_or_else(|| CliError::failed("the server's answer holds no device"))?;
+
             let marks = [&mut device.retired, &mut device.lost, &mut device.hold].into_iter();
             context.add_names(&client, marks.flatten().map(|mark| &mut mark.by)).await;
+
             context.printer.print(&DeviceAnswerView {
                 deletion: answer.deletion.map(Into::into),
                 primary_user_change: answer.primary_user_change.map(Into::into),
@@ -179,14 +181,15 @@ async fn execute(context: &Context, command: DeviceCommand) -> CommandResult {
             Ok(Exit::Ok)
         }
         DeviceCommand::List { group, state, search, limit, stale } => {
-            list(context, (group, state, search), limit, stale).await
+            list(context, group, state, search, limit, stale).await
         }
         DeviceCommand::Rotate { device, volume } => {
             let client = context.connection.client()?;
             let device = device.id(&client).await?;
             let changed = client.order_rotation(device, volume).await?;
-            let known = client.device(device, false).await?.device.unwrap_or_default();
-            let order = match known.id_conflict_at_ms {
+
+            let record = client.device(device, false).await?.device.unwrap_or_default();
+            let order = match record.id_conflict_at_ms {
                 0 => "key rotation",
                 _ => "key rotation after the end of the id conflict",
             };
@@ -198,7 +201,8 @@ async fn execute(context: &Context, command: DeviceCommand) -> CommandResult {
             let client = context.connection.client()?;
             let device = device.id(&client).await?;
             let changed = client.order_tpm_enrolment(device, volume).await?;
-            let (order, device_id) = ("TPM enrolment", device.to_string());
+            let order = "TPM enrolment";
+            let device_id = device.to_string();
             context.printer.print(&OrderView { order, device_id, changed })?;
             Ok(Exit::Ok)
         }
@@ -230,8 +234,8 @@ async fn read_device(
         Err(error) if error.kind() == ErrorKind::NotFound && !stale => {
             let term = NamedDevice::Term(SearchTerm::new("device", &id.to_string())?);
             match term.id_to_read(context, client).await {
-                Err(none) if none.exit() == Exit::NotFound => Err(error.into()),
-                found => Ok(client.device(found?, stale).await?),
+                Err(search_error) if search_error.exit() == Exit::NotFound => Err(error.into()),
+                resolved => Ok(client.device(resolved?, stale).await?),
             }
         }
         answer => Ok(answer?),
@@ -259,28 +263,35 @@ impl Show for OrderView {
 
 async fn list(
     context: &Context,
-    (group, state, search): (Option<GroupName>, Option<StateFilter>, Option<String>),
+    group: Option<GroupName>,
+    state: Option<StateFilter>,
+    search: Option<String>,
     limit: usize,
     stale: bool,
 ) -> CommandResult {
     let client = context.connection.client()?;
-    let mut devices: Vec<DeviceView> = Vec::new();
+
     let group = group.map(|group| group.to_string()).unwrap_or_default();
     let state = state.map(v1::DeviceState::from).unwrap_or_default().into();
-    let (search, page_token) = (search.unwrap_or_default(), String::new());
-    let mut message =
+    let search = search.unwrap_or_default();
+    let page_token = String::new();
+    let mut request =
         v1::ListDevicesRequest { page_size: PAGE_SIZE, page_token, stale, group, state, search };
+
+    let mut devices: Vec<DeviceView> = Vec::new();
     loop {
-        let page = client.devices_page(message.clone()).await?;
+        let page = client.devices_page(request.clone()).await?;
         devices.extend(page.devices.into_iter().map(DeviceView::from));
-        message.page_token = page.next_page_token;
-        if message.page_token.is_empty() || (limit > 0 && devices.len() >= limit) {
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() || (limit > 0 && devices.len() >= limit) {
             break;
         }
     }
+
     if limit > 0 {
         devices.truncate(limit);
     }
+
     context.printer.print(&DevicesView { devices })?;
     Ok(Exit::Ok)
 }

@@ -58,17 +58,18 @@ pub struct CreateArgs {
 
 /// Parses a duration: a number followed by `s`, `m`, `h` or `d`.
 pub fn ttl(text: &str) -> Result<Duration, String> {
-    let bad = || "must be a number and s, m, h or d, such as 24h".to_owned();
-    let (number, unit) = text.split_at_checked(text.len().saturating_sub(1)).ok_or_else(bad)?;
+    let invalid = || "must be a number and s, m, h or d, such as 24h".to_owned();
+    let (number, unit) = text.split_at_checked(text.len().saturating_sub(1)).ok_or_else(invalid)?;
     let seconds = match unit {
         "s" => 1,
         "m" => 60,
         "h" => 3600,
         "d" => 86_400,
-        _ => return Err(bad()),
+        _ => return Err(invalid()),
     };
-    let number: u64 = number.parse().map_err(|_| bad())?;
-    number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(bad)
+
+    let number: u64 = number.parse().map_err(|_| invalid())?;
+    number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(invalid)
 }
 
 /// Runs a subcommand of `holdfast token`.
@@ -78,19 +79,25 @@ pub fn run(context: &Context, command: TokenCommand) -> crate::CommandFuture<'_>
 
 async fn execute(context: &Context, command: TokenCommand) -> CommandResult {
     let client = context.connection.client()?;
+
     match command {
         TokenCommand::Create(args) => {
             let token = EnrolmentToken::generate(&mut system_rng());
-            let new = NewToken {
+            let new_token = NewToken {
                 binding: TokenBinding::group(args.group, args.count)?,
                 ttl: args.ttl,
                 token,
             };
-            let (token_id, binding) = (new.token.id(), new.binding.to_string());
+            let token_id = new_token.token.id();
+            let binding = new_token.binding.to_string();
+
             let file = args.out.as_deref().map(OutFile::create).transpose()?;
-            let IssuedToken { setup, expires_at_ms } = client.issue_token(new).await?;
+            let IssuedToken { setup, expires_at_ms } = client.issue_token(new_token).await?;
+
             let text = setup.expose_text();
-            file.map(|file| file.write(text.as_bytes())).transpose()?;
+            if let Some(file) = file {
+                file.write(text.as_bytes())?;
+            }
             context.printer.print(&NewTokenView {
                 token_id,
                 binding,
@@ -100,6 +107,7 @@ async fn execute(context: &Context, command: TokenCommand) -> CommandResult {
                 expires_at_ms: expires_at_ms.as_ref().ok().copied(),
                 pending: expires_at_ms.is_err(),
             })?;
+
             // Only this process has the token, so a pending change is reported after the output.
             expires_at_ms?;
         }
@@ -107,6 +115,7 @@ async fn execute(context: &Context, command: TokenCommand) -> CommandResult {
             let now = SystemClock.now().as_millis();
             let tokens = client.tokens().await?.into_iter();
             let mut tokens: Vec<_> = tokens.map(|token| TokenView::new(token, now)).collect();
+
             context.add_names(&client, tokens.iter_mut().map(|token| &mut token.issued_by)).await;
             context.printer.print(&TokensView { tokens })?;
         }
@@ -116,6 +125,7 @@ async fn execute(context: &Context, command: TokenCommand) -> CommandResult {
             context.printer.print(&ChangedView { what, changed })?;
         }
     }
+
     Ok(Exit::Ok)
 }
 
@@ -139,10 +149,11 @@ impl Show for NewTokenView {
         let until = self.expires_at_ms.map_or_else(|| "(awaits approval)".to_owned(), time);
         let Some(file) = &self.file else {
             // The output is a valid set-up file, so that it can be redirected or pasted.
-            let about = format!("# Token {} for {}, until {until}", self.token_id, self.binding);
+            let comment = format!("# Token {} for {}, until {until}", self.token_id, self.binding);
             let lines = self.setup_file.iter().flat_map(|text| text.lines());
-            return lines.fold(TextOutput::new().line(about), TextOutput::line);
+            return lines.fold(TextOutput::new().line(comment), TextOutput::line);
         };
+
         TextOutput::new()
             .key_values([
                 ("token id", self.token_id.to_string()),
@@ -179,6 +190,7 @@ impl TokenView {
             token if token.expires_at_ms < now_ms => "expired",
             _ => "valid",
         };
+
         Self {
             token_id: token.token_id,
             group: token.group,
@@ -218,6 +230,7 @@ mod tests {
         assert_eq!(ttl("24h"), Ok(Duration::from_secs(86_400)));
         assert_eq!(ttl("7d"), Ok(Duration::from_secs(7 * 86_400)));
         assert_eq!(ttl("90s"), Ok(Duration::from_secs(90)));
+
         for bad in ["", "h", "24", "-1h", "1.5h", "1w", "1é", "99999999999999999999d"] {
             assert!(ttl(bad).is_err(), "{bad}");
         }

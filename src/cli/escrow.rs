@@ -122,10 +122,12 @@ pub(crate) async fn run(context: &Context, client: &Client, args: EscrowArgs) ->
             context.printer.progress(warning);
         }
     }
+
     let text = read_key(args.key_file.as_deref())?;
     let key = RecoveryKey::parse_lenient(args.kind.into(), &text)
         .map_err(|error| CliError::usage(format!("{error}; nothing was sent")))?;
     let package = args.package_file.as_deref().map(read_secret_file).transpose()?;
+
     let users = args.users.iter().map(|user| user.parse());
     let escrow = NewEscrow {
         device: args.device,
@@ -136,13 +138,20 @@ pub(crate) async fn run(context: &Context, client: &Client, args: EscrowArgs) ->
         host_name: Text::host_name("host_name", args.host_name)?,
         users: users.collect::<Result<_, _>>()?,
     };
+
     // Create the file before the call, so that the receipt can be saved.
     let receipt_out = args.receipt_out.as_deref().map(OutFile::create).transpose()?;
     let sent = client.escrow(&escrow, &key, package.as_deref().map(Vec::as_slice)).await;
     let receipt = sent.map_err(|error| with_recovery_hint(error, &escrow))?;
-    let kept = receipt_out.map(|file| save_receipt(&receipt, file));
+
+    // The receipt is printed even if it cannot be saved.
+    let saved = match receipt_out {
+        Some(file) => save_receipt(&receipt, file),
+        None => Ok(()),
+    };
     context.printer.print(&ReceiptView::from(&receipt))?;
-    kept.transpose()?;
+    saved?;
+
     Ok(Exit::Ok)
 }
 
@@ -164,15 +173,19 @@ fn with_recovery_hint(error: ClientError, escrow: &NewEscrow) -> CliError {
     let unknown = matches!(error, ClientError::Unreachable { outcome_unknown: true, .. });
     let stale = error.has_reason(ErrorReason::StaleVersion);
     let mut error = CliError::from(error);
-    let (id, next) = (escrow.protector, escrow.expected_version.get().saturating_add(1));
+
+    let id = escrow.protector;
+    let next = escrow.expected_version.get().saturating_add(1);
     if unknown {
         error.add_advice(format!(
-            "there is no receipt, so don't rely on this key: `holdfast key find {id}` (help desk) shows whether version {next} \
-             was stored; if it was, escrow again with a new --protector and --expected-version {next}, if not, repeat this"
+            "there is no receipt, so don't rely on this key: `holdfast key find {id}` (help desk) \
+             shows whether version {next} was stored; if it was, escrow again with a new \
+             --protector and --expected-version {next}, if not, repeat this"
         ));
     } else if stale {
         error.add_advice("give the volume's newest version as --expected-version".to_owned());
     }
+
     error
 }
 
@@ -190,6 +203,7 @@ fn read_key(path: Option<&Path>) -> Result<Zeroizing<String>, CliError> {
             ("standard input".to_owned(), text::read_from(stdin, MAX_KEY_FILE_BYTES))
         }
     };
+
     let text = text.map_err(|error| CliError::usage(format!("{name}: {error}")))?;
     if text.trim().is_empty() {
         return Err(CliError::usage(format!("{name} holds no recovery key; nothing was sent")));
@@ -199,7 +213,9 @@ fn read_key(path: Option<&Path>) -> Result<Zeroizing<String>, CliError> {
 
 fn read_secret_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
     let bytes = std::fs::read(path);
-    bytes.map(Zeroizing::new).map_err(|e| CliError::usage(format!("{}: {e}", path.display())))
+    bytes
+        .map(Zeroizing::new)
+        .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
 }
 
 /// Returns a warning if a secret file is accessible to users other than its owner. This is not an
@@ -208,10 +224,15 @@ fn read_secret_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
 fn permission_warning(path: &Path) -> Option<String> {
     let metadata = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file)?;
     let mode = metadata.permissions().mode() & 0o7777;
-    (mode & 0o077 != 0).then(|| {
-        let path = path.display();
-        format!("warning: {path} has mode {mode:04o}, so others than its owner may use it: run chmod 0600, or remove it afterwards")
-    })
+    if mode & 0o077 == 0 {
+        return None;
+    }
+
+    let path = path.display();
+    Some(format!(
+        "warning: {path} has mode {mode:04o}, so others than its owner may use it: run chmod 0600, \
+         or remove it afterwards"
+    ))
 }
 
 /// A verified escrow receipt in the command output.
@@ -233,18 +254,18 @@ pub(crate) struct ReceiptView {
 
 impl From<&Receipt> for ReceiptView {
     fn from(receipt: &Receipt) -> Self {
-        let facts = &receipt.fields;
+        let fields = &receipt.fields;
         Self {
             cluster_id: receipt.cluster.to_string(),
-            device_id: facts.device.to_string(),
-            volume_id: facts.volume.to_string(),
-            protector_id: facts.protector.to_string(),
-            version: facts.version.get(),
-            sealed_digest: hex::encode(facts.sealed_digest),
-            index: facts.index,
-            term: facts.term,
-            audit_sequence: facts.audit_sequence,
-            escrowed_at_ms: facts.escrowed_at.as_millis(),
+            device_id: fields.device.to_string(),
+            volume_id: fields.volume.to_string(),
+            protector_id: fields.protector.to_string(),
+            version: fields.version.get(),
+            sealed_digest: hex::encode(fields.sealed_digest),
+            index: fields.index,
+            term: fields.term,
+            audit_sequence: fields.audit_sequence,
+            escrowed_at_ms: fields.escrowed_at.as_millis(),
             signed_by_node: receipt.node.get(),
             // Always true: the client rejects any receipt that does not verify.
             verified: true,
@@ -277,9 +298,11 @@ mod tests {
         let chmod = |mode| {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
         };
+
         chmod(0o644);
         let warning = permission_warning(&path).unwrap();
         assert!(warning.contains("recovery-key has mode 0644"), "{warning}");
+
         chmod(0o600);
         assert_eq!(permission_warning(&path), None);
         assert_eq!(permission_warning(&dir.path().join("none")), None);

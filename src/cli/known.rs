@@ -42,8 +42,8 @@ pub(crate) fn print(
     unknown: Result<Vec<UnknownName>, ClientError>,
 ) -> Result<(), CliError> {
     let unknown = unknown.unwrap_or_else(|error| {
-        let what = "the change was applied, but the name could not be checked";
-        context.printer.progress(format!("{what}: {error}"));
+        let problem = "the change was applied, but the name could not be checked";
+        context.printer.progress(format!("{problem}: {error}"));
         Vec::new()
     });
     context.printer.print(&NamedView { changed, unknown })
@@ -57,6 +57,7 @@ pub(crate) async fn unknown_subject(
     subject: &DenialSubject,
 ) -> Result<Vec<UnknownName>, ClientError> {
     let DenialSubject::Identity(actor) = subject else { return Ok(Vec::new()) };
+
     let note = match actor {
         Actor::Operator(name) => unknown_operator(&client.grants().await?, name.as_str()),
         Actor::Agent(device) if !knows_device(client, *device).await? => {
@@ -64,23 +65,24 @@ pub(crate) async fn unknown_subject(
         }
         Actor::Node(node) => {
             let members = client.status(false).await?.members;
-            let is_it = |member: &v1::MemberStatus| {
+            let has_id = |member: &v1::MemberStatus| {
                 member.node.as_ref().is_some_and(|known| known.node_id == node.get())
             };
-            (!members.iter().any(is_it)).then(|| "no member has this node id".to_owned())
+            (!members.iter().any(has_id)).then(|| "no member has this node id".to_owned())
         }
         Actor::Service(_) => {
-            let (grants, name) = (client.grants().await?, actor.to_string());
+            let grants = client.grants().await?;
+            let name = actor.to_string();
             let is_unknown = grants.iter().all(|grant| grant.grantee != name);
             is_unknown.then(|| "no service account of this name has a role".to_owned())
         }
         Actor::Agent(_) | Actor::Oidc(_) => None,
     };
+
     let name = subject.to_string();
-    Ok(note
-        .map(|note| UnknownName { note: format!("{name} is not known here: {note}"), name })
-        .into_iter()
-        .collect())
+    let unknown =
+        note.map(|note| UnknownName { note: format!("{name} is not known here: {note}"), name });
+    Ok(unknown.into_iter().collect())
 }
 
 /// Returns a warning text if no grant names the operator, or `None` if one does. Names are
@@ -89,6 +91,7 @@ fn unknown_operator(grants: &[v1::Grant], name: &str) -> Option<String> {
     if grants.iter().any(|grant| grant.grantee == name) {
         return None;
     }
+
     let similar = grants.iter().find(|grant| grant.grantee.eq_ignore_ascii_case(name));
     Some(similar.map_or_else(
         || "no operator of this name has a role; `holdfast user list` lists the roles".to_owned(),
@@ -102,7 +105,7 @@ fn unknown_operator(grants: &[v1::Grant], name: &str) -> Option<String> {
 async fn knows_device(client: &Client, device: DeviceId) -> Result<bool, ClientError> {
     match client.device(device, false).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        found => found.map(|_| true),
+        result => result.map(|_| true),
     }
 }
 

@@ -45,6 +45,7 @@ impl OutFile {
     pub fn finish(self) -> Result<(), CliError> {
         let path = self.path;
         let failed = |error| CliError::failed(format!("{}: {error}", path.display()));
+
         self.file.as_file().sync_all().map_err(failed)?;
         self.file.persist_noclobber(&path).map_err(|error| failed(error.error))?;
         sync_directory(&path).map_err(failed)
@@ -55,8 +56,8 @@ impl OutFile {
 pub fn refuse_existing(path: &Path) -> Result<(), CliError> {
     match std::fs::symlink_metadata(path) {
         Ok(_) => {
-            let what = format!("{} exists; nothing is overwritten", path.display());
-            Err(CliError::new(Exit::Conflict, what))
+            let message = format!("{} exists; nothing is overwritten", path.display());
+            Err(CliError::new(Exit::Conflict, message))
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(CliError::usage(format!("{}: {error}", path.display()))),
@@ -84,19 +85,22 @@ mod tests {
     fn file_appears_only_when_complete_and_never_overwrites() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("out");
-        let begun = OutFile::create(&path).unwrap();
+        let file = OutFile::create(&path).unwrap();
         assert!(!path.exists());
-        begun.write(b"all of it").unwrap();
+        file.write(b"all of it").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"all of it");
+
         let taken = OutFile::create(&path).err().unwrap();
         assert_eq!(taken.exit(), Exit::Conflict);
+
         // This also holds if another process creates the file in the meantime.
         let late = dir.path().join("late");
-        let begun = OutFile::create(&late).unwrap();
+        let file = OutFile::create(&late).unwrap();
         std::fs::File::create(&late).unwrap();
-        assert!(begun.write(b"mine").is_err());
+        assert!(file.write(b"mine").is_err());
         assert_eq!(std::fs::read(&late).unwrap(), b"");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "nothing stays behind");
+
         let nowhere = OutFile::create(&dir.path().join("none/out")).err().unwrap();
         assert_eq!(nowhere.exit(), Exit::Usage);
     }

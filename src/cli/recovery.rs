@@ -234,8 +234,9 @@ async fn execute(context: &Context, command: KeyCommand) -> CommandResult {
 
 /// Returns the error for a search that found neither a key nor a device.
 fn nothing_found(query: &KeyQuery) -> CliError {
-    let not_found = |what: &str| CliError::new(Exit::NotFound, what);
+    let not_found = |message: &str| CliError::new(Exit::NotFound, message);
     let KeyQuery::Term(term) = query else { return not_found("no key of this device is escrowed") };
+
     let id = strip_braces(term.as_str());
     if term.key_id_prefix().is_some() {
         not_found("no key or volume matches; check the digits")
@@ -260,35 +261,43 @@ async fn find(context: &Context, client: &Client, args: &FindArgs) -> CommandRes
         }
         (None, None) => return Err(CliError::usage("give a search term or --device")),
     };
-    let mut found = client.find_keys(query.clone()).await?;
-    found.keys.retain(|key| args.volume.is_none_or(|volume| key.volume_id == volume.to_string()));
-    let is_by_id = matches!(query, KeyQuery::Term(_)) && found.devices.is_empty();
-    let keys = KeyView::in_boot_order(found.keys);
+
+    let mut response = client.find_keys(query.clone()).await?;
+    response
+        .keys
+        .retain(|key| args.volume.is_none_or(|volume| key.volume_id == volume.to_string()));
+
+    let is_by_id = matches!(query, KeyQuery::Term(_)) && response.devices.is_empty();
+    let keys = KeyView::in_boot_order(response.keys);
     let view = FoundView {
         // A search by device already includes the newest keys.
         newest: if is_by_id { newest(client, &keys).await? } else { BTreeMap::new() },
         keys,
-        devices: found.devices.into_iter().map(Into::into).collect(),
-        truncated: found.truncated,
-        audit_sequence: found.audit.map_or(0, |audit| audit.sequence),
-        sound_alike: found.sound_alike,
-        missing: found.missing.into_iter().map(MissingKeyView::from).collect(),
-        deleted: found.deleted.into_iter().map(Into::into).collect(),
+        devices: response.devices.into_iter().map(Into::into).collect(),
+        truncated: response.truncated,
+        audit_sequence: response.audit.map_or(0, |audit| audit.sequence),
+        sound_alike: response.sound_alike,
+        missing: response.missing.into_iter().map(MissingKeyView::from).collect(),
+        deleted: response.deleted.into_iter().map(Into::into).collect(),
     };
     context.printer.print(&view)?;
+
     if !view.deleted.is_empty() {
         let deleted: Vec<_> = view.deleted.iter().map(DeletedKeyView::explanation).collect();
         return Err(CliError::new(Exit::NotFound, deleted.join(" ")).with_reason("KEY_DELETED"));
     }
+
     if !view.missing.is_empty() {
         let missing: Vec<_> = view.missing.iter().map(MissingKeyView::in_words).collect();
         return Err(CliError::new(Exit::NotFound, missing.join(" ")));
     }
+
     if !view.sound_alike.is_empty() {
         let others = view.sound_alike.join(", ");
-        let what = format!("no key matches; if the id was misheard, try {others}");
-        return Err(CliError::new(Exit::NotFound, what));
+        let message = format!("no key matches; if the id was misheard, try {others}");
+        return Err(CliError::new(Exit::NotFound, message));
     }
+
     if view.keys.is_empty() {
         return Err(match view.devices.is_empty() {
             true => nothing_found(&query),
@@ -297,6 +306,7 @@ async fn find(context: &Context, client: &Client, args: &FindArgs) -> CommandRes
             }
         });
     }
+
     Ok(Exit::Ok)
 }
 
@@ -305,16 +315,18 @@ async fn newest(
     client: &Client,
     keys: &[KeyView],
 ) -> Result<BTreeMap<String, String>, ClientError> {
-    let mut all = BTreeMap::new();
+    let mut newest_ids = BTreeMap::new();
     for key in keys.iter().filter(|key| key.is_older()) {
         let (Ok(device), Ok(volume)) = (key.device_id.parse(), key.volume_id.parse()) else {
             return Err(ClientError::BadResponse("a key's device or volume has no id".to_owned()));
         };
+
         let newest = KeyView::newest(client.key_history(device, Some(volume)).await?);
         let other = newest.filter(|newest| newest.protector_id != key.protector_id);
-        all.extend(other.map(|newest| (key.protector_id.clone(), newest.protector_id)));
+        newest_ids.extend(other.map(|newest| (key.protector_id.clone(), newest.protector_id)));
     }
-    Ok(all)
+
+    Ok(newest_ids)
 }
 
 async fn history(context: &Context, client: &Client, args: &HistoryArgs) -> CommandResult {
@@ -322,16 +334,18 @@ async fn history(context: &Context, client: &Client, args: &HistoryArgs) -> Comm
     let keys = client.key_history(device, args.volume).await?;
     let view = HistoryView { keys: KeyView::in_boot_order(keys) };
     context.printer.print(&view)?;
+
     if view.keys.is_empty() {
-        let what = "no key of this device was ever escrowed: check its id, and the volume's";
-        return Err(CliError::new(Exit::NotFound, what));
+        let message = "no key of this device was ever escrowed: check its id, and the volume's";
+        return Err(CliError::new(Exit::NotFound, message));
     }
+
     Ok(Exit::Ok)
 }
 
 async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> CommandResult {
     let ApprovalRequest { protector, version, reason, user, ticket } = args.wanted.request()?;
-    let wanted = DisclosureRequest {
+    let request = DisclosureRequest {
         protector,
         version,
         reason,
@@ -340,22 +354,25 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Com
         with_package: args.package_out.is_some(),
         approval: args.approval,
     };
+
     // Create the file before the call, so that a file error does not waste a disclosure.
     let file = args.package_out.as_deref().map(SecretFile::create).transpose()?;
-    let disclosure = match client.disclose(&wanted).await {
+    let disclosure = match client.disclose(&request).await {
         Ok(disclosure) => disclosure,
         Err(error) => {
-            if let Some(left) = file.and_then(SecretFile::discard) {
-                context.printer.progress(left);
+            if let Some(message) = file.and_then(SecretFile::discard) {
+                context.printer.progress(message);
             }
+
             let mut error = CliError::from(error);
             if error.has_reason(ErrorReason::ApprovalRequired) {
-                let find = format!("`holdfast key find {}`", wanted.protector);
+                let find = format!("`holdfast key find {}`", request.protector);
                 error.add_advice(format!("{find} shows when and why, if it is marked as lost"));
             }
             return Err(error);
         }
     };
+
     // Print the key even if the package cannot be written, because the disclosure has been
     // recorded.
     let package = match (file, &disclosure.package) {
@@ -365,11 +382,13 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Com
         }
         (None, _) => Ok(None),
     };
+
     let view = DisclosureView::from(&disclosure);
     for warning in view.warnings() {
         context.printer.progress(format!("warning: {warning}"));
     }
     context.printer.print(&view)?;
+
     if let Some(message) = package? {
         context.printer.progress(message);
     }
@@ -434,6 +453,7 @@ mod tests {
         for term in ["1854C11F", "{1854C11F-6B44-08B0-91DB-121A2FBF9AC0}", "PC-123"] {
             assert_eq!(failed(term).exit(), Exit::NotFound, "{term}");
         }
+
         for mistyped in ["1854C1", "1854C11F-6B44"] {
             let error = failed(mistyped);
             assert_eq!(error.exit(), Exit::Usage);

@@ -43,6 +43,7 @@ pub enum DeletionCommand {
 
 pub(crate) async fn run(context: &Context, command: DeletionCommand) -> CommandResult {
     let client = context.connection.client()?;
+
     match command {
         DeletionCommand::Delete { device: None, selection, reason } => {
             return retired::delete(context, &client, &selection, &reason).await;
@@ -50,9 +51,10 @@ pub(crate) async fn run(context: &Context, command: DeletionCommand) -> CommandR
         DeletionCommand::Delete { device: Some(device), reason, .. } => {
             let device = device.id(&client).await?;
             client.delete_device(device, &reason).await?;
+
             let what = format!(
-                "the device and all its keys will be deleted in {DELETION_WAIT_DAYS} days, unless an \
-                 administrator runs `holdfast device cancel-deletion {device}`"
+                "the device and all its keys will be deleted in {DELETION_WAIT_DAYS} days, unless \
+                 an administrator runs `holdfast device cancel-deletion {device}`"
             );
             context.printer.print(&ChangedView { what, changed: true })?;
         }
@@ -60,6 +62,7 @@ pub(crate) async fn run(context: &Context, command: DeletionCommand) -> CommandR
             let mut deletions: Vec<DeletionView> =
                 client.deletions().await?.into_iter().map(Into::into).collect();
             deletions.sort_by_key(|deletion| deletion.due_at_ms);
+
             let authors = deletions.iter_mut().flat_map(|deletion| &mut deletion.administrators);
             context.add_names(&client, authors).await;
             context.printer.print(&DeletionsView { deletions })?;
@@ -70,6 +73,7 @@ pub(crate) async fn run(context: &Context, command: DeletionCommand) -> CommandR
             context.printer.print(&CancelledView { device_id: device.to_string() })?;
         }
     }
+
     Ok(Exit::Ok)
 }
 
@@ -84,9 +88,11 @@ impl Show for DeletionsView {
         if self.deletions.is_empty() {
             return TextOutput::new().line("no deletion is scheduled");
         }
-        let rows = self.deletions.iter().map(|one| {
-            let (id, name) = (one.device_id.clone(), dash(&one.host_name));
-            [id, name, time(one.due_at_ms), one.scheduled_by(), dash(&one.reason)]
+
+        let rows = self.deletions.iter().map(|deletion| {
+            let id = deletion.device_id.clone();
+            let name = dash(&deletion.host_name);
+            [id, name, time(deletion.due_at_ms), deletion.scheduled_by(), dash(&deletion.reason)]
         });
         TextOutput::new()
             .table(["device", "host name", "deleted on", "scheduled by", "reason"], rows)

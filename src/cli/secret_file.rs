@@ -34,7 +34,8 @@ impl SecretFile {
         match written {
             Ok(()) => Ok(format!("the key package is in {}", self.path.display())),
             Err(error) => Err(CliError::failed(format!(
-                "the key above is disclosed, its key package is not saved: {}: {error}; disclose it again with another file",
+                "the key above is disclosed, its key package is not saved: {}: {error}; disclose \
+                 it again with another file",
                 self.path.display()
             ))),
         }

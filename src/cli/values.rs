@@ -21,11 +21,13 @@ mod tests {
     #[test]
     fn id_may_be_enclosed_in_braces_only() {
         let id: ProtectorId = "1854c11f-6b44-08b0-91db-121a2fbf9ac0".parse().unwrap();
+
         for text in
             ["1854c11f-6b44-08b0-91db-121a2fbf9ac0", "{1854C11F-6B44-08B0-91DB-121A2FBF9AC0}"]
         {
             assert_eq!(guid::<ProtectorId>(text), Ok(id), "{text}");
         }
+
         for text in ["{1854c11f-6b44-08b0-91db-121a2fbf9ac0", "(1854c11f)", "{}"] {
             assert!(guid::<ProtectorId>(text).is_err(), "{text}");
         }

@@ -92,8 +92,8 @@ impl SubjectArgs {
                 let first = chain
                     .first()
                     .ok_or_else(|| CliError::usage("--file contains no certificate"))?;
-                let first = first_fingerprint(first);
-                first
+
+                first_fingerprint(first)
                     .map(DenialSubject::Certificate)
                     .map_err(|error| CliError::usage(error.to_string()))
             }
@@ -113,8 +113,10 @@ async fn execute(context: &Context, command: CertCommand) -> CommandResult {
             let subject = subject.subject(&client).await?;
             let changed = client.deny(&subject, &reason).await?;
             let what = format!("{subject} is denied");
+
             let unknown = known::unknown_subject(&client, &subject).await;
             known::print(context, ChangedView { what, changed }, unknown)?;
+
             if matches!(
                 subject,
                 DenialSubject::AgentCa(_) | DenialSubject::Identity(Actor::Agent(_))
@@ -126,6 +128,7 @@ async fn execute(context: &Context, command: CertCommand) -> CommandResult {
             let client = context.connection.client()?;
             let subject = subject.subject(&client).await?;
             let changed = client.allow(&subject).await?;
+
             let what = format!("{subject} is removed from the deny-list");
             context.printer.print(&ChangedView { what, changed })?;
         }
@@ -137,12 +140,15 @@ async fn execute(context: &Context, command: CertCommand) -> CommandResult {
         CertCommand::AgentCa(command) => return agent_ca::run(context, command).await,
         CertCommand::List => {
             let client = context.connection.client()?;
+
             let mut denials = client.denials().await?;
             context
                 .add_names(&client, denials.iter_mut().map(|denial| &mut denial.denied_by))
                 .await;
+
             context.printer.print(&DenialsView::from(denials))?;
         }
     }
+
     Ok(Exit::Ok)
 }

@@ -97,18 +97,22 @@ async fn execute(context: &Context, args: LoginArgs) -> CommandResult {
     if !Fetcher::accepts_url(&portal) {
         return Err(CliError::usage("--portal: must be a URL such as https://keys.example.org"));
     }
+
     let listening = |error| CliError::failed(format!("listening on 127.0.0.1:{port}: {error}"));
     let callback = Callback::listen(port).await.map_err(listening)?;
+
     // The verifier is the half of the access token that never enters the browser.
     let verifier = Zeroizing::new(system_rng().random::<[u8; 16]>());
     let challenge = hex::encode(Sha256::digest(verifier.as_slice()));
     let state = hex::encode(system_rng().random::<[u8; 16]>());
+
     context.printer.progress("open this address in a browser on this machine, and log in there:");
     context.printer.progress(format!(
         "{}/login/command?port={}&state={state}&challenge={challenge}",
         portal.trim_end_matches('/'),
         callback.port
     ));
+
     let (sender, answers) = mpsc::channel(1);
     let finishing = async {
         let AuthorizationResponse::Granted { code, actor, expires_ms } =
@@ -116,15 +120,18 @@ async fn execute(context: &Context, args: LoginArgs) -> CommandResult {
         else {
             return Err(CliError::new(Exit::Denied, "the login was cancelled in the browser"));
         };
+
         let token = Zeroizing::new(format!("{code}{}", hex::encode(verifier.as_slice())));
         token_file::write(&file, &token)?;
         context.printer.print(&LoggedIn { actor, expires_ms, file })?;
+
         tokio::time::sleep(CALLBACK_LINGER_WINDOW).await;
         Ok(Exit::Ok)
     };
+
     tokio::select! {
         Err(error) = callback.serve(&state, sender) => Err(listening(error)),
-        done = finishing => done,
+        result = finishing => result,
     }
 }
 
@@ -135,16 +142,18 @@ async fn answer(
 ) -> Result<AuthorizationResponse, CliError> {
     let first = tokio::time::timeout(Duration::from_secs(wait), answers.recv()).await;
     first.ok().flatten().ok_or_else(|| {
-        let what = format!(
-            "no browser completed the login within {wait} s. If your browser is on another machine, see `holdfast login --help`, --port"
+        let message = format!(
+            "no browser completed the login within {wait} s. If your browser is on another \
+             machine, see `holdfast login --help`, --port"
         );
-        CliError::new(Exit::Unavailable, what)
+        CliError::new(Exit::Unavailable, message)
     })
 }
 
 pub fn log_out(context: &Context) -> CommandResult {
     let file = token_file::path(&context.connection)?;
     let removed = remove(&file)?;
+
     context.printer.print(&LoggedOut { removed, file })?;
     Ok(Exit::Ok)
 }

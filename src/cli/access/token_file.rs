@@ -17,7 +17,10 @@ const NAME: &str = "holdfast/access-token";
 pub(crate) fn path(connection: &ConnectionArgs) -> Result<PathBuf, CliError> {
     let path = connection.access_token_file.clone().or_else(default_path);
     path.ok_or_else(|| {
-        CliError::usage("give --access-token-file or set HOLDFAST_ACCESS_TOKEN_FILE: there is no home directory")
+        CliError::usage(
+            "give --access-token-file or set HOLDFAST_ACCESS_TOKEN_FILE: there is no \
+             home directory",
+        )
     })
 }
 
@@ -45,6 +48,7 @@ pub(crate) fn write(path: &Path, token: &str) -> Result<(), CliError> {
     if !dir.exists() {
         create_private_dir(dir)?;
     }
+
     replace_private(path, token.as_bytes()).map_err(|error| CliError::failed(error.to_string()))
 }
 
@@ -56,11 +60,15 @@ mod tests {
 
     #[test]
     fn runtime_dir_takes_precedence_over_state_dir_and_home() {
-        let set = [("XDG_RUNTIME_DIR", "/run/user/7"), ("XDG_STATE_HOME", "/s"), ("HOME", "/h")];
+        let variables =
+            [("XDG_RUNTIME_DIR", "/run/user/7"), ("XDG_STATE_HOME", "/s"), ("HOME", "/h")];
         let from = |skip: usize| {
-            let set = &set[skip..];
-            path_from_env(|name| set.iter().find(|(n, _)| *n == name).map(|(_, path)| path.into()))
+            let variables = &variables[skip..];
+            path_from_env(|wanted| {
+                variables.iter().find(|(name, _)| *name == wanted).map(|(_, path)| path.into())
+            })
         };
+
         assert_eq!(from(0).unwrap(), Path::new("/run/user/7/holdfast/access-token"));
         assert_eq!(from(1).unwrap(), Path::new("/s/holdfast/access-token"));
         assert_eq!(from(2).unwrap(), Path::new("/h/.local/state/holdfast/access-token"));
@@ -72,12 +80,14 @@ mod tests {
     fn token_file_is_owner_only_and_replaces_the_previous_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("holdfast/access-token");
+
         for token in ["first", "second"] {
             write(&path, token).unwrap();
             assert_eq!(std::fs::read_to_string(&path).unwrap(), token);
             let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
             assert_eq!((mode(&path), mode(path.parent().unwrap())), (0o600, 0o700));
         }
+
         assert_eq!(std::fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);
     }
 }

@@ -97,6 +97,7 @@ async fn execute(context: &Context, command: UserCommand) -> CommandResult {
                 }
                 error
             })?;
+
             erasures(context, &client).await
         }
         UserCommand::Erasures => erasures(context, &context.connection.client()?).await,
@@ -146,6 +147,7 @@ impl From<&v1::Erasure> for ErasureView {
             Stage::AuditLog => ("audit-log", format!("erasing the audit log: {position}")),
             Stage::Finished => ("finished", format!("finished {}", time(erasure.finished_at_ms))),
         };
+
         Self {
             number: erasure.number,
             user: erasure.user.as_ref().map(user_text).unwrap_or_default(),
@@ -168,6 +170,7 @@ impl Show for ErasuresView {
                 "no erasure has begun; `holdfast approval change list` shows requests that wait",
             );
         }
+
         let rows = self.erasures.iter().map(|erasure| {
             [
                 erasure.number.to_string(),
@@ -188,12 +191,19 @@ impl Show for ErasuresView {
             "under legal hold",
             "privileged",
         ];
-        let held = self.erasures.iter().any(|erasure| erasure.held_records > 0);
-        let privileged = self.erasures.iter().any(|erasure| erasure.privileged_records > 0);
+
+        let has_held_records = self.erasures.iter().any(|erasure| erasure.held_records > 0);
+        let has_privileged_records =
+            self.erasures.iter().any(|erasure| erasure.privileged_records > 0);
         let notes = [
-            held.then_some("data under a legal hold was kept: erase again once it is lifted"),
-            privileged.then_some("the names in recent privileged actions were kept: erase again after retention.privileged_caller_days"),
+            has_held_records
+                .then_some("data under a legal hold was kept: erase again once it is lifted"),
+            has_privileged_records.then_some(
+                "the names in recent privileged actions were kept: erase again after \
+             retention.privileged_caller_days",
+            ),
         ];
+
         TextOutput::new().table(columns, rows).lines(notes.into_iter().flatten().map(str::to_owned))
     }
 }

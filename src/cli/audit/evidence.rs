@@ -49,9 +49,11 @@ pub(super) async fn checkpoint(
 ) -> CommandResult {
     let file = OutFile::create(out)?;
     let checkpoint = client.audit_checkpoint(stale).await?;
+
     let line = checkpoint.to_line();
     let line = line.map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
     file.write(line.as_bytes())?;
+
     context.printer.print(&CheckpointView::from(&checkpoint))?;
     Ok(Exit::Ok)
 }
@@ -61,7 +63,7 @@ pub(super) fn verify(
     context: &Context,
     path: &Path,
     args: &VerifyArgs,
-    known: Option<(u64, [u8; 32])>,
+    known: Option<AuditPosition>,
 ) -> CommandResult {
     let now = SystemClock.now();
     let mut anchors = Vec::new();
@@ -73,28 +75,32 @@ pub(super) fn verify(
                 .map_err(|error| failed(path, "the checkpoint doesn't verify", &error))?;
             anchors.extend(checkpoints.iter().map(Anchor::from));
         }
+
         for path in &args.receipt {
             let expected = ReceiptExpectations::default();
             let verified = read_receipt(path, ca.clone(), &expected, now)?;
             anchors.push(Anchor::from(&verified.receipt));
         }
     }
-    if let Some((sequence, hash)) = known {
-        let position = AuditPosition { sequence, hash };
+
+    if let Some(position) = known {
         let source = "--known".to_owned();
         anchors.push(Anchor { position, cluster: None, time: None, source });
     }
+
     let verified = verify_export(BufReader::new(open(path)?), &anchors);
     let verified = verified.map_err(|error| match error {
         // These errors are not evidence of tampering, but they do not rule it out either.
         EvidenceError::PossiblyTruncated { .. } | EvidenceError::PartialExport { .. } => {
-            let what = format!("the audit export may be incomplete: {}: {error}", path.display());
-            CliError::new(Exit::Partial, what).with_reason("EXPORT_ENDS_EARLIER")
+            let message =
+                format!("the audit export may be incomplete: {}: {error}", path.display());
+            CliError::new(Exit::Partial, message).with_reason("EXPORT_ENDS_EARLIER")
         }
         error => failed(path, "the audit export doesn't verify", &error),
     })?;
+
     if verified.newest_erasure > verified.end.sequence {
-        let what = format!(
+        let message = format!(
             "the hash chain of {} is intact, but it ends at record {}, and some of its {} erased \
              records name an erasure up to record {}: the file does not show that they were erased \
              rather than blanked. Verify the audit log on the servers, or an export that reaches \
@@ -104,8 +110,9 @@ pub(super) fn verify(
             verified.erased,
             verified.newest_erasure
         );
-        return Err(CliError::new(Exit::Partial, what).with_reason("ERASURE_NOT_IN_EXPORT"));
+        return Err(CliError::new(Exit::Partial, message).with_reason("ERASURE_NOT_IN_EXPORT"));
     }
+
     context.printer.print(&FileView::from(&verified))?;
     Ok(Exit::Ok)
 }
@@ -123,13 +130,13 @@ struct CheckpointView {
 
 impl From<&Checkpoint> for CheckpointView {
     fn from(checkpoint: &Checkpoint) -> Self {
-        let facts = &checkpoint.fields;
+        let fields = &checkpoint.fields;
         Self {
             cluster_id: checkpoint.cluster.to_string(),
-            sequence: facts.head.sequence,
-            hash: hex::encode(facts.head.hash),
-            index: facts.index,
-            time_ms: facts.time.as_millis(),
+            sequence: fields.head.sequence,
+            hash: hex::encode(fields.head.hash),
+            index: fields.index,
+            time_ms: fields.time.as_millis(),
             signed_by_node: checkpoint.node.get(),
         }
     }
@@ -186,15 +193,29 @@ impl Show for FileView {
         let summary =
             format!("audit log verified: {records} records, {first} to {last}, head {head_hash}");
         let coverage = match anchors {
-            0 => "only the hash chain was checked, so truncation or a complete forgery cannot be ruled out: give --checkpoint".to_owned(),
-            _ if known_to == last => format!("all records are confirmed by checkpoints, receipts or known hashes ({anchors} checked)"),
-            _ => format!("records up to {known_to} are confirmed by checkpoints, receipts or known hashes; for the rest only the hash chain was checked"),
+            0 => "only the hash chain was checked, so truncation or a complete forgery cannot be \
+                 ruled out: give --checkpoint"
+                .to_owned(),
+            _ if known_to == last => format!(
+                "all records are confirmed by checkpoints, receipts or known hashes ({anchors} \
+                 checked)"
+            ),
+            _ => format!(
+                "records up to {known_to} are confirmed by checkpoints, receipts or known hashes; \
+                 for the rest only the hash chain was checked"
+            ),
         };
+
         let output = TextOutput::new().line(summary).line(coverage);
         match (self.erased, self.erasures_confirmed) {
             (0, _) => output,
-            (erased, true) => output.line(format!("{erased} records are erased, as confirmed erasure records list them")),
-            (erased, false) => output.line(format!("{erased} records are erased, but no checkpoint confirms the erasure records, which may be forged: give a --checkpoint from after the erasure")),
+            (erased, true) => output.line(format!(
+                "{erased} records are erased, as confirmed erasure records list them"
+            )),
+            (erased, false) => output.line(format!(
+                "{erased} records are erased, but no checkpoint confirms the erasure records, \
+                 which may be forged: give a --checkpoint from after the erasure"
+            )),
         }
     }
 }

@@ -32,7 +32,12 @@ pub struct ExportArgs {
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
     /// Start at this sequence number
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..), conflicts_with = "since")]
+    #[arg(
+        long,
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u64).range(1..),
+        conflicts_with = "since"
+    )]
     from: u64,
     /// End at this sequence number (inclusive); 0 means the newest record
     #[arg(long, default_value_t = 0, conflicts_with = "until")]
@@ -56,6 +61,7 @@ impl ExportArgs {
             (0, last) => last,
             (time, _) => first_at(client, time, newest).await?.saturating_sub(1),
         };
+
         Ok((first, last))
     }
 }
@@ -65,51 +71,60 @@ pub(super) async fn export(context: &Context, client: &Client, args: &ExportArgs
     refuse_existing(&args.out)?;
     let checkpoint = client.audit_checkpoint(false).await?;
     let part = PartialExport::open(&args.out)?;
-    let left = part.resume_state()?;
+    let interrupted = part.resume_state()?;
+
     let mut head =
         ExportHead::new(checkpoint.cluster, checkpoint.fields.head, SystemClock.now().as_millis());
     (head.first, head.last) = args.range(client, head.head_sequence).await?;
+
     let archived = client.audit_head(false).await?.archived.map_or(0, |last| last.sequence);
     if let Some(notice) = archived_notice(archived) {
         if head.last <= archived {
-            if left.is_none() {
+            // A file with an interrupted export is kept.
+            if interrupted.is_none() {
                 part.remove()?;
             }
             return Err(CliError::new(Exit::NotFound, notice));
         }
+
         head.first = head.first.max(archived + 1);
         context.printer.progress(notice);
     }
+
     let bounded = args.to != 0 || head.last < head.head_sequence;
-    let view = match left {
-        Some(left) => {
-            part.expect_same(&left.head, &head, bounded)?;
+    let view = match interrupted {
+        Some(interrupted) => {
+            part.expect_same(&interrupted.head, &head, bounded)?;
             context.printer.progress(format!("resuming {}", part.path.display()));
-            let complete = left.complete;
-            part.file.set_len(left.length).map_err(|error| part.error(&error))?;
+
+            let complete = interrupted.complete;
+            part.file.set_len(interrupted.length).map_err(|error| part.error(&error))?;
             (&part.file).seek(SeekFrom::End(0)).map_err(|error| part.error(&error))?;
-            let head = left.head.clone();
+
+            let head = interrupted.head.clone();
             if complete {
                 let end = verify_complete(&part)?;
                 ExportedView::new(&args.out, &head, end.records, end.end)
             } else {
-                let writer = ExportWriter::resume(BufWriter::new(&part.file), left);
+                let writer = ExportWriter::resume(BufWriter::new(&part.file), interrupted);
                 copy(client, &part, head, Some(writer), &args.out).await?
             }
         }
         None => {
             if head.last > head.head_sequence || head.first > head.last {
-                let what = format!(
+                let message = format!(
                     "there is no such record: the audit log ends at record {}",
                     head.head_sequence
                 );
                 part.remove()?;
-                return Err(CliError::new(Exit::NotFound, what));
+                return Err(CliError::new(Exit::NotFound, message));
             }
+
             part.file.set_len(0).map_err(|error| part.error(&error))?;
             copy(client, &part, head, None, &args.out).await?
         }
     };
+
     part.publish(&args.out)?;
     context.printer.print(&view)?;
     Ok(Exit::Ok)
@@ -129,16 +144,20 @@ async fn copy<'a>(
     mut writer: Option<ExportWriter<BufWriter<&'a File>>>,
     out: &Path,
 ) -> Result<ExportedView, CliError> {
-    let again = |mut error: CliError| {
+    let with_resume_advice = |mut error: CliError| {
         error.add_advice(format!("run the command again to resume {}", part.path.display()));
         error
     };
-    let broken = |error: EvidenceError| failed(&part.path, "the export is not complete", &error);
+    let incomplete =
+        |error: EvidenceError| failed(&part.path, "the export is not complete", &error);
+
     let first = writer.as_ref().map_or(Some(head.first), ExportWriter::next);
     if let Some(first) = first {
         let filter = AuditFilter { first, last: head.last, ..AuditFilter::default() };
         let mut listing = client.audit_records(&filter);
-        while let Some(page) = listing.next().await.map_err(|error| again(error.into()))? {
+        while let Some(page) =
+            listing.next().await.map_err(|error| with_resume_advice(error.into()))?
+        {
             for record in &page {
                 let writer = match &mut writer {
                     Some(writer) => writer,
@@ -148,19 +167,22 @@ async fn copy<'a>(
                             head.previous_hash = previous_hash(&record.previous_hash)?;
                         }
                         let file = BufWriter::new(&part.file);
-                        writer.insert(ExportWriter::begin(file, head).map_err(broken)?)
+                        writer.insert(ExportWriter::begin(file, head).map_err(incomplete)?)
                     }
                 };
-                writer.write_record(record).map_err(broken)?;
+
+                writer.write_record(record).map_err(incomplete)?;
             }
         }
     }
+
     let Some(writer) = writer else {
         return Err(CliError::failed(
             "the servers returned no records, but the audit log is not empty",
         ));
     };
-    let (_, records, end) = writer.finish().map_err(broken)?;
+
+    let (_, records, end) = writer.finish().map_err(incomplete)?;
     Ok(ExportedView::new(out, &head, records, end))
 }
 
@@ -183,17 +205,20 @@ impl PartialExport {
         let mut path = out.as_os_str().to_owned();
         path.push(".part");
         let path = PathBuf::from(path);
-        let named = |error: std::io::Error| CliError::usage(format!("{}: {error}", path.display()));
+
+        let path_error =
+            |error: std::io::Error| CliError::usage(format!("{}: {error}", path.display()));
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
-        let file = options.open(&path).map_err(named)?;
+        let file = options.open(&path).map_err(path_error)?;
+
         match file.try_lock() {
             Ok(()) => Ok(Self { path, file }),
             Err(std::fs::TryLockError::WouldBlock) => {
-                let what = format!("{} is being written by another process", path.display());
-                Err(CliError::new(Exit::Conflict, what))
+                let message = format!("{} is being written by another process", path.display());
+                Err(CliError::new(Exit::Conflict, message))
             }
-            Err(std::fs::TryLockError::Error(error)) => Err(named(error)),
+            Err(std::fs::TryLockError::Error(error)) => Err(path_error(error)),
         }
     }
 
@@ -204,8 +229,9 @@ impl PartialExport {
         if empty {
             return Ok(None);
         }
+
         match resumable(BufReader::new(&self.file)) {
-            Ok(left) => Ok(Some(left)),
+            Ok(interrupted) => Ok(Some(interrupted)),
             Err(EvidenceError::Line { line: 1, source })
                 if matches!(*source, EvidenceError::TruncatedLine) =>
             {
@@ -223,19 +249,22 @@ impl PartialExport {
 
     fn expect_same(
         &self,
-        left: &ExportHead,
+        interrupted: &ExportHead,
         requested: &ExportHead,
         bounded: bool,
     ) -> Result<(), CliError> {
-        if is_same_export(left, requested, bounded) {
+        if is_same_export(interrupted, requested, bounded) {
             return Ok(());
         }
-        let (path, cluster) = (self.path.display(), left.cluster_id);
+
+        let path = self.path.display();
+        let cluster = interrupted.cluster_id;
         Err(CliError::new(
             Exit::Conflict,
             format!(
-                "{path} belongs to another export: records {} to {} of cluster {cluster}; continue it with the same --from and --to, or remove it",
-                left.first, left.last
+                "{path} belongs to another export: records {} to {} of cluster {cluster}; \
+                 continue it with the same --from and --to, or remove it",
+                interrupted.first, interrupted.last
             ),
         ))
     }
@@ -243,10 +272,12 @@ impl PartialExport {
     /// Syncs the completed `.part` file and moves it to `out`, which must not exist.
     fn publish(self, out: &Path) -> Result<(), CliError> {
         self.file.sync_all().map_err(|error| self.error(&error))?;
-        let named = |error: std::io::Error| CliError::failed(format!("{}: {error}", out.display()));
-        std::fs::hard_link(&self.path, out).map_err(named)?;
+
+        let path_error =
+            |error: std::io::Error| CliError::failed(format!("{}: {error}", out.display()));
+        std::fs::hard_link(&self.path, out).map_err(path_error)?;
         self.remove()?;
-        sync_directory(out).map_err(named)
+        sync_directory(out).map_err(path_error)
     }
 
     fn remove(&self) -> Result<(), CliError> {
@@ -258,12 +289,14 @@ impl PartialExport {
     }
 }
 
-/// Returns true if the partial export with the header `left` matches the requested export. An
+/// Returns true if the partial export with the header `partial` matches the requested export. An
 /// unbounded export runs to the newest record, which may have changed since. In that case the
 /// partial export must end at the record that was the newest when it started.
-fn is_same_export(left: &ExportHead, requested: &ExportHead, bounded: bool) -> bool {
-    let last = if bounded { requested.last } else { left.head_sequence };
-    left.cluster_id == requested.cluster_id && left.first == requested.first && left.last == last
+fn is_same_export(partial: &ExportHead, requested: &ExportHead, bounded: bool) -> bool {
+    let last = if bounded { requested.last } else { partial.head_sequence };
+    partial.cluster_id == requested.cluster_id
+        && partial.first == requested.first
+        && partial.last == last
 }
 
 /// Output of `holdfast audit export`: the file written and the range of records in it.
@@ -294,7 +327,8 @@ impl Show for ExportedView {
     fn text_output(&self) -> TextOutput {
         let Self { file, first, last, records, head_hash, .. } = self;
         TextOutput::new().line(format!(
-            "{records} records, {first} to {last}, are in {file}; the last one has the hash {head_hash}"
+            "{records} records, {first} to {last}, are in {file}; the last one has the hash \
+             {head_hash}"
         ))
     }
 }
@@ -304,7 +338,7 @@ mod tests {
     use super::*;
     use holdfast_core::domain::ClusterId;
 
-    fn of(last: u64, head_sequence: u64) -> ExportHead {
+    fn export_head(last: u64, head_sequence: u64) -> ExportHead {
         let newest = AuditPosition { sequence: head_sequence, hash: [7; 32] };
         let mut head = ExportHead::new(ClusterId::from_bytes([1; 16]), newest, 0);
         head.last = last;
@@ -313,13 +347,16 @@ mod tests {
 
     #[test]
     fn partial_bounded_export_cannot_be_resumed_as_full_export() {
-        let (all, part) = (of(900, 900), of(100, 900));
-        assert!(is_same_export(&of(500, 500), &all, false), "the chain has grown since");
-        assert!(!is_same_export(&part, &all, false));
-        assert!(is_same_export(&of(100, 500), &part, true));
-        assert!(!is_same_export(&of(500, 500), &part, true));
-        let mut later = all.clone();
+        let full = export_head(900, 900);
+        let part = export_head(100, 900);
+
+        assert!(is_same_export(&export_head(500, 500), &full, false), "the chain has grown since");
+        assert!(!is_same_export(&part, &full, false));
+        assert!(is_same_export(&export_head(100, 500), &part, true));
+        assert!(!is_same_export(&export_head(500, 500), &part, true));
+
+        let mut later = full.clone();
         later.first = 2;
-        assert!(!is_same_export(&all, &later, false));
+        assert!(!is_same_export(&full, &later, false));
     }
 }

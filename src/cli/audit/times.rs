@@ -33,7 +33,7 @@ pub(super) async fn first_at(
     newest: u64,
 ) -> Result<u64, ClientError> {
     let filter = AuditFilter { since_ms, last: newest, ..AuditFilter::default() };
-    let found = client.audit_records(&filter).next().await?;
-    let first = found.and_then(|records| records.first().map(|record| record.sequence));
+    let page = client.audit_records(&filter).next().await?;
+    let first = page.and_then(|records| records.first().map(|record| record.sequence));
     Ok(first.unwrap_or_else(|| newest.saturating_add(1)))
 }

@@ -29,6 +29,13 @@ enum Step {
     Log,
 }
 
+/// The progress of an incoming snapshot. A later phase compares greater than an earlier one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SnapshotProgress {
+    phase: i32,
+    done_bytes: u64,
+}
+
 /// The progress of one learner, as successive status responses show it.
 #[derive(Debug)]
 pub struct CatchUp {
@@ -39,7 +46,7 @@ pub struct CatchUp {
     /// The highest sum of the learner's last and applied log indexes.
     log: u64,
     /// The phase and the processed bytes of the snapshot when it was last seen.
-    snapshot: Option<(i32, u64)>,
+    snapshot: Option<SnapshotProgress>,
     snapshot_restarts: u32,
     /// The step in which the learner was last seen, and the estimate of its remaining time.
     step: Option<(Step, Estimate)>,
@@ -80,24 +87,28 @@ impl CatchUp {
             }
             Err(error) => return self.report(&format!("has no status: {error}")).map(|()| false),
         };
-        let own = status.joining.as_ref().filter(|_| status.node_id == self.node.get());
-        let learner = match member(status, self.node).or(own) {
+
+        let joining = status.joining.as_ref().filter(|_| status.node_id == self.node.get());
+        let learner = match member(status, self.node).or(joining) {
             Some(learner) if learner.reachable => learner,
             other => {
-                let why = other.map_or("it is not a member", |learner| learner.error.as_str());
-                return self.report(&format!("does not respond: {why}")).map(|()| false);
+                let reason = other.map_or("it is not a member", |learner| learner.error.as_str());
+                return self.report(&format!("does not respond: {reason}")).map(|()| false);
             }
         };
         self.record(learner)?;
-        let leaders = status.members.iter().filter(|one| one.role() == v1::MemberRole::Leader);
+
+        let leaders =
+            status.members.iter().filter(|member| member.role() == v1::MemberRole::Leader);
         let leader = leaders.max_by_key(|leader| leader.last_log_index);
         self.target = self.target.or(leader.map(|leader| leader.last_log_index));
         if self.target.take_if(|target| learner.applied_index >= *target).is_some() {
             return Ok(true);
         }
+
         let disk = if learner.disk_low { ", and is low on disk space" } else { "" };
-        let what = self.describe(learner, leader) + disk;
-        self.report(&what).map(|()| false)
+        let activity = self.describe(learner, leader) + disk;
+        self.report(&activity).map(|()| false)
     }
 
     /// Describes the learner's current step, with its remaining time.
@@ -108,9 +119,11 @@ impl CatchUp {
     ) -> String {
         let building = leader.and_then(|leader| leader.building_snapshot);
         let (step, done, total) = match (learner.incoming_snapshot, building, leader) {
-            (Some(it), ..) => (Step::Snapshot(it.phase()), it.done_bytes, it.size_bytes),
-            (_, Some(it), _) if learner.last_log_index == 0 => {
-                (Step::Waiting, it.done_records, it.total_records)
+            (Some(snapshot), ..) => {
+                (Step::Snapshot(snapshot.phase()), snapshot.done_bytes, snapshot.size_bytes)
+            }
+            (_, Some(building), _) if learner.last_log_index == 0 => {
+                (Step::Waiting, building.done_records, building.total_records)
             }
             (.., Some(leader)) => (Step::Log, learner.applied_index, leader.last_log_index),
             (.., None) if learner.last_log_index == 0 => {
@@ -118,9 +131,12 @@ impl CatchUp {
             }
             (.., None) => return format!("has applied {} log entries", learner.applied_index),
         };
+
+        // Each step has its own estimate.
         self.step.take_if(|(last, _)| *last != step);
         let (_, estimate) = self.step.get_or_insert_with(|| (step, Estimate::start(done)));
-        let (what, unit) = match step {
+
+        let (activity, unit) = match step {
             Step::Waiting => ("is waiting for the leader's snapshot:", Unit::Items("records")),
             Step::Snapshot(SnapshotPhase::Installing) => {
                 ("is installing the snapshot:", Unit::Bytes)
@@ -128,43 +144,52 @@ impl CatchUp {
             Step::Snapshot(_) => ("is receiving the snapshot:", Unit::Bytes),
             Step::Log => ("has applied", Unit::Items("log entries")),
         };
-        format!("{what} {}", estimate.describe(done, total, unit))
+        format!("{activity} {}", estimate.describe(done, total, unit))
     }
 
     /// Prints what the learner is doing or waiting for, as a predicate such as "is a learner".
     ///
     /// # Errors
     /// Fails after ten minutes without progress.
-    pub fn report(&mut self, what: &str) -> Result<(), CliError> {
+    pub fn report(&mut self, activity: &str) -> Result<(), CliError> {
         let node = self.node;
         if self.progressed_at.elapsed() >= STALL_TIMEOUT {
             let minutes = STALL_TIMEOUT.as_secs() / 60;
             return Err(CliError::failed(format!(
-                "server {node} has made no progress for {minutes} minutes, and {what}"
+                "server {node} has made no progress for {minutes} minutes, and {activity}"
             )));
         }
+
         if self.printed_at.elapsed() >= PROGRESS_INTERVAL {
-            self.printer.progress(format!("server {node} {what}"));
+            self.printer.progress(format!("server {node} {activity}"));
             self.printed_at = Instant::now();
         }
+
         Ok(())
     }
 
     fn record(&mut self, learner: &v1::MemberStatus) -> Result<(), CliError> {
         let log = learner.last_log_index.saturating_add(learner.applied_index);
-        let snapshot = learner.incoming_snapshot.map(|one| (one.phase, one.done_bytes));
+        let snapshot = learner.incoming_snapshot.map(|incoming| SnapshotProgress {
+            phase: incoming.phase,
+            done_bytes: incoming.done_bytes,
+        });
         let snapshot = snapshot.or(self.snapshot);
         if log > self.log || snapshot != self.snapshot {
             self.progressed_at = Instant::now();
         }
+
         self.snapshot_restarts += u32::from(snapshot < self.snapshot);
-        (self.log, self.snapshot) = (log.max(self.log), snapshot);
+        self.log = log.max(self.log);
+        self.snapshot = snapshot;
         if self.snapshot_restarts > MAX_SNAPSHOT_RESTARTS {
             return Err(CliError::failed(format!(
-                "the transfer of the snapshot to server {} has started again {} times; the leader's log has the cause",
+                "the transfer of the snapshot to server {} has started again {} times; the \
+                 leader's log has the cause",
                 self.node, self.snapshot_restarts
             )));
         }
+
         Ok(())
     }
 }
@@ -184,18 +209,21 @@ pub async fn promote_when_caught_up(
     client: &Client,
     node: NodeId,
 ) -> Result<v1::PromoteNodeResponse, CliError> {
-    let (mut catch_up, mut attempts) = (CatchUp::new(printer, node), 0);
+    let mut catch_up = CatchUp::new(printer, node);
+    let mut attempts = 0;
     loop {
         let is_ready = match client.status_with_leader(true).await {
             Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error.into()),
             // The leader decides about a voter, and about a node that is not a member.
             Ok(status)
-                if status.joining.is_none() && member(&status, node).is_none_or(|it| it.voter) =>
+                if status.joining.is_none()
+                    && member(&status, node).is_none_or(|member| member.voter) =>
             {
                 true
             }
             status => catch_up.observe(status.as_ref())?,
         };
+
         if is_ready {
             attempts += 1;
             match client.promote(node).await {
@@ -205,6 +233,7 @@ pub async fn promote_when_caught_up(
                 result => return Ok(result?),
             }
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -227,12 +256,14 @@ mod tests {
             applied_index: index,
             ..Default::default()
         };
+
         let mut learner = member(4, v1::MemberRole::Learner, applied);
         learner.incoming_snapshot = received.map(|done_bytes| v1::IncomingSnapshot {
             phase: 1,
             done_bytes,
             size_bytes: 1 << 30,
         });
+
         let members = vec![member(1, v1::MemberRole::Leader, last), learner];
         v1::GetStatusResponse { members, ..Default::default() }
     }
@@ -249,8 +280,10 @@ mod tests {
             tokio::time::advance(STALL_TIMEOUT / 2).await;
             assert!(!catch_up.observe(Ok(&step)).unwrap());
         }
+
         tokio::time::advance(Duration::from_secs(599)).await;
         assert!(!catch_up.observe(Ok(&status(60, 9, None))).unwrap());
+
         tokio::time::advance(Duration::from_secs(1)).await;
         let error = catch_up.observe(Ok(&status(70, 9, None))).unwrap_err().to_string();
         assert!(error.contains("10 minutes, and has applied 9 of 70 log entries"), "{error}");
@@ -260,6 +293,7 @@ mod tests {
     async fn round_ends_although_the_log_grows() {
         let mut catch_up = catch_up();
         let steps = [(50, 0), (60, 49), (70, 50), (80, 60)];
+
         let ended = steps.map(|(last, at)| catch_up.observe(Ok(&status(last, at, None))).unwrap());
         assert_eq!(ended, [false, false, true, false]);
     }
@@ -270,6 +304,7 @@ mod tests {
         for received in [[Some(1), Some(9), None]; 6].concat() {
             catch_up.observe(Ok(&status(50, 0, received))).unwrap();
         }
+
         assert!(catch_up.observe(Ok(&status(50, 0, Some(1)))).is_err());
     }
 }

@@ -58,8 +58,14 @@ impl Baseline {
     fn of(status: &v1::GetStatusResponse) -> Self {
         let leader = status.members.iter().filter(is_leader).max_by_key(|member| member.term);
         let leader = leader.and_then(|member| member.node.as_ref()).map(|node| node.node_id);
+
         Self {
-            last_log_index: status.members.iter().map(|m| m.last_log_index).max().unwrap_or(0),
+            last_log_index: status
+                .members
+                .iter()
+                .map(|member| member.last_log_index)
+                .max()
+                .unwrap_or(0),
             leader: leader.unwrap_or(status.leader_id),
         }
     }
@@ -85,6 +91,7 @@ async fn status_with_leader(client: &Client) -> Result<v1::GetStatusResponse, Cl
         tokio::time::sleep(STATUS_RETRY_INTERVAL).await;
         status = client.status_with_leader(true).await?;
     }
+
     Ok(status)
 }
 
@@ -98,6 +105,7 @@ impl Change {
     ) -> Result<ChangedView, CliError> {
         let status = status_with_leader(client).await?;
         let before = Baseline::of(&status);
+
         let (what, changed) = match self {
             Self::Add(node) => {
                 let id = node.node_id;
@@ -125,6 +133,7 @@ impl Change {
                 (format!("node {leader} is the leader"), leader.get() != before.leader)
             }
         };
+
         Ok(ChangedView { what, changed })
     }
 }
@@ -151,8 +160,10 @@ mod tests {
             ],
             ..Default::default()
         };
+
         let before = Baseline::of(&status);
         assert_eq!(before, Baseline { last_log_index: 75, leader: 3 });
+
         let entry = |index| Some(v1::LogPosition { term: 5, index });
         assert!(!before.is_before(entry(72)), "it was made before");
         assert!(before.is_before(entry(77)));

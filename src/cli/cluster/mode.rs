@@ -12,8 +12,12 @@ use crate::Context;
 #[derive(Debug, clap::Args)]
 pub struct ModeArgs {
     /// Mode to switch to
-    #[arg(value_parser = PossibleValuesParser::new([Mode::Standard, Mode::TwoPerson].map(Mode::as_str))
-        .map(|name| Mode::from_flag(name == Mode::TwoPerson.as_str())))]
+    #[arg(
+        value_parser = PossibleValuesParser::new(
+            [Mode::Standard, Mode::TwoPerson].map(Mode::as_str)
+        )
+        .map(|name| Mode::from_flag(name == Mode::TwoPerson.as_str()))
+    )]
     mode: Option<Mode>,
 }
 
@@ -28,6 +32,7 @@ pub(super) async fn run(context: &Context, client: &Client, args: ModeArgs) -> C
         }
         return Err(error);
     }
+
     let mode = Mode::from_flag(client.disclosure_status().await?.two_person_mode);
     context.printer.print(&ModeView { mode })?;
     Ok(Exit::Ok)
@@ -36,12 +41,12 @@ pub(super) async fn run(context: &Context, client: &Client, args: ModeArgs) -> C
 const fn promise(mode: Mode) -> &'static str {
     match mode {
         Mode::Standard => {
-            "standard mode protects against mistakes and records what happens, but does not stop an \
-             administrator"
+            "standard mode protects against mistakes and records what happens, but does not stop \
+             an administrator"
         }
         Mode::TwoPerson => {
-            "two-person mode stops a single administrator, but does not bind the holders of the root \
-             key or of the CA keys"
+            "two-person mode stops a single administrator, but does not bind the holders of the \
+             root key or of the CA keys"
         }
     }
 }

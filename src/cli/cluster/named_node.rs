@@ -37,6 +37,7 @@ impl NamedNode {
         if let Self::Id(id) = self {
             return Ok(*id);
         }
+
         let members = client.status_with_leader(false).await?.members.into_iter();
         let addresses = members.filter_map(|member| member.node).flat_map(|node| {
             let id = NodeId::new(node.node_id);
@@ -60,10 +61,11 @@ impl NamedNode {
             Self::Id(id) => return Ok(*id),
             Self::Host(name) => name,
         };
-        let found = addresses.iter().filter(|(_, address)| is_name_of(name, address));
-        let mut found: Vec<_> = found.map(|(id, _)| *id).collect();
-        found.dedup();
-        let (exit, what) = match found.as_slice() {
+
+        let matching = addresses.iter().filter(|(_, address)| is_name_of(name, address));
+        let mut matching: Vec<_> = matching.map(|(id, _)| *id).collect();
+        matching.dedup();
+        let (exit, problem) = match matching.as_slice() {
             [id] => return Ok(*id),
             [] => (Exit::NotFound, format!("no member has the host name {name:?}")),
             _ => (
@@ -71,19 +73,26 @@ impl NamedNode {
                 format!("several members match {name:?}, so give the node id or a port"),
             ),
         };
+
         let mut members = addresses.to_vec();
         members.dedup_by_key(|(id, _)| *id);
         let members: Vec<_> =
             members.iter().map(|(id, address)| format!("{id} ({address})")).collect();
-        Err(CliError::new(exit, format!("{what}; the members are {}", members.join(", "))))
+        Err(CliError::new(exit, format!("{problem}; the members are {}", members.join(", "))))
     }
 }
 
 fn is_name_of(name: &str, address: &str) -> bool {
     let Ok(parsed) = address.parse::<Address>() else { return false };
-    let (name, host) = (holdfast_core::net::without_brackets(name), parsed.host());
+
+    let name = holdfast_core::net::without_brackets(name);
+    let host = parsed.host();
     let without_domain = host.split('.').next().filter(|_| host.parse::<IpAddr>().is_err());
-    [address, host].into_iter().chain(without_domain).any(|one| one.eq_ignore_ascii_case(name))
+
+    [address, host]
+        .into_iter()
+        .chain(without_domain)
+        .any(|candidate| candidate.eq_ignore_ascii_case(name))
 }
 
 #[cfg(test)]
@@ -116,6 +125,7 @@ mod tests {
         ] {
             assert_eq!(resolve(text).unwrap(), id, "{text}");
         }
+
         for bad in ["", "0", "99999999999999999999"] {
             assert!(bad.parse::<NamedNode>().is_err(), "{bad}");
         }

@@ -22,6 +22,7 @@ pub(super) async fn run(
     if new == old {
         return Err(CliError::usage("the new server needs an id that was never used"));
     }
+
     // The old server may be the last one at the caller's addresses.
     let new_server = context.connection.client_of(&node.client_address)?;
 
@@ -37,18 +38,21 @@ pub(super) async fn run(
             return Ok(Exit::Ok);
         }
         (MemberState::Absent, MemberState::Absent | MemberState::Learner) => {
-            let members: Vec<_> = status.members.iter().filter_map(|m| m.node.as_ref()).collect();
+            let members: Vec<_> =
+                status.members.iter().filter_map(|member| member.node.as_ref()).collect();
             let ids: Vec<_> = members.iter().map(|node| node.node_id.to_string()).collect();
-            let what = format!(
-                "node {old} is not a member of the cluster; the members are {}; nothing was changed",
+            let message = format!(
+                "node {old} is not a member of the cluster; the members are {}; nothing was \
+                 changed",
                 ids.join(", ")
             );
-            return Err(CliError::new(Exit::NotFound, what));
+            return Err(CliError::new(Exit::NotFound, message));
         }
         (MemberState::Learner | MemberState::Voter, new_state) => {
             steps(context, client, old, node, new_state).await?;
         }
     }
+
     print(format!("node {new} has replaced node {old}"), true)?;
     crate::warn_of_stranded_machines(context.printer, &new_server).await;
     Ok(Exit::Ok)
@@ -62,15 +66,17 @@ async fn steps(
     new_state: MemberState,
 ) -> Result<(), CliError> {
     let new = node.node_id;
-    let step = |what: &str, then: &str, error: ClientError| {
+    let step_error = |problem: &str, advice: &str, error: ClientError| {
         let error = CliError::from(error);
-        CliError::new(error.exit(), format!("{what}: {error}; {then}"))
+        CliError::new(error.exit(), format!("{problem}: {error}; {advice}"))
     };
+
     // This is also sent for an existing member, so that the servers check that it is the same node.
     client
         .add_learner(node)
         .await
-        .map_err(|e| step("adding the new server failed", "nothing changed", e))?;
+        .map_err(|error| step_error("adding the new server failed", "nothing changed", error))?;
+
     if new_state == MemberState::Voter {
         context.printer.progress(format!("node {new} is already a voter"));
     } else {
@@ -83,9 +89,11 @@ async fn steps(
         }
         context.printer.progress(format!("node {new} is a voter"));
     }
+
     client.remove_node(NodeId::new(old)).await.map_err(|error| {
-        let then = format!("continue with `holdfast cluster remove-node {old}`");
-        step("removing the old server failed", &then, error)
+        let advice = format!("continue with `holdfast cluster remove-node {old}`");
+        step_error("removing the old server failed", &advice, error)
     })?;
+
     Ok(())
 }

@@ -54,25 +54,27 @@ pub struct SettingsArgs {
 
 impl SettingsArgs {
     fn changes(&self) -> Result<Vec<(String, String)>, CliError> {
-        let mut all: Vec<_> = self.unset.iter().map(|key| (key.clone(), String::new())).collect();
+        let mut changes: Vec<_> =
+            self.unset.iter().map(|key| (key.clone(), String::new())).collect();
         if let Some(path) = &self.file {
-            all.extend(read_assignments(path)?);
+            changes.extend(read_assignments(path)?);
         }
         for pair in self.pairs.chunks(2) {
             let [key, value] = pair else {
                 return Err(CliError::usage("give a value after each name"));
             };
-            all.push(assignment(key, value, Path::new(""))?);
+            changes.push(assignment(key, value, Path::new(""))?);
         }
+
         // A server does not repeat an unknown name in its error, so the name is checked here too.
-        match all.iter().find(|(key, _)| !is_known(key)) {
+        match changes.iter().find(|(key, _)| !is_known(key)) {
             Some((key, _)) if key == REMOVED_SETTING => {
                 Err(CliError::usage(REMOVED_SETTING_NOTICE))
             }
             Some((key, _)) => Err(CliError::usage(format!(
                 "{key} is not the name of a setting: see `holdfast settings show`"
             ))),
-            None => Ok(all),
+            None => Ok(changes),
         }
     }
 }
@@ -100,13 +102,14 @@ async fn execute(context: &Context, command: SettingsCommand) -> CommandResult {
         }
         SettingsCommand::Set(args) => {
             let changes = args.changes()?;
-            let done = client.set_settings(&changes, false).await?;
+            let response = client.set_settings(&changes, false).await?;
             context.printer.print(&SetView {
-                changed: done.changed,
-                changes: done.differences,
-                replaced_changes: done.replaced_changes,
+                changed: response.changed,
+                changes: response.differences,
+                replaced_changes: response.replaced_changes,
             })?;
-            let mut problems = client.wait_for_settings(done.revision, APPLY_TIMEOUT).await;
+
+            let mut problems = client.wait_for_settings(response.revision, APPLY_TIMEOUT).await;
             let changes_section =
                 |section| changes.iter().any(|(key, _)| key.split('.').next() == Some(section));
             if changes_section("network_unlock") {
@@ -116,19 +119,20 @@ async fn execute(context: &Context, command: SettingsCommand) -> CommandResult {
                 let faults = client.backup_location_faults().await;
                 problems = problems.and_then(|problems| Ok([problems, faults?].concat()));
             }
+
             // A change of the logins may have ended the caller's own session.
             let problems = problems
                 .unwrap_or_else(|error| vec![format!("the servers' status is unknown: {error}")]);
             if !problems.is_empty() {
-                let what = format!("the settings are stored, but {}", problems.join("; "));
-                return Err(CliError::new(Exit::Partial, what));
+                let message = format!("the settings are stored, but {}", problems.join("; "));
+                return Err(CliError::new(Exit::Partial, message));
             }
         }
         SettingsCommand::Diff(args) => {
-            let found = client.set_settings(&args.changes()?, true).await?;
+            let response = client.set_settings(&args.changes()?, true).await?;
             context.printer.print(&SetView {
-                changed: found.changed,
-                changes: found.differences,
+                changed: response.changed,
+                changes: response.differences,
                 replaced_changes: Vec::new(),
             })?;
         }
@@ -144,6 +148,7 @@ async fn execute(context: &Context, command: SettingsCommand) -> CommandResult {
             context.printer.print(&HistoryView { changes })?;
         }
     }
+
     Ok(Exit::Ok)
 }
 
@@ -167,9 +172,12 @@ struct SettingView {
 impl SettingsView {
     fn new(settings: Vec<SettingView>) -> Self {
         let value = |prefix: &str| {
-            let mut set = settings.iter().filter(|one| !one.value.is_empty());
-            set.find(|one| one.key.starts_with(prefix)).map(|one| one.value.clone())
+            let mut configured = settings.iter().filter(|setting| !setting.value.is_empty());
+            configured
+                .find(|setting| setting.key.starts_with(prefix))
+                .map(|setting| setting.value.clone())
         };
+
         let own_page = value("portal.url").map(|url| format!("{url}/me"));
         let url = value("portal.self_service_url").or(own_page);
         Self { recovery_url: value("self_service.claims").and(url), settings }
@@ -180,17 +188,24 @@ impl Show for SettingsView {
     fn text_output(&self) -> TextOutput {
         // A table has no value of its own, and its entries follow it.
         let has_entries = |table: &SettingView| {
-            let definition = SettingDefinition::of(&table.key).filter(|own| own.name == table.key);
-            definition
-                .is_some_and(|own| self.settings.iter().any(|one| own.entry(&one.key).is_some()))
+            let definition =
+                SettingDefinition::of(&table.key).filter(|definition| definition.name == table.key);
+            definition.is_some_and(|definition| {
+                self.settings.iter().any(|setting| definition.entry(&setting.key).is_some())
+            })
         };
-        let rows = self.settings.iter().filter(|one| !has_entries(one));
-        let rows = rows.map(|one| [one.key.clone(), dash(&one.default_value), dash(&one.value)]);
+        let rows = self.settings.iter().filter(|setting| !has_entries(setting));
+        let rows = rows.map(|setting| {
+            [setting.key.clone(), dash(&setting.default_value), dash(&setting.value)]
+        });
+
         let output = TextOutput::new().table(["setting", "default", "value"], rows);
+
         let Some(url) = &self.recovery_url else { return output };
         output
             .line("")
-            .line("Windows' recovery screen can name the portal. Paste as \"Custom recovery URL\" into the Group Policy \"Configure pre-boot recovery message and URL\":")
+            .line("Windows' recovery screen can name the portal. Paste as \"Custom recovery URL\" \
+                 into the Group Policy \"Configure pre-boot recovery message and URL\":")
             .line(format!("  {url}"))
             .line("or in Intune into ./Device/Vendor/MSFT/BitLocker/SystemDrivesRecoveryMessage:")
             .line(format!(
@@ -239,12 +254,12 @@ struct EntryView {
 
 impl Show for HistoryView {
     fn text_output(&self) -> TextOutput {
-        let rows = self.changes.iter().map(|one| {
+        let rows = self.changes.iter().map(|entry| {
             [
-                one.audit_sequence.to_string(),
-                time(one.time_ms),
-                dash(&one.actor),
-                one.change.clone(),
+                entry.audit_sequence.to_string(),
+                time(entry.time_ms),
+                dash(&entry.actor),
+                entry.change.clone(),
             ]
         });
         TextOutput::new().table(["record", "time", "by", "change"], rows)

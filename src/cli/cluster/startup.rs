@@ -30,7 +30,8 @@ where
     loop {
         match initialise().await {
             Err(error) if can_retry(&error) && Instant::now() < deadline => {
-                if !std::mem::replace(&mut is_reported, true) {
+                if !is_reported {
+                    is_reported = true;
                     let seconds = STARTUP_TIMEOUT.as_secs();
                     printer.progress(format!("waiting up to {seconds} s for the servers: {error}"));
                 }
@@ -56,10 +57,13 @@ mod tests {
     /// Returns how long an initialisation that always fails with `reason` is retried.
     async fn time_until_failure(reason: &str, outcome_unknown: bool) -> Duration {
         let mut refusal = Refusal::from_status(&tonic::Status::failed_precondition("refused"));
-        (refusal.reason, refusal.outcome_unknown) = (reason.to_owned(), outcome_unknown);
+        refusal.reason = reason.to_owned();
+        refusal.outcome_unknown = outcome_unknown;
         let fail = || async { Err::<(), _>(ClientError::Refused(refusal.clone())) };
+
         let started = Instant::now();
         let error = retry_while_servers_start(Printer::default(), fail).await.unwrap_err();
+
         assert_eq!(error.reason(), reason);
         started.elapsed()
     }

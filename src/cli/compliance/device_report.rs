@@ -21,7 +21,12 @@ const MAX_REPORT_BYTES: u64 = 1024 * 1024;
 #[derive(Debug, clap::Args)]
 pub struct ReportArgs {
     /// Device id; must match the client certificate
-    #[arg(long, value_name = "UUID", required_unless_present = "file", value_parser = guid::<DeviceId>)]
+    #[arg(
+        long,
+        value_name = "UUID",
+        required_unless_present = "file",
+        value_parser = guid::<DeviceId>
+    )]
     device: Option<DeviceId>,
     /// Read the whole report from this JSON file instead of the flags
     #[arg(long, value_name = "FILE", conflicts_with_all = ["device", "volumes"])]
@@ -104,6 +109,7 @@ impl From<FileVolume> for v1::VolumeCompliance {
     fn from(volume: FileVolume) -> Self {
         let kind = mirror!(volume.volume_kind, FileKind => v1::VolumeKind);
         let encryption = mirror!(volume.encryption_state, FileEncryption => v1::EncryptionState);
+
         Self {
             volume_id: volume.volume_id.to_string(),
             volume_kind: kind.into(),
@@ -139,6 +145,7 @@ impl Show for ReportedView {
 pub(crate) async fn run(context: &Context, args: ReportArgs) -> CommandResult {
     let report = message(args)?;
     let answer = context.connection.client()?.report_compliance(report).await?;
+
     context.printer.print(&ReportedView {
         rotation_due_volume_ids: answer.rotation_due_volume_ids,
         index: answer.position.map_or(0, |position| position.index),
@@ -167,6 +174,7 @@ fn message(args: ReportArgs) -> Result<v1::ReportComplianceRequest, CliError> {
                 protection_on: !args.not_encrypted,
                 cipher: String::new(),
             };
+
             FileReport {
                 device_id: args.device.ok_or_else(|| CliError::usage("give --device or --file"))?,
                 host_name: args.host_name,
@@ -179,6 +187,7 @@ fn message(args: ReportArgs) -> Result<v1::ReportComplianceRequest, CliError> {
             }
         }
     };
+
     let users = report.users.iter().map(|user| user.parse().map(|user| wire::user(&user)));
     Ok(v1::ReportComplianceRequest {
         request_id: String::new(),

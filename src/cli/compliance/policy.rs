@@ -64,6 +64,7 @@ pub fn run(context: &Context, command: PolicyCommand) -> crate::CommandFuture<'_
 
 async fn execute(context: &Context, command: PolicyCommand) -> CommandResult {
     let client = context.connection.client()?;
+
     match command {
         PolicyCommand::Show => {
             context.printer.print(&PolicyView::from(current_policy(&client).await?))?
@@ -77,6 +78,7 @@ async fn execute(context: &Context, command: PolicyCommand) -> CommandResult {
             let text = read(&file)?;
             let replaces = current_policy(&client).await?.version;
             let changed = client.set_compliance_policy(replaces, &text).await?;
+
             let version = replaces + u64::from(changed);
             let what = format!("version {version} of the policy is in force");
             context.printer.print(&ChangedView { what, changed })?;
@@ -97,20 +99,23 @@ async fn execute(context: &Context, command: PolicyCommand) -> CommandResult {
         }
         PolicyCommand::Test { device } => {
             let answer = client.device(device.id_to_read(context, &client).await?, false).await?;
-            let none = || CliError::failed("the server's answer holds no device");
-            let device = answer.device.ok_or_else(none)?;
+            let no_device = || CliError::failed("the server's answer holds no device");
+            let device = answer.device.ok_or_else(no_device)?;
+
             let groups = device.groups.iter().filter_map(|group| group.parse().ok());
             let groups: BTreeSet<_> = groups.collect();
             let policy = current_policy(&client).await?;
-            let own = CompliancePolicy::parse(&policy.policy)?.for_groups(&groups);
+            let applicable = CompliancePolicy::parse(&policy.policy)?.for_groups(&groups);
+
             context.printer.print(&TestView {
                 policy_version: policy.version,
                 filtered: policy.filtered,
-                rules: own.rules.entries().into_iter().collect(),
+                rules: applicable.rules.entries().into_iter().collect(),
                 device: device.into(),
             })?;
         }
     }
+
     Ok(Exit::Ok)
 }
 
@@ -134,13 +139,15 @@ async fn summary(client: &Client, request: v1::RunReportRequest) -> Result<Count
 /// file path.
 async fn named_text(client: &Client, name: &str) -> Result<String, CliError> {
     let Ok(version) = name.parse::<u64>() else { return read(Path::new(name)) };
+
     let versions = client.compliance_policies(false).await?;
-    let found = versions.into_iter().find(|policy| policy.version == version);
+    let policy = versions.into_iter().find(|policy| policy.version == version);
     let missing = || {
-        let what = format!("there is no version {version} of the policy (holdfast policy history)");
-        CliError::new(Exit::NotFound, what)
+        let message =
+            format!("there is no version {version} of the policy (holdfast policy history)");
+        CliError::new(Exit::NotFound, message)
     };
-    Ok(found.ok_or_else(missing)?.policy)
+    Ok(policy.ok_or_else(missing)?.policy)
 }
 
 fn read(path: &Path) -> Result<String, CliError> {
@@ -152,11 +159,11 @@ fn read(path: &Path) -> Result<String, CliError> {
 /// Returns all rules of a policy, keyed by section and name.
 fn rules(text: &str) -> Result<BTreeMap<String, String>, CliError> {
     let policy = CompliancePolicy::parse(text)?;
-    let named = policy.sections().flat_map(|(section, rules)| {
+    let named_rules = policy.sections().flat_map(|(section, rules)| {
         let entries = rules.entries().into_iter();
         entries.map(move |(key, value)| (format!("{section}.{key}"), value))
     });
-    Ok(named.collect())
+    Ok(named_rules.collect())
 }
 
 #[derive(Serialize)]
@@ -188,6 +195,7 @@ impl Show for PolicyView {
             }
         };
         let head = if self.filtered { format!("{head}\n# {FILTERED}") } else { head };
+
         TextOutput::new().line(head).line(self.policy.trim_end().replace("\r\n", "\n"))
     }
 }
@@ -222,14 +230,19 @@ struct DiffView {
 impl DiffView {
     fn between(from: &BTreeMap<String, String>, to: &BTreeMap<String, String>) -> Self {
         let keys: BTreeSet<_> = from.keys().chain(to.keys()).collect();
-        let of =
+        let value_in =
             |rules: &BTreeMap<String, String>, key| rules.get(key).cloned().unwrap_or_default();
+
         let differences = keys.into_iter().map(|key| Difference {
             rule: key.clone(),
-            from: of(from, key),
-            to: of(to, key),
+            from: value_in(from, key),
+            to: value_in(to, key),
         });
-        Self { differences: differences.filter(|one| one.from != one.to).collect() }
+        Self {
+            differences: differences
+                .filter(|difference| difference.from != difference.to)
+                .collect(),
+        }
     }
 }
 
@@ -238,14 +251,15 @@ impl Show for DiffView {
         if self.differences.is_empty() {
             return TextOutput::new().line("both have the same rules");
         }
-        self.differences.iter().fold(TextOutput::new(), |output, one| {
-            let output = match one.from.as_str() {
+
+        self.differences.iter().fold(TextOutput::new(), |output, difference| {
+            let output = match difference.from.as_str() {
                 "" => output,
-                from => output.line(format!("- {} = {from}", one.rule)),
+                from => output.line(format!("- {} = {from}", difference.rule)),
             };
-            match one.to.as_str() {
+            match difference.to.as_str() {
                 "" => output,
-                to => output.line(format!("+ {} = {to}", one.rule)),
+                to => output.line(format!("+ {} = {to}", difference.rule)),
             }
         })
     }
@@ -268,6 +282,7 @@ impl Show for TestView {
             0 => "none".to_owned(),
             _ => rules.collect::<Vec<_>>().join(", "),
         };
+
         let output = TextOutput::new()
             .line(self.device.compliance_in_words())
             .line(format!("Version {} of the policy requires: {rules}", self.policy_version));
@@ -283,12 +298,19 @@ mod tests {
     #[test]
     fn a_difference_names_the_rule_and_both_values() {
         let old = rules("[all]\ncipher = \"aes-128\"\ngrace_days = 7\n").unwrap();
-        let new = rules("# Stricter.\n[all]\ngrace_days = 7\ncipher = \"aes-256\"\n[groups.lab]\ntpm = \"required\"").unwrap();
+        let new = rules(
+            "# Stricter.\n[all]\ngrace_days = 7\ncipher = \
+             \"aes-256\"\n[groups.lab]\ntpm = \"required\"",
+        )
+        .unwrap();
+
         let diff = DiffView::between(&old, &new);
         let output = diff.text_output();
+
         assert_eq!(
             output.as_str(),
-            "- all.cipher = \"aes-128\"\n+ all.cipher = \"aes-256\"\n+ groups.lab.tpm = \"required\"\n"
+            "- all.cipher = \"aes-128\"\n+ all.cipher = \"aes-256\"\n+ groups.lab.tpm = \
+             \"required\"\n"
         );
         assert!(DiffView::between(&old, &old).differences.is_empty());
     }

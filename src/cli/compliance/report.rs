@@ -77,7 +77,11 @@ pub struct DeviceArgs {
     #[arg(long, value_enum)]
     status: Option<Status>,
     /// Filter by reason code (0 to 29)
-    #[arg(long, value_name = "CODE", value_parser = clap::value_parser!(u32).range(..=i64::from(ReasonCodes::COUNT - 1)))]
+    #[arg(
+        long,
+        value_name = "CODE",
+        value_parser = clap::value_parser!(u32).range(..=i64::from(ReasonCodes::COUNT - 1))
+    )]
     error: Option<u32>,
     /// Filter by text contained in the host name
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
@@ -107,7 +111,11 @@ pub struct DeviceArgs {
     #[arg(long, value_enum, default_value_t)]
     sort: Sort,
     /// Maximum number of devices to list (default: all)
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=limits::MAX_PAGE_ITEMS as i64))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u32).range(1..=limits::MAX_PAGE_ITEMS as i64)
+    )]
     limit: Option<u32>,
     /// Read the contacted server's local state, which may be out of date
     ///
@@ -164,6 +172,7 @@ impl DeviceArgs {
             Sort::LastContact => v1::ReportOrder::LastContact,
             Sort::Status => v1::ReportOrder::Status,
         };
+
         v1::RunReportRequest {
             report: report.name().to_owned(),
             compliance_status: status.map_or(0, Into::into),
@@ -206,11 +215,8 @@ async fn execute(context: &Context, command: ReportCommand) -> CommandResult {
         ReportCommand::KeyHealth(args) => (Report::KeyHealth, args),
         ReportCommand::ComplianceOverTime(StaleArgs { stale }) => {
             let report = Report::OverTime.name().to_owned();
-            return run_report(
-                context,
-                v1::RunReportRequest { report, stale, ..Default::default() },
-            )
-            .await;
+            let request = v1::RunReportRequest { report, stale, ..Default::default() };
+            return run_report(context, request).await;
         }
         ReportCommand::SilentDevices(mut args) => {
             args.silent = args.silent.max(1);
@@ -219,6 +225,7 @@ async fn execute(context: &Context, command: ReportCommand) -> CommandResult {
         ReportCommand::RecoveryAudit(args) => return recovery_audit::run(context, args).await,
         ReportCommand::Export(args) => return export::run(context, args).await,
     };
+
     run_report(context, args.request(report)).await
 }
 
@@ -226,6 +233,7 @@ async fn run_report(context: &Context, request: v1::RunReportRequest) -> Command
     let request = v1::RunReportRequest { csv: context.printer.format() == Format::Csv, ..request };
     let report = context.connection.client()?.report(&request).await;
     let report = report.map_err(|error| with_stale_hint(error, request.stale))?;
+
     let heading = report_heading(&report.head);
     show(context, report, heading).await
 }

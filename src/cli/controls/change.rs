@@ -35,6 +35,7 @@ pub struct ChangeArgs {
 pub(super) async fn run(context: &Context, command: ChangeCommand) -> CommandResult {
     let client = context.connection.client()?;
     let is_approval = matches!(command, ChangeCommand::Approve(_));
+
     let mut changes = match command {
         ChangeCommand::List => {
             let mut changes = Vec::new();
@@ -49,8 +50,10 @@ pub(super) async fn run(context: &Context, command: ChangeCommand) -> CommandRes
         ChangeCommand::Approve(args) => decide(&client, &args.numbers, true).await?,
         ChangeCommand::Cancel(args) => decide(&client, &args.numbers, false).await?,
     };
+
     context.add_names(&client, changes.iter_mut().map(|change| &mut change.proposed_by)).await;
     context.printer.print(&ChangesView { changes })?;
+
     if is_approval {
         crate::warn_of_stranded_machines(context.printer, &client).await;
     }
@@ -64,7 +67,8 @@ async fn with_preview(client: &Client, mut change: v1::PendingChange) -> v1::Pen
         let line = |count: v1::ErasureCount| {
             let v1::ErasureCount { action, callers, subjects, kept } = count;
             format!(
-                "{action} records: erases the caller of {callers} and the subject of {subjects}, keeps the name in {kept}"
+                "{action} records: erases the caller of {callers} and the subject of {subjects}, \
+                 keeps the name in {kept}"
             )
         };
         match client.preview_erasure(change.change_id).await {
@@ -72,6 +76,7 @@ async fn with_preview(client: &Client, mut change: v1::PendingChange) -> v1::Pen
             Err(error) => change.notes.push(format!("THE RECORDS COULD NOT BE COUNTED: {error}")),
         }
     }
+
     change
 }
 
@@ -84,8 +89,9 @@ async fn decide(
 ) -> Result<Vec<ChangeView>, CliError> {
     let pending = client.pending_changes().await?;
     let state = if approve { ChangeState::Applied } else { ChangeState::Cancelled };
+
     let mut decided = Vec::new();
-    for (done, number) in numbers.iter().enumerate() {
+    for (decided_count, number) in numbers.iter().enumerate() {
         let answer = match approve {
             true => client.approve_change(*number).await,
             false => client.cancel_change(*number).await.map(|()| None),
@@ -94,12 +100,13 @@ async fn decide(
             let mut error = CliError::from(error).about(&format!("change {number}"));
             if numbers.len() > 1 {
                 error.add_advice(format!(
-                    "the first {done} of {} changes are decided",
+                    "the first {decided_count} of {} changes are decided",
                     numbers.len()
                 ));
             }
             error
         })?;
+
         let change = pending.iter().find(|change| change.change_id == *number).cloned();
         let unlisted = || v1::PendingChange { change_id: *number, ..Default::default() };
         let change = change.unwrap_or_else(unlisted);
@@ -112,6 +119,7 @@ async fn decide(
             None => ChangeView::new(change, state),
         });
     }
+
     Ok(decided)
 }
 
@@ -172,6 +180,7 @@ impl Show for ChangesView {
         if self.changes.is_empty() {
             return TextOutput::new().line("no change is pending");
         }
+
         let rows = self.changes.iter().map(|change| {
             let state = match change.effective_at_ms {
                 Some(at) if change.needs_approval => format!("needs approval by {}", time(at)),
@@ -185,6 +194,7 @@ impl Show for ChangesView {
                 change.summary.clone(),
             ]
         });
+
         let details = self.changes.iter().flat_map(|change| {
             change.details.iter().map(|line| format!("change {}: {line}", change.change_id))
         });

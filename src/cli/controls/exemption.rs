@@ -43,7 +43,12 @@ pub enum ExemptionCommand {
         #[command(flatten)]
         subject: SubjectArgs,
         /// Duration of the exemption in days
-        #[arg(long, value_name = "N", default_value_t = limits::DEFAULT_EXEMPTION_DAYS, value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_EXEMPTION_DAYS)))]
+        #[arg(
+            long,
+            value_name = "N",
+            default_value_t = limits::DEFAULT_EXEMPTION_DAYS,
+            value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_EXEMPTION_DAYS))
+        )]
         days: u32,
         /// Reason for the decision
         #[arg(long)]
@@ -89,6 +94,7 @@ impl SubjectArgs {
             Some(device) => Some(device.id(client).await?),
             None => None,
         };
+
         let (name, subject) = match (self.user, device, self.volume) {
             (Some(user), ..) => (user.to_string(), ExemptionSubject::User(user)),
             (None, Some(device), Some(volume)) => {
@@ -107,31 +113,35 @@ async fn volume_id(client: &Client, device: DeviceId, text: &str) -> Result<Volu
     if let Ok(id) = guid::<VolumeId>(text) {
         return Ok(id);
     }
+
     let known = client.device(device, false).await?.device.unwrap_or_default();
-    let is_it = |report: &&v1::VolumeCompliance| {
+    let is_match = |report: &&v1::VolumeCompliance| {
         let at = report.mount_point.trim_end_matches('\\');
         at == text || (at.ends_with(':') && at.eq_ignore_ascii_case(text.trim_end_matches('\\')))
     };
     let present = known.volumes.iter().filter(|volume| !volume.gone);
-    let found = present.filter_map(|volume| volume.compliance.as_ref()).filter(is_it);
-    match found.collect::<Vec<_>>().as_slice() {
+    let matching = present.filter_map(|volume| volume.compliance.as_ref()).filter(is_match);
+
+    match matching.collect::<Vec<_>>().as_slice() {
         [report] => Ok(report.volume_id.parse::<VolumeId>()?),
         [] => {
-            let what = format!(
-                "--volume: the device reports no volume at {text:?}; `holdfast device show` lists its volumes"
+            let message = format!(
+                "--volume: the device reports no volume at {text:?}; `holdfast device show` lists \
+                 its volumes"
             );
-            Err(CliError::new(Exit::NotFound, what).with_reason("UNKNOWN_VOLUME"))
+            Err(CliError::new(Exit::NotFound, message).with_reason("UNKNOWN_VOLUME"))
         }
         _ => {
-            let what =
+            let message =
                 format!("--volume: the device reports several volumes at {text:?}: give the id");
-            Err(CliError::new(Exit::Conflict, what))
+            Err(CliError::new(Exit::Conflict, message))
         }
     }
 }
 
 pub(super) async fn run(context: &Context, command: ExemptionCommand) -> CommandResult {
     let client = context.connection.client()?;
+
     match command {
         ExemptionCommand::Request { subject, reason } => {
             let Subject { subject, device, name } = subject.look_up(&client).await?;
@@ -158,6 +168,7 @@ pub(super) async fn run(context: &Context, command: ExemptionCommand) -> Command
             context.printer.print(&ExemptionsView { exemptions })?;
         }
     }
+
     Ok(Exit::Ok)
 }
 
@@ -191,6 +202,7 @@ impl From<v1::Exemption> for ExemptionView {
             v1::ExemptionState::Refused => "refused",
             v1::ExemptionState::Unspecified => "unknown",
         };
+
         Self {
             user: exemption.user.as_ref().map(user_text).unwrap_or_default(),
             state,
@@ -207,15 +219,15 @@ impl From<v1::Exemption> for ExemptionView {
 
 impl Show for ExemptionsView {
     fn text_output(&self) -> TextOutput {
-        let rows = self.exemptions.iter().map(|one| {
+        let rows = self.exemptions.iter().map(|exemption| {
             [
-                dash(&one.user),
-                one.state.to_owned(),
-                time(one.until_ms),
-                one.by.clone(),
-                one.reason.clone(),
-                dash(&one.device_id),
-                match (one.volume_id.as_str(), one.device_only) {
+                dash(&exemption.user),
+                exemption.state.to_owned(),
+                time(exemption.until_ms),
+                exemption.by.clone(),
+                exemption.reason.clone(),
+                dash(&exemption.device_id),
+                match (exemption.volume_id.as_str(), exemption.device_only) {
                     ("", true) => "that device".to_owned(),
                     ("", false) => "all devices".to_owned(),
                     (volume, _) => format!("volume {volume}"),

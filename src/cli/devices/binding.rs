@@ -31,15 +31,17 @@ struct RevocationView {
 
 impl Show for RevocationView {
     fn text_output(&self) -> TextOutput {
-        let (device, output) = (&self.device_id, TextOutput::new());
+        let device = &self.device_id;
+        let output = TextOutput::new();
         if !self.changed {
             return output.line(format!("there was nothing to revoke for device {device}"));
         }
-        let what = self.binding_id.as_ref().map(|id| format!("binding {id}"));
+
+        let binding = self.binding_id.as_ref().map(|id| format!("binding {id}"));
         output
             .line(format!(
                 "revoked {} of device {device}",
-                what.as_deref().unwrap_or("all bindings")
+                binding.as_deref().unwrap_or("all bindings")
             ))
             .line("A running agent creates a new binding while the device may use network unlock.")
     }
@@ -49,12 +51,14 @@ pub(super) async fn revoke(context: &Context, args: RevokeArgs) -> CommandResult
     let client = context.connection.client()?;
     let device = args.device.id(&client).await?;
     let changed = client.revoke_binding(device, args.binding).await?;
+
     let binding_id = args.binding.map(|id| id.to_string());
     context.printer.print(&RevocationView {
         device_id: device.to_string(),
         binding_id,
         changed,
     })?;
+
     crate::warn_of_stranded_machines(context.printer, &client).await;
     Ok(Exit::Ok)
 }
@@ -62,8 +66,8 @@ pub(super) async fn revoke(context: &Context, args: RevokeArgs) -> CommandResult
 /// Prints what a change of the device's state means for its bindings, if it has any.
 pub(super) async fn print_notes(context: &Context, client: &Client, device: DeviceId) {
     match client.device(device, false).await {
-        Ok(found) => {
-            let unlock = found.network_unlock.filter(|unlock| !unlock.bindings.is_empty());
+        Ok(response) => {
+            let unlock = response.network_unlock.filter(|unlock| !unlock.bindings.is_empty());
             if let Some(unlock) = unlock.filter(|unlock| !unlock.notes.is_empty()) {
                 context.printer.progress(format!("Network unlock: {}", unlock.notes.join("\n")));
             }

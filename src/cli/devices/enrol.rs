@@ -61,8 +61,9 @@ pub struct RegisterArgs {
 
 pub(super) async fn register(context: &Context, args: RegisterArgs) -> CommandResult {
     let RegisterArgs { device, group, certificate, firmware_uuid, key_ids, host_name } = args;
-    let new = DeviceRegistration { device, group, certificate, firmware_uuid, key_ids, host_name };
-    let changed = context.connection.client()?.register_device(new).await?;
+    let registration =
+        DeviceRegistration { device, group, certificate, firmware_uuid, key_ids, host_name };
+    let changed = context.connection.client()?.register_device(registration).await?;
 
     context
         .printer
@@ -74,32 +75,36 @@ pub(super) async fn run(context: &Context, args: &EnrolArgs) -> CommandResult {
     let token = SetupFile::read_private(&args.token_file)?.token;
     let client = Client::open(context.connection.anonymous_options()?)?;
     let target = CertificateTarget::prepare(&args.out, pending_device(&args.out, token.id())?)?;
-    let got =
+
+    let issued =
         client.enrol(&token, args.firmware_uuid, &target.key).await.map_err(with_retry_hint)?;
-    finish(context, target, got)
+    finish(context, target, issued)
 }
 
 /// Returns the id that an enrolment with this token is going to get, and saves its key in `out`.
 /// The key of an interrupted attempt is used again, so that it creates no second device.
 fn pending_device(out: &Path, token: TokenId) -> Result<DeviceId, CliError> {
     create_private_dir(out)?;
-    let named = |key: &DeviceKey| {
+
+    let id_and_path = |key: &DeviceKey| {
         let device = DeviceId::assigned(token, key.public_key());
         (device, out.join(format!("agent-{device}.key")))
     };
+
     let unreadable = |error| CliError::failed(format!("{}: {error}", out.display()));
     for entry in std::fs::read_dir(out).map_err(unreadable)? {
         let path = entry.map_err(unreadable)?.path();
         if path.extension().is_some_and(|kind| kind == "key")
             && !path.with_extension("pem").exists()
             && let Ok(key) = DeviceKey::from_pem(read_private(&path)?.as_bytes())
-            && named(&key).1 == path
+            && id_and_path(&key).1 == path
         {
-            return Ok(named(&key).0);
+            return Ok(id_and_path(&key).0);
         }
     }
+
     let key = DeviceKey::generate().map_err(|error| CliError::failed(error.to_string()))?;
-    let (device, path) = named(&key);
+    let (device, path) = id_and_path(&key);
     write_private(&path, key.expose_pem().as_bytes())?;
     Ok(device)
 }
@@ -111,12 +116,18 @@ pub(crate) async fn renew(context: &Context, out: &Path) -> CommandResult {
     let identity = Identity::load(&files.cert, &files.key)
         .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
     let device = device_of(identity.leaf())?;
-    let old = identity.chain().first().map(|der| Fingerprint::of(der));
-    let old = old.ok_or_else(|| CliError::usage("--cert holds no certificate"))?;
+    let old_fingerprint = identity.chain().first().map(|der| Fingerprint::of(der));
+    let old_fingerprint =
+        old_fingerprint.ok_or_else(|| CliError::usage("--cert holds no certificate"))?;
+
     let client = Client::open(options)?;
     let target = CertificateTarget::prepare(out, device)?;
-    let got = client.renew_certificate(device, old, &target.key).await.map_err(with_retry_hint);
-    let got = got.map_err(|mut error| {
+
+    let issued = client
+        .renew_certificate(device, old_fingerprint, &target.key)
+        .await
+        .map_err(with_retry_hint);
+    let issued = issued.map_err(|mut error| {
         if error.has_reason(ErrorReason::RenewalTooEarly) {
             error.add_advice(format!(
                 "from {} on",
@@ -125,7 +136,8 @@ pub(crate) async fn renew(context: &Context, out: &Path) -> CommandResult {
         }
         error
     })?;
-    finish(context, target, got)
+
+    finish(context, target, issued)
 }
 
 /// Adds a retry hint to the error of an enrolment or renewal whose outcome is unknown. A retry is
@@ -134,10 +146,11 @@ fn with_retry_hint(error: ClientError) -> CliError {
     let unknown = matches!(error, ClientError::Unreachable { outcome_unknown: true, .. });
     let mut error = CliError::from(error);
     if unknown {
-        let what =
+        let advice =
             "or just run the same command again: with the same key it gets the same certificate";
-        error.add_advice(what.to_owned());
+        error.add_advice(advice.to_owned());
     }
+
     error
 }
 
@@ -165,6 +178,7 @@ impl CertificateTarget {
         let certificate = out.join(format!("agent-{device}.pem"));
         let private_key = out.join(format!("agent-{device}.key"));
         refuse_existing(&certificate)?;
+
         let key = if private_key.exists() {
             let pem = read_private(&private_key)?;
             DeviceKey::from_pem(pem.as_bytes())
@@ -174,22 +188,25 @@ impl CertificateTarget {
             write_private(&private_key, key.expose_pem().as_bytes())?;
             key
         };
+
         Ok(Self { certificate, private_key, key })
     }
 }
 
-fn finish(context: &Context, target: CertificateTarget, got: NewCertificate) -> CommandResult {
-    let Some(first) = got.chain.first() else {
+fn finish(context: &Context, target: CertificateTarget, issued: NewCertificate) -> CommandResult {
+    let Some(first) = issued.chain.first() else {
         return Err(CliError::failed("the answer holds no certificate"));
     };
+
     let file = OutFile::create(&target.certificate)?;
     file.write(certificate_pem(first).as_bytes())?;
+
     context.printer.print(&EnrolledView {
-        device: got.device,
+        device: issued.device,
         certificate: target.certificate,
         private_key: target.private_key,
         fingerprint: Fingerprint::of(first).to_string(),
-        not_after_ms: got.not_after_ms,
+        not_after_ms: issued.not_after_ms,
     })?;
     Ok(Exit::Ok)
 }

@@ -35,7 +35,10 @@ impl Show for DismissalView {
         let device = &self.device_id;
         TextOutput::new().line(match self.changed {
             true => format!("dismissed the findings of device {device} that its agent cannot see"),
-            false => format!("device {device} has no finding that can be dismissed: one that its agent still sees needs a repair or an exemption"),
+            false => format!(
+                "device {device} has no finding that can be dismissed: one that its agent still \
+                 sees needs a repair or an exemption"
+            ),
         })
     }
 }
@@ -44,6 +47,7 @@ pub(super) async fn dismiss(context: &Context, args: DismissArgs) -> CommandResu
     let client = context.connection.client()?;
     let device = args.device.id(&client).await?;
     let changed = client.dismiss_findings(device, args.volume, &args.reason).await?;
+
     context.printer.print(&DismissalView { device_id: device.to_string(), changed })?;
     Ok(Exit::Ok)
 }

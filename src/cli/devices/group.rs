@@ -56,6 +56,7 @@ pub struct GroupArgs {
 
 pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResult {
     let client = context.connection.client()?;
+
     match command {
         GroupCommand::Add(args) => return change(context, &client, args, true).await,
         GroupCommand::Remove(args) => return change(context, &client, args, false).await,
@@ -64,6 +65,7 @@ pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResu
             for group in &groups {
                 changed |= client.create_group(group).await?;
             }
+
             let names: Vec<_> = groups.iter().map(GroupName::as_str).collect();
             let what = format!("created: {}", names.join(", "));
             context.printer.print(&ChangedView { what, changed })?;
@@ -82,6 +84,7 @@ pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResu
             context.printer.print(&GroupsView { device_id: Some(device.to_string()), groups })?;
         }
     }
+
     Ok(Exit::Ok)
 }
 
@@ -92,39 +95,43 @@ async fn change(
     GroupArgs { group, devices }: GroupArgs,
     into: bool,
 ) -> CommandResult {
-    let mut done = ChangesView { group: group.to_string(), into, devices: Vec::new() };
-    let all = devices.len();
+    let mut view = ChangesView { group: group.to_string(), into, devices: Vec::new() };
+    let total = devices.len();
     // Resolve all names first, so that nothing is changed if one of them is unknown.
-    let mut ids = Vec::with_capacity(all);
+    let mut ids = Vec::with_capacity(total);
     for device in devices {
         ids.push(device.id(client).await?);
     }
+
     for device in ids {
-        let changed = if into {
+        let result = if into {
             client.add_to_group(device, &group).await
         } else {
             client.remove_from_group(device, &group).await
         };
-        let (changed, pending) = match changed {
+
+        let (changed, pending) = match result {
             Ok(changed) => (changed, None),
             Err(error) if error.is_pending() => (false, Some(error.to_string())),
             Err(error) => {
                 let mut error = CliError::from(error);
                 error.add_advice(format!(
-                    "{} of {all} devices are done: repeat it",
-                    done.devices.len()
+                    "{} of {total} devices are done: repeat it",
+                    view.devices.len()
                 ));
                 return Err(error);
             }
         };
-        done.devices.push(ChangeView { device_id: device.to_string(), changed, pending });
+        view.devices.push(ChangeView { device_id: device.to_string(), changed, pending });
     }
-    context.printer.print(&done)?;
+
+    context.printer.print(&view)?;
     // Joining a group under dual control ends network unlock too.
-    if done.devices.iter().any(|device| device.changed) {
+    if view.devices.iter().any(|device| device.changed) {
         crate::warn_of_stranded_machines(context.printer, client).await;
     }
-    let is_pending = done.devices.iter().any(|device| device.pending.is_some());
+
+    let is_pending = view.devices.iter().any(|device| device.pending.is_some());
     Ok(if is_pending { Exit::Pending } else { Exit::Ok })
 }
 
@@ -148,13 +155,14 @@ struct ChangeView {
 
 impl Show for ChangesView {
     fn text_output(&self) -> TextOutput {
-        let is = if self.into { "is" } else { "is not" };
+        let verb = if self.into { "is" } else { "is not" };
         self.devices.iter().fold(TextOutput::new(), |output, device| {
             if let Some(pending) = &device.pending {
                 return output.line(format!("{}: {pending}", device.device_id));
             }
+
             let note = if device.changed { "" } else { " (nothing changed)" };
-            output.line(format!("{} {is} in the group {}{note}", device.device_id, self.group))
+            output.line(format!("{} {verb} in the group {}{note}", device.device_id, self.group))
         })
     }
 }

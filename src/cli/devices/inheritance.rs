@@ -1,4 +1,5 @@
-//! `holdfast device end-inheritance` and `end-claim`: end restrictions that come from another device.
+//! `holdfast device end-inheritance` and `end-claim`: end restrictions that come from another
+//! device.
 
 use holdfast_client::console::{CommandResult, Exit};
 use holdfast_client::views::ChangedView;
@@ -30,6 +31,7 @@ pub(crate) async fn end(context: &Context, args: EndArgs) -> CommandResult {
         Some(device) => Some(device.id(&client).await?),
         None => None,
     };
+
     client.end_inheritance(args.volume, device).await?;
     let what = format!("the inheritance of restrictions through {} has ended", args.volume);
     context.printer.print(&ChangedView { what, changed: true })?;

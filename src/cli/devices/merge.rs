@@ -65,8 +65,11 @@ pub(crate) async fn run(context: &Context, args: MergeArgs) -> CommandResult {
     let Some((old, new)) = args.old.zip(args.new) else {
         return merge_imported(context, &client, args.yes).await;
     };
-    let (old, new) = (old.id(&client).await?, new.id(&client).await?);
+
+    let old = old.id(&client).await?;
+    let new = new.id(&client).await?;
     client.merge_device(old, new).await?;
+
     let view = MergedView { old_device_id: old.to_string(), new_device_id: new.to_string() };
     context.printer.print(&view)?;
     Ok(Exit::Ok)
@@ -76,6 +79,7 @@ pub(crate) async fn unmerge(context: &Context, UnmergeArgs { old }: UnmergeArgs)
     let client = context.connection.client()?;
     let (id, _) = old.resolve(&client, v1::NamePurpose::Unmerge).await?;
     client.unmerge_device(id).await?;
+
     let what = format!("the merge of device {id} is undone");
     context.printer.print(&ChangedView { what, changed: true })?;
     Ok(Exit::Ok)
@@ -115,9 +119,15 @@ struct MatchesView {
 
 impl Show for MatchesView {
     fn text_output(&self) -> TextOutput {
-        let rows = self.devices.iter().map(|one| {
-            [&one.imported_name, &one.imported_id, &one.host_name, &one.device_id, &one.details]
-                .map(String::clone)
+        let rows = self.devices.iter().map(|device| {
+            [
+                &device.imported_name,
+                &device.imported_id,
+                &device.host_name,
+                &device.device_id,
+                &device.details,
+            ]
+            .map(String::clone)
         });
         TextOutput::new().table(["imported as", "old id", "agent's name", "new id", "result"], rows)
     }
@@ -125,13 +135,14 @@ impl Show for MatchesView {
 
 async fn merge_imported(context: &Context, client: &Client, yes: bool) -> CommandResult {
     let mut devices = Vec::new();
-    for found in client.host_name_matches().await? {
-        let (result, details) = match (found.ambiguous, yes) {
+    for name_match in client.host_name_matches().await? {
+        let (result, details) = match (name_match.ambiguous, yes) {
             (true, _) => (MatchResult::Ambiguous, "ambiguous".to_owned()),
             (false, false) => (MatchResult::Listed, "unambiguous".to_owned()),
-            (false, true) => merge_match(client, &found).await?,
+            (false, true) => merge_match(client, &name_match).await?,
         };
-        let v1::HostNameMatch { imported_name, imported_id, host_name, device_id, .. } = found;
+
+        let v1::HostNameMatch { imported_name, imported_id, host_name, device_id, .. } = name_match;
         devices.push(MatchView {
             imported_name,
             imported_id,
@@ -141,10 +152,12 @@ async fn merge_imported(context: &Context, client: &Client, yes: bool) -> Comman
             details,
         });
     }
+
     let view = MatchesView { devices };
     context.printer.print(&view)?;
-    let has = |result| view.devices.iter().any(|one| one.result == result);
-    let (exit, what) = if has(MatchResult::Refused) {
+
+    let has = |result| view.devices.iter().any(|device| device.result == result);
+    let (exit, message) = if has(MatchResult::Refused) {
         (Exit::Partial, "the servers refused some merges: see the column \"result\"")
     } else if has(MatchResult::Pending) {
         (Exit::Pending, "some merges wait for a second administrator: see the column \"result\"")
@@ -153,12 +166,14 @@ async fn merge_imported(context: &Context, client: &Client, yes: bool) -> Comman
     } else if has(MatchResult::Listed) {
         (
             Exit::Conflict,
-            "nothing was merged: these matches rest on what the devices report about themselves. Pass --yes to merge the unambiguous ones",
+            "nothing was merged: these matches rest on what the devices report about themselves. \
+             Pass --yes to merge the unambiguous ones",
         )
     } else if has(MatchResult::Ambiguous) {
         (
             Exit::Conflict,
-            "nothing was merged, because every match is ambiguous: verify each machine, then pass its two ids to `holdfast device merge`",
+            "nothing was merged, because every match is ambiguous: verify each machine, then pass \
+             its two ids to `holdfast device merge`",
         )
     } else {
         (
@@ -166,15 +181,16 @@ async fn merge_imported(context: &Context, client: &Client, yes: bool) -> Comman
             "nothing was merged: no imported device has the name of an enrolled device",
         )
     };
-    Err(CliError::new(exit, what))
+    Err(CliError::new(exit, message))
 }
 
 /// Merges one match. A refusal concerns only this pair, so it must not stop the migration.
 async fn merge_match(
     client: &Client,
-    found: &v1::HostNameMatch,
+    name_match: &v1::HostNameMatch,
 ) -> Result<(MatchResult, String), ClientError> {
-    let (old, new) = (response_id(&found.imported_id)?, response_id(&found.device_id)?);
+    let old = response_id(&name_match.imported_id)?;
+    let new = response_id(&name_match.device_id)?;
     match client.merge_match(old, new).await {
         Ok(()) => Ok((MatchResult::Merged, "merged; no group gains access".to_owned())),
         Err(error) if error.is_pending() => Ok((MatchResult::Pending, error.to_string())),

@@ -32,7 +32,9 @@ pub enum NamedDevice {
 pub(crate) fn device(text: &str) -> Result<NamedDevice, String> {
     match guid::<DeviceId>(text.trim()) {
         Ok(id) => Ok(NamedDevice::Id(id)),
-        Err(_) => SearchTerm::new("device", text).map(NamedDevice::Term).map_err(|e| e.to_string()),
+        Err(_) => SearchTerm::new("device", text)
+            .map(NamedDevice::Term)
+            .map_err(|error| error.to_string()),
     }
 }
 
@@ -69,10 +71,13 @@ impl NamedDevice {
         client: &Client,
         purpose: v1::NamePurpose,
     ) -> Result<DeviceId, CliError> {
-        let (id, found) = self.resolve(client, purpose).await?;
-        if found.len() > 1 || found.iter().any(|one| one.matched_by() != v1::MatchKind::HostName) {
-            context.printer.progress(describe(&found));
+        let (id, matches) = self.resolve(client, purpose).await?;
+        if matches.len() > 1
+            || matches.iter().any(|device| device.matched_by() != v1::MatchKind::HostName)
+        {
+            context.printer.progress(describe(&matches));
         }
+
         Ok(id)
     }
 
@@ -86,19 +91,21 @@ impl NamedDevice {
             Self::Id(id) => return Ok((*id, Vec::new())),
             Self::Term(term) => term,
         };
-        let found = client.resolve_device(term, purpose).await?;
-        if found.device_id.is_empty() {
-            return Err(not_selected(term, purpose, &found.matches));
+
+        let response = client.resolve_device(term, purpose).await?;
+        if response.device_id.is_empty() {
+            return Err(not_selected(term, purpose, &response.matches));
         }
-        let id = found.device_id.parse::<DeviceId>();
-        Ok((id.map_err(|error| ClientError::BadResponse(error.to_string()))?, found.matches))
+
+        let id = response.device_id.parse::<DeviceId>();
+        Ok((id.map_err(|error| ClientError::BadResponse(error.to_string()))?, response.matches))
     }
 }
 
 /// Names on standard error the earlier records that a new restriction of a device does not cover.
 pub(crate) async fn warn_of_earlier_records(context: &Context, client: &Client, device: DeviceId) {
     let warning = match client.device(device, false).await {
-        Ok(found) => found.links.as_ref().and_then(earlier_records_warning),
+        Ok(response) => response.links.as_ref().and_then(earlier_records_warning),
         Err(error) => Some(format!(
             "the change was applied, but the machine's earlier records could not be read: {error}"
         )),
@@ -109,35 +116,42 @@ pub(crate) async fn warn_of_earlier_records(context: &Context, client: &Client, 
 }
 
 /// Returns the error for a term that selects none of its matches.
-fn not_selected(term: &SearchTerm, purpose: v1::NamePurpose, found: &[v1::Device]) -> CliError {
-    let each = describe(found);
-    let what = match found.len() {
+fn not_selected(term: &SearchTerm, purpose: v1::NamePurpose, matches: &[v1::Device]) -> CliError {
+    let described = describe(matches);
+    let message = match matches.len() {
         0 if purpose == v1::NamePurpose::Unmerge => format!(
-            "\"{term}\" does not identify one merged record: give its id, which `holdfast device show` lists for the device that it was merged into"
+            "\"{term}\" does not identify one merged record: give its id, which `holdfast device \
+             show` lists for the device that it was merged into"
         ),
         0 => format!(
-            "no device that you may see has the host name, serial number or volume id \"{term}\"; `holdfast device list` shows their names"
+            "no device that you may see has the host name, serial number or volume id \"{term}\"; \
+             `holdfast device list` shows their names"
         ),
         1 => format!(
-            "\"{term}\" is only a former name of a device, or names a merged record, so give the id: {each}"
+            "\"{term}\" is only a former name of a device, or names a merged record, so give the \
+             id: {described}"
         ),
         count => format!(
-            "{count} devices match \"{term}\", give the id: {each}. If one has replaced the others, retire those (`holdfast report replaced-devices`)"
+            "{count} devices match \"{term}\", give the id: {described}. If one has replaced the \
+             others, retire those (`holdfast report replaced-devices`)"
         ),
     };
-    match found {
-        [] => CliError::new(Exit::NotFound, what).with_reason("UNKNOWN_DEVICE"),
-        _ => CliError::new(Exit::Conflict, what),
+
+    match matches {
+        [] => CliError::new(Exit::NotFound, message).with_reason("UNKNOWN_DEVICE"),
+        _ => CliError::new(Exit::Conflict, message),
     }
 }
 
-fn describe(found: &[v1::Device]) -> String {
-    let described = found.iter().take(MAX_DESCRIBED);
-    let mut each: Vec<_> = described.map(|one| DeviceMatchView::from(one).in_words()).collect();
-    if found.len() > MAX_DESCRIBED {
-        each.push("`holdfast device list --search` lists the others".to_owned());
+fn describe(matches: &[v1::Device]) -> String {
+    let described = matches.iter().take(MAX_DESCRIBED);
+    let mut descriptions: Vec<_> =
+        described.map(|device| DeviceMatchView::from(device).in_words()).collect();
+    if matches.len() > MAX_DESCRIBED {
+        descriptions.push("`holdfast device list --search` lists the others".to_owned());
     }
-    each.join("; ")
+
+    descriptions.join("; ")
 }
 
 /// The subject of a deny-list entry, as given on the command line.
@@ -160,6 +174,7 @@ pub(crate) fn subject(text: &str) -> Result<NamedSubject, String> {
         let device = device.and_then(Result::ok).map(NamedSubject::Device);
         let node = text.strip_prefix(NODE_PREFIX).and_then(|name| name.parse().ok());
         let person = PersonName(text).is_name().then(|| NamedSubject::Person(text.to_owned()));
+
         device.or(node.map(NamedSubject::Node)).or(person).ok_or_else(|| error.to_string())
     })
 }
@@ -200,6 +215,7 @@ mod tests {
         assert!(matches!(subject("node/keys2"), Ok(NamedSubject::Node(_))));
         assert!(matches!(subject("agent/PC-123"), Ok(NamedSubject::Device(_))));
         assert!(matches!(subject("hugo"), Ok(NamedSubject::Person(_))));
+
         for wrong in ["agent/", "node/", "node/0", "sha256:12"] {
             assert!(subject(wrong).is_err(), "{wrong}");
         }

@@ -114,19 +114,23 @@ pub(crate) async fn run(context: &Context, command: StateCommand) -> CommandResu
         | StateCommand::Hold(args)
         | StateCommand::LiftHold(args) => args,
     };
+
     let client = context.connection.client()?;
     let id = device.id_to_mark(context, &client).await?;
-    let (changed, change) = match command {
+
+    let (result, change) = match command {
         StateCommand::Retire(_) => (client.retire_device(id, reason).await, Change::Retired),
         StateCommand::MarkLost(_) => (client.mark_device_lost(id, reason).await, Change::Lost),
         StateCommand::MarkFound(_) => (client.mark_device_found(id, reason).await, Change::Found),
         StateCommand::Hold(_) => (client.place_hold(id, reason).await, Change::HoldPlaced),
         _ => (client.lift_hold(id, reason).await, Change::HoldLifted),
     };
-    changed?;
+    result?;
+
     if matches!(change, Change::Lost | Change::HoldPlaced) {
         named::warn_of_earlier_records(context, &client, id).await;
     }
+
     context.printer.print(&ChangeView { device_id: id.to_string(), change })?;
     if matches!(change, Change::Lost | Change::Found | Change::Retired) {
         super::binding::print_notes(context, &client, id).await;
@@ -136,14 +140,18 @@ pub(crate) async fn run(context: &Context, command: StateCommand) -> CommandResu
 
 /// Fetches and verifies the evidence about a device, and writes it to the new file `out`.
 async fn evidence(context: &Context, device: &NamedDevice, out: &Path) -> CommandResult {
-    let (file, ca) = (OutFile::create(out)?, pinned_ca(context)?);
+    let file = OutFile::create(out)?;
+    let ca = pinned_ca(context)?;
     let client = context.connection.client()?;
     let evidence = client.device_evidence(device.id(&client).await?).await?;
+
     let verified = evidence.verify(&ca, SystemClock.now());
     verified.map_err(|error| failed(out, "the server's evidence doesn't verify", &error))?;
+
     let text = evidence.to_file();
     let text = text.map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
     file.write(text.as_bytes())?;
+
     context.printer.print(&EvidenceView::from(evidence))?;
     Ok(Exit::Ok)
 }
@@ -153,6 +161,7 @@ fn verify(context: &Context, path: &Path) -> CommandResult {
     let verified = DeviceEvidence::read(open(path)?)
         .and_then(|evidence| evidence.verify(&ca, SystemClock.now()).map(|()| evidence));
     let evidence = verified.map_err(|error| failed(path, "the evidence doesn't verify", &error))?;
+
     context.printer.print(&EvidenceView::from(evidence))?;
     Ok(Exit::Ok)
 }
@@ -177,7 +186,8 @@ struct ChangeView {
 
 impl Show for ChangeView {
     fn text_output(&self) -> TextOutput {
-        let (id, output) = (&self.device_id, TextOutput::new());
+        let id = &self.device_id;
+        let output = TextOutput::new();
         match self.change {
             Change::Retired => output.line(format!("device {id} is retired; its keys stay")),
             Change::Lost => output

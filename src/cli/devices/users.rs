@@ -78,6 +78,7 @@ pub struct UserArgs {
 
 pub(crate) async fn run(context: &Context, command: DeviceUserCommand) -> CommandResult {
     let client = context.connection.client()?;
+
     match command {
         DeviceUserCommand::Add { args, key_id } => {
             let device = args.device.id_to_mark(context, &client).await?;
@@ -93,15 +94,16 @@ pub(crate) async fn run(context: &Context, command: DeviceUserCommand) -> Comman
         }
         DeviceUserCommand::Remove(args) => {
             let device = args.device.id_to_mark(context, &client).await?;
-            let done = client.remove_user(device, &args.user).await?;
+            let response = client.remove_user(device, &args.user).await?;
             named::warn_of_earlier_records(context, &client, device).await;
+
             context.printer.print(&ChangeView {
                 device_id: device.to_string(),
                 user: args.user.to_string(),
                 key_id: None,
                 assigned: false,
-                changed: done.changed,
-                replaced_changes: done.replaced_changes,
+                changed: response.changed,
+                replaced_changes: response.replaced_changes,
             })?;
         }
         DeviceUserCommand::Plan { file } => {
@@ -116,6 +118,7 @@ pub(crate) async fn run(context: &Context, command: DeviceUserCommand) -> Comman
             context.printer.print(&UsersView { device_id: device.to_string(), users })?;
         }
     }
+
     Ok(Exit::Ok)
 }
 
@@ -136,11 +139,13 @@ struct ChangeView {
 
 impl Show for ChangeView {
     fn text_output(&self) -> TextOutput {
-        let done = if self.assigned { "assigned to" } else { "removed from" };
+        let verb = if self.assigned { "assigned to" } else { "removed from" };
         let note = if self.changed { "" } else { " (nothing changed)" };
-        let (user, device) = (&self.user, &self.device_id);
+        let user = &self.user;
+        let device = &self.device_id;
         let key = self.key_id.as_ref().map(|id| format!("key {id} of ")).unwrap_or_default();
-        TextOutput::new().line(format!("{user} is {done} {key}device {device}{note}")).lines(
+
+        TextOutput::new().line(format!("{user} is {verb} {key}device {device}{note}")).lines(
             self.replaced_changes.iter().map(|id| format!("this replaces pending change {id}")),
         )
     }
@@ -168,21 +173,26 @@ struct UserView {
 }
 
 impl From<&v1::DeviceUser> for UserView {
-    fn from(one: &v1::DeviceUser) -> Self {
+    fn from(device_user: &v1::DeviceUser) -> Self {
         let status = [
-            (one.assigned, "assigned"),
-            (one.configured, "configured"),
-            (one.primary, "primary"),
-            (one.removed, "removed"),
+            (device_user.assigned, "assigned"),
+            (device_user.configured, "configured"),
+            (device_user.primary, "primary"),
+            (device_user.removed, "removed"),
         ];
+
         Self {
-            user: one.user.as_ref().map(user_text).unwrap_or_default(),
-            status: status.into_iter().filter(|(is, _)| *is).map(|(_, name)| name).collect(),
-            last_login: (one.last_login_ms > 0).then(|| time(one.last_login_ms)),
-            active_days: one.active_days,
-            self_service: one.self_service,
-            ambiguous: one.ambiguous,
-            assigned_key_ids: one.assigned_key_ids.clone(),
+            user: device_user.user.as_ref().map(user_text).unwrap_or_default(),
+            status: status
+                .into_iter()
+                .filter(|(applies, _)| *applies)
+                .map(|(_, name)| name)
+                .collect(),
+            last_login: (device_user.last_login_ms > 0).then(|| time(device_user.last_login_ms)),
+            active_days: device_user.active_days,
+            self_service: device_user.self_service,
+            ambiguous: device_user.ambiguous,
+            assigned_key_ids: device_user.assigned_key_ids.clone(),
         }
     }
 }
@@ -192,6 +202,7 @@ impl Show for UsersView {
         if self.users.is_empty() {
             return TextOutput::new().line("no users");
         }
+
         let rows = self.users.iter().map(|user| {
             [
                 user.user.clone(),
@@ -201,18 +212,21 @@ impl Show for UsersView {
                 if user.self_service { "yes" } else { "no" }.to_owned(),
             ]
         });
+
         let mut output = TextOutput::new()
             .table(["user", "status", "last login", "active days", "self-service"], rows);
         for UserView { user, assigned_key_ids, .. } in &self.users {
             let lines = assigned_key_ids.iter().map(|id| format!("{user} has imported key {id}"));
             output = output.lines(lines);
         }
+
         if self.users.iter().any(|user| user.ambiguous) {
             output = output.line(
                 "names without a domain are ambiguous, because several domains are in use: name \
                  their domain with `holdfast settings set user.domains`",
             );
         }
+
         output
     }
 }

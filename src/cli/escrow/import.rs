@@ -51,9 +51,11 @@ async fn execute(context: &Context, args: ImportArgs) -> CommandResult {
     if context.printer.format() == Format::Csv {
         return Err(CliError::usage("an import has no CSV output; use --output json or table"));
     }
+
     let imported = args.sources.read(context.printer).await?;
     let merged = holdfast_import::merge(imported).map_err(spill_error)?;
-    let dry_run = !args.yes || merged.proposals.iter().any(|one| one.is_required);
+
+    let dry_run = !args.yes || merged.proposals.iter().any(|proposal| proposal.is_required);
     let (mut view, keys) = ImportView::new(merged, dry_run, args.compare).map_err(spill_error)?;
     let mode = match (dry_run, args.correct) {
         (true, _) => ImportMode::DryRun,
@@ -61,6 +63,7 @@ async fn execute(context: &Context, args: ImportArgs) -> CommandResult {
         (false, true) => ImportMode::Correct,
     };
     send(context, &keys, mode, &mut view).await?;
+
     view.print(context.printer)?;
     Ok(view.exit())
 }
@@ -74,26 +77,35 @@ async fn send(
     view: &mut ImportView,
 ) -> Result<(), CliError> {
     let client = context.connection.client()?;
-    let (mut unsent, mut requests, mut done) = (keys.iter(), FuturesUnordered::new(), 0);
+    let mut unsent = keys.iter();
+    let mut requests = FuturesUnordered::new();
+    let mut done = 0;
+
     let step = if mode == ImportMode::DryRun { "comparing" } else { "importing" };
     let mut meter = ProgressMeter::start(context.printer, step, Unit::Items("keys"));
     let batch_size = if mode == ImportMode::Correct { CORRECTION_BATCH_SIZE } else { BATCH_SIZE };
+
     loop {
-        let found = unsent.by_ref().take(batch_size).collect::<Result<Vec<_>, _>>();
-        let found = found.map_err(spill_error)?;
-        let (client, count) = (&client, found.len());
+        let next_keys = unsent.by_ref().take(batch_size).collect::<Result<Vec<_>, _>>();
+        let next_keys = next_keys.map_err(spill_error)?;
+        let client = &client;
+        let count = next_keys.len();
+
         if count > 0 {
-            let batch = found.into_iter().filter_map(|found| view.prepare(found)).collect();
+            let batch = next_keys.into_iter().filter_map(|key| view.prepare(key)).collect();
             view.check().map_err(spill_error)?;
+
             // Every further batch would otherwise search for an unsealed server again.
             let mode = if view.has_uncompared_keys() { ImportMode::NewOnly } else { mode };
             requests.push(async move {
                 send_batch(client, batch, mode).await.map(|sent| (count, sent))
             });
+
             if requests.len() < IN_FLIGHT {
                 continue;
             }
         }
+
         let Some((count, sent)) = requests.try_next().await? else { return Ok(()) };
         done += count as u64;
         meter.update(done, keys.len() as u64);

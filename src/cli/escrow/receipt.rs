@@ -70,6 +70,7 @@ pub(crate) fn run(context: &Context, args: &VerifyArgs) -> CommandResult {
         },
     };
     let expected = ReceiptExpectations { cluster: args.cluster, ..expected };
+
     let now = SystemClock.now();
     let verified = read_receipt(&args.file, ca, &expected, now)?;
     context.printer.print(&VerifiedView::new(&verified, now))?;
@@ -97,11 +98,12 @@ pub fn pinned_ca(context: &Context) -> Result<Authority, CliError> {
 
 /// Opens a file that was named on the command line.
 pub fn open(path: &Path) -> Result<File, CliError> {
-    let named = |error| CliError::usage(format!("{}: {error}", path.display()));
-    let file = File::open(path).map_err(named)?;
-    if file.metadata().map_err(named)?.is_dir() {
+    let path_error = |error| CliError::usage(format!("{}: {error}", path.display()));
+    let file = File::open(path).map_err(path_error)?;
+    if file.metadata().map_err(path_error)?.is_dir() {
         return Err(CliError::usage(format!("{} is a directory", path.display())));
     }
+
     Ok(file)
 }
 
@@ -149,6 +151,7 @@ impl Show for VerifiedView {
         let until = time(self.certificate_not_after_ms);
         let expired = if self.certificate_expired_since { ", expired since" } else { "" };
         let valid = format!("{} to {until}{expired}", time(self.certificate_not_before_ms));
+
         TextOutput::new().line("receipt verified").key_values([
             ("cluster", self.receipt.cluster_id.clone()),
             ("device", self.receipt.device_id.clone()),

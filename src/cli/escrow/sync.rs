@@ -24,7 +24,11 @@ use source::Source;
 #[derive(Debug, clap::Args)]
 pub struct SyncArgs {
     /// Domain controllers to follow, as ldaps://HOST, or as ldap://HOST for StartTLS
-    #[arg(value_name = "URL", required_unless_present_any = ["entra", "forget"], conflicts_with = "entra")]
+    #[arg(
+        value_name = "URL",
+        required_unless_present_any = ["entra", "forget"],
+        conflicts_with = "entra"
+    )]
     controllers: Vec<String>,
     #[command(flatten)]
     access: SourceAccess,
@@ -47,6 +51,7 @@ impl SyncArgs {
         let [address] = self.controllers.as_slice() else {
             return Err(CliError::usage("--list-missing: give exactly one domain controller"));
         };
+
         let password = self.access.password(&mut None)?;
         DirectoryFeed::new(self.access.ldap(address, password)?)
             .map_err(|error| CliError::usage(error.to_string()))
@@ -59,14 +64,17 @@ impl SyncArgs {
                 "give --password-file: a service cannot log in interactively",
             ));
         }
+
         if let Some(tenant) = &self.access.entra {
             let feed = EntraFeed::new(self.access.entra(tenant)?);
             return Ok(vec![(format!("entra:{tenant}"), Source::Entra(Box::new(feed)))]);
         }
+
         let password = self.access.password(&mut None)?;
         if password.is_empty() {
             return Err(CliError::usage("--password-file: the file is empty"));
         }
+
         let source = |address: &String| {
             let feed = DirectoryFeed::new(self.access.ldap(address, password.clone())?);
             let feed = feed.map_err(|error| CliError::usage(error.to_string()))?;
@@ -109,19 +117,22 @@ async fn execute(context: &Context, args: SyncArgs) -> CommandResult {
         Identity::load(cert, key).map_err(|error| CliError::usage(with_causes(&error)))?;
     let not_after = identity.leaf().not_after;
     let sources = args.sources()?.into_iter();
+
     telemetry::init(LogFormat::Text, "info", "ldap3=off")
         .map_err(|error| CliError::failed(error.to_string()))?;
     let listen = |kind| {
         signal(kind).map_err(|error| CliError::failed(format!("listening for signals: {error}")))
     };
-    let (mut terminate, mut interrupt) =
-        (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
-    let all =
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
+
+    let synchronisers =
         sources.map(|(name, source)| Synchroniser::new(&client, name, source, not_after).run());
     tokio::select! {
-        _ = futures::future::join_all(all) => {}
+        _ = futures::future::join_all(synchronisers) => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
+
     Ok(Exit::Ok)
 }

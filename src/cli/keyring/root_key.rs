@@ -116,25 +116,30 @@ async fn execute(context: &Context, command: RootKeyCommand) -> CommandResult {
 async fn status(context: &Context) -> CommandResult {
     let (rows, confirmed) =
         futures::join!(nodes::query_seal_status(context, None), nodes::confirmed(context));
-    let (mut rows, mut reported) = (rows?, Vec::new());
+    let mut rows = rows?;
+
+    let mut reported = Vec::new();
     if let Ok(answer) = &confirmed {
         reported = nodes::ask_through_peers(context, &mut rows, answer).await?;
     }
     if let Err(error) = &confirmed {
-        let what = format!(
+        let note = format!(
             "note: failed to read the root key's share configuration from a quorum: {error}"
         );
-        context.printer.progress(what);
+        context.printer.progress(note);
     }
+
     let mut view = SealStatusView::new(&rows, confirmed.ok());
     for node in view.nodes.iter_mut().filter(|node| reported.contains(&node.node_id)) {
-        (node.shares_given, node.reads_key_file) = (None, None);
+        node.shares_given = None;
+        node.reads_key_file = None;
         context.printer.progress(format!(
             "note: {} is not reachable from here, so another server reports the state of node {}",
             node.client_address, node.node_id
         ));
     }
     context.printer.print(&view)?;
+
     // A server that lacks a newer root key would be sealed after its next restart.
     let is_well = |node: &SealedNodeView| node.unsealed == Some(true) && node.why.is_empty();
     let all_well = view.confirmed && view.nodes.iter().all(is_well);
@@ -184,23 +189,27 @@ impl SealStatusView {
         // reports it.
         let answers = || rows.iter().filter_map(|(_, answer)| answer.as_ref().ok());
         let sealed = answers().find(|answer| answer.cluster_sealed).cloned().unwrap_or_default();
+
         let is_confirmed = confirmed.is_some();
         let newest =
-            confirmed.or_else(|| answers().max_by_key(|known| known.applied_index).cloned());
+            confirmed.or_else(|| answers().max_by_key(|answer| answer.applied_index).cloned());
         let newest = newest.unwrap_or_default();
         let set = newest.share_set.unwrap_or_default();
+
         let nodes = rows.iter().map(|(member, answer)| {
-            let known = answer.as_ref().ok();
+            let status = answer.as_ref().ok();
             SealedNodeView {
                 node_id: member.id,
                 client_address: member.address.clone(),
-                unsealed: known.map(|answer| answer.unsealed),
-                shares_given: known.map(|answer| answer.shares_given),
-                reads_key_file: known.map(|answer| answer.reads_key_file),
+                unsealed: status.map(|answer| answer.unsealed),
+                shares_given: status.map(|answer| answer.shares_given),
+                reads_key_file: status.map(|answer| answer.reads_key_file),
                 why: match answer {
                     // The server may have missed a change of the root key.
                     Ok(GetSealStatusResponse { age_ms: OUTDATED_AFTER_MS.., .. }) => {
-                        "it is catching up or cannot reach a majority: its status may be out of date".to_owned()
+                        "it is catching up or cannot reach a majority: its status may be out of \
+                         date"
+                            .to_owned()
                     }
                     // At most one of the two is set.
                     Ok(answer) => format!("{}{}", answer.sealed_because, answer.trouble),
@@ -208,6 +217,7 @@ impl SealStatusView {
                 },
             }
         });
+
         Self {
             cluster_sealed: sealed.cluster_sealed,
             sealed_by: sealed.sealed_by,
@@ -241,6 +251,7 @@ impl Show for SealStatusView {
         };
         let at_least = if self.confirmed { "" } else { " or newer" };
         let epoch = format!("{}{at_least}", self.epoch);
+
         let rows = self.nodes.iter().map(|node| {
             let state = match node.unsealed {
                 Some(true) => "unsealed".to_owned(),
@@ -256,6 +267,7 @@ impl Show for SealStatusView {
             };
             [node.node_id.to_string(), node.client_address.clone(), state, dash(&node.why)]
         });
+
         TextOutput::new()
             .key_values([
                 ("sealed by an operator", sealed),

@@ -22,10 +22,12 @@ pub(super) fn encode(
     let mut random = Zeroizing::new([0; PASSWORD_BYTES]);
     system_rng().fill_bytes(random.as_mut());
     let password = hex::encode(random.as_ref());
+
     let key = PrivateKey::from_der(private_key.expose_secret())?;
     let id = Fingerprint::of(certificate);
     let certificate = Certificate::from_der(certificate)?;
     let chain = PrivateKeyChain::new(&id.as_bytes()[..], key, [certificate]);
+
     let mut store = KeyStore::new();
     store.add_entry(name, KeyStoreEntry::PrivateKeyChain(chain));
     let content = store.writer(&password).write()?;

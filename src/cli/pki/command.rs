@@ -184,12 +184,14 @@ impl CertificateView {
             .line(format!("serial:     {}", self.serial))
             .line(format!("deny as:    {}", self.deny_as))
             .line(format!("CA:         {}", if self.is_ca { "yes" } else { "no" }));
+
         for uri in &self.uris {
             output = output.line(format!("URI:        {uri}"));
         }
         for host in &self.hosts {
             output = output.line(format!("host:       {host}"));
         }
+
         output
             .line(format!("not before: {}", self.not_before))
             .line(format!("not after:  {}{state}", self.not_after))
@@ -218,9 +220,9 @@ impl Show for PkiView {
             Self::RootKey { root_key } => TextOutput::new()
                 .line(format!("root key: {}", root_key.display()))
                 .line("Keep a copy in a safe: without it no key can ever be disclosed."),
-            Self::Certificates { certificates } => {
-                certificates.iter().fold(TextOutput::new(), |output, found| found.lines(output))
-            }
+            Self::Certificates { certificates } => certificates
+                .iter()
+                .fold(TextOutput::new(), |output, certificate| certificate.lines(output)),
         }
     }
 }
@@ -246,8 +248,10 @@ pub fn run(command: PkiCommand, now: Timestamp) -> Result<PkiView, PkiError> {
             issue(&subject, &common, now)
         }
         PkiCommand::Show { file } => {
-            let found = summaries(&file)?.into_iter();
-            let certificates = found.map(|found| CertificateView::new(found, now)).collect();
+            let certificates = summaries(&file)?
+                .into_iter()
+                .map(|summary| CertificateView::new(summary, now))
+                .collect();
             Ok(PkiView::Certificates { certificates })
         }
     }
@@ -278,6 +282,7 @@ pub(crate) fn issue(
     let term = args.days.map_or(Term::Default, Term::Days);
     let pki =
         Pki::open(&args.dir)?.unlock(subject.needed_cas(), &mut args.passphrase.unlocker())?;
+
     let (IssuedPaths { certificate, private_key }, browser) =
         pki.issue_with_browser_file(subject, term, &args.out, now)?;
     Ok(PkiView::Issued { certificate, private_key, browser })
@@ -302,14 +307,15 @@ impl Pki {
         if let Some(path) = browser_file.as_ref().filter(|path| path.exists()) {
             return Err(PkiError::Exists(path.clone()));
         }
+
         let (paths, issued) = self.issue_and_keep(subject, term, out, now)?;
-        let browser = browser_file.map(|browser_file| {
-            let (content, password) =
-                browser::encode(&subject.stem(), &issued.certificate, &issued.private_key)?;
-            write_private(&browser_file, &content)?;
-            Ok::<_, PkiError>(BrowserView { browser_file, browser_password: password })
-        });
-        Ok((paths, browser.transpose()?))
+        let Some(browser_file) = browser_file else { return Ok((paths, None)) };
+
+        let (content, password) =
+            browser::encode(&subject.stem(), &issued.certificate, &issued.private_key)?;
+        write_private(&browser_file, &content)?;
+
+        Ok((paths, Some(BrowserView { browser_file, browser_password: password })))
     }
 }
 

@@ -34,13 +34,16 @@ pub fn is_encrypted(text: &str) -> bool {
 
 /// Encrypts a PKCS #8 private key in DER, and returns the result in PEM.
 pub(super) fn encrypt(key: &[u8], passphrase: &SecretString) -> Result<String, pkcs5::Error> {
-    let (mut salt, mut iv) = ([0; 16], [0; 16]);
+    let mut salt = [0; 16];
+    let mut iv = [0; 16];
     system_rng().fill_bytes(&mut salt);
     system_rng().fill_bytes(&mut iv);
+
     let (log_n, r, p) = SCRYPT_COST;
     let cost = scrypt::Params::new(log_n, r, p).map_err(|_| pkcs5::Error::EncryptFailed)?;
     let scheme = EncryptionScheme::from(Parameters::generate_scrypt_aes256cbc(cost, &salt, iv)?);
     let ciphertext = scheme.encrypt(passphrase.expose_secret(), key)?;
+
     let encode = || {
         let key = EncryptedKey { scheme, ciphertext: OctetString::new(ciphertext)? };
         Document::encode_msg(&key)?.to_pem(LABEL, LineEnding::LF)
@@ -87,9 +90,11 @@ mod tests {
                 Parameters::generate_scrypt_aes256cbc(cost, &[1; 16], [2; 16]).unwrap();
             let cost = ScryptParams { cost_parameter: n, ..*parameters.kdf.scrypt().unwrap() };
             parameters.kdf = cost.into();
+
             let ciphertext = OctetString::new(vec![3; 16]).unwrap();
             let key = EncryptedKey { scheme: parameters.into(), ciphertext };
             let text = Document::encode_msg(&key).unwrap().to_pem(LABEL, LineEnding::LF).unwrap();
+
             assert_eq!(EncryptedKey::parse(&text).is_some(), is_accepted, "{n}");
         }
     }

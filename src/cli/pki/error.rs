@@ -12,12 +12,12 @@ use holdfast_core::tls::TlsError;
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A file or directory can't be read or written.
-    #[error("{}: {what}", path.display())]
+    #[error("{}: {problem}", path.display())]
     Io {
         /// Path of the file or directory on which the I/O operation failed.
         path: PathBuf,
         /// Description of the failed I/O operation, such as "can't be read".
-        what: &'static str,
+        problem: &'static str,
         #[source]
         source: std::io::Error,
     },
@@ -27,7 +27,10 @@ pub enum PkiError {
     #[error("{} is not empty; choose a new directory", .0.display())]
     NotEmpty(PathBuf),
     /// The directory has no PKI, or its creation was interrupted.
-    #[error("{} has no CAs (cluster.json is missing): name the directory that has those of the cluster", .0.display())]
+    #[error(
+        "{} has no CAs (cluster.json is missing): name the directory that has those of the cluster",
+        .0.display()
+    )]
     NoPki(PathBuf),
     /// The PKI directory's `cluster.json` is malformed.
     #[error("{} is damaged", path.display())]
@@ -49,7 +52,8 @@ pub enum PkiError {
     },
     /// A private key file or other secret file is accessible to users other than its owner.
     #[error(
-        "private key file {} has mode {mode:04o}, so others than its owner may use it: run chmod 0600",
+        "private key file {} has mode {mode:04o}, so others than its owner may use it: run chmod \
+         0600",
         path.display()
     )]
     KeyMode {
@@ -63,7 +67,8 @@ pub enum PkiError {
     KeyContent(PathBuf),
     /// An encrypted key file is damaged, or its encryption is not supported.
     #[error(
-        "{} is damaged, or is not encrypted PKCS #8 with PBES2 and AES: convert it with `openssl pkcs8 -topk8 -scrypt`",
+        "{} is damaged, or is not encrypted PKCS #8 with PBES2 and AES: convert it with `openssl \
+         pkcs8 -topk8 -scrypt`",
         .0.display()
     )]
     KeyEncryption(PathBuf),
@@ -72,7 +77,8 @@ pub enum PkiError {
     Encrypt(#[from] pkcs5::Error),
     /// A key file is encrypted, and there is neither a passphrase file nor a terminal.
     #[error(
-        "{} is encrypted: give --ca-passphrase-file, because the passphrase can't be asked for on a terminal",
+        "{} is encrypted: give --ca-passphrase-file, because the passphrase can't be asked for on \
+         a terminal",
         path.display()
     )]
     NoPassphrase {
@@ -84,7 +90,8 @@ pub enum PkiError {
     },
     /// There is neither a passphrase file nor a terminal for the passphrase of new CA keys.
     #[error(
-        "the CA keys need a passphrase: give --ca-passphrase-file or --no-ca-passphrase, because none can be asked for on a terminal"
+        "the CA keys need a passphrase: give --ca-passphrase-file or --no-ca-passphrase, because \
+         none can be asked for on a terminal"
     )]
     NoNewPassphrase(#[source] std::io::Error),
     /// The passphrase does not decrypt this key file.
@@ -92,7 +99,8 @@ pub enum PkiError {
     WrongPassphrase(PathBuf),
     /// The passphrase for new CA keys is too short or too long.
     #[error(
-        "--ca-passphrase-file: the first line must have at least {min_chars} characters and at most {max_bytes} bytes"
+        "--ca-passphrase-file: the first line must have at least {min_chars} characters and at \
+         most {max_bytes} bytes"
     )]
     PassphraseLength {
         /// The minimum length in characters.
@@ -129,7 +137,8 @@ pub enum PkiError {
     Identity(#[from] TlsError),
     /// The key file has no certificate that the renewal key decrypts.
     #[error(
-        "{} can't be renewed: it was issued with --days, or its CA has expired or was replaced. Obtain a new certificate from `holdfast user create`",
+        "{} can't be renewed: it was issued with --days, or its CA has expired or was replaced. \
+         Obtain a new certificate from `holdfast user create`",
         .0.display()
     )]
     NotRenewable(PathBuf),
@@ -171,6 +180,7 @@ impl From<PkiError> for CliError {
             | PkiError::BrowserFile(_)
             | PkiError::Generate(_) => Exit::Failed,
         };
+
         Self::new(exit, with_causes(&error))
     }
 }

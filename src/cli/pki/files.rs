@@ -29,9 +29,9 @@ pub fn write_root_key(path: &Path) -> Result<(), PkiError> {
     write_new(path, text.as_bytes(), READ_ONLY)
 }
 
-pub(super) fn io(path: &Path, what: &'static str) -> impl FnOnce(std::io::Error) -> PkiError {
+pub(super) fn io(path: &Path, problem: &'static str) -> impl FnOnce(std::io::Error) -> PkiError {
     let path = path.to_owned();
-    move |source| PkiError::Io { path, what, source }
+    move |source| PkiError::Io { path, problem, source }
 }
 
 /// Writes a new file. It is created with `mode`, so there is no window in which other users could
@@ -42,15 +42,17 @@ pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiE
         std::io::ErrorKind::AlreadyExists => PkiError::Exists(path.to_owned()),
         _ => io(path, "can't be created")(error),
     })?;
+
     file.write_all(bytes).map_err(io(path, "can't be written"))?;
     file.sync_all().map_err(io(path, "can't be synced"))?;
     sync_directory(&parent(path))
 }
 
-/// Atomically replaces an existing file and keeps its mode. If `path` is a symbolic link, its target
-/// is replaced.
+/// Atomically replaces an existing file and keeps its mode. If `path` is a symbolic link, its
+/// target is replaced.
 pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
     let target = path.canonicalize().map_err(io(path, "can't be found"))?;
+
     let write = || -> std::io::Result<()> {
         let mut file = tempfile::NamedTempFile::new_in(parent(&target))?;
         file.write_all(bytes)?;
@@ -58,6 +60,7 @@ pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
         file.as_file().sync_all()?;
         file.persist(&target).map(drop).map_err(|error| error.error)
     };
+
     write().map_err(io(path, "can't be replaced"))?;
     sync_directory(&parent(&target))
 }
@@ -92,5 +95,6 @@ pub fn read_private(path: &Path) -> Result<Zeroizing<String>, PkiError> {
     if mode & 0o077 != 0 {
         return Err(PkiError::KeyMode { path: path.to_owned(), mode });
     }
+
     text::read(path, MAX_SECRET_BYTES).map_err(io(path, "can't be read"))
 }

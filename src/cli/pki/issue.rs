@@ -171,10 +171,12 @@ impl Pki {
                 return Err(PkiError::Exists(path.clone()));
             }
         }
+
         let issued = self.issue_in_memory(subject, term, now)?;
         create_private_dir(out)?;
         write_new(&paths.private_key, issued.private_key_pem.as_bytes(), PRIVATE)?;
         write_new(&paths.certificate, issued.certificate_pem.as_bytes(), PUBLIC)?;
+
         Ok((paths, issued))
     }
 
@@ -187,6 +189,7 @@ impl Pki {
     ) -> Result<Issued, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let (certificate, renewals) = self.certify_subject(subject, term.into(), &key, now)?;
+
         let key_pem = Zeroizing::new(key.serialize_pem());
         Ok(Issued {
             certificate_pem: certificate.pem(),
@@ -205,7 +208,8 @@ impl Pki {
         public_key: &CertificateKey,
         now: Timestamp,
     ) -> Result<(CertificateDer<'static>, Zeroizing<String>), PkiError> {
-        let (subject, key) = (Subject::Node { id, hosts }, public_key_info(public_key)?);
+        let subject = Subject::Node { id, hosts };
+        let key = public_key_info(public_key)?;
         let (certificate, renewals) = self.certify_subject(&subject, Term::Default, &key, now)?;
         Ok((certificate.into(), renewals))
     }
@@ -225,13 +229,15 @@ impl Pki {
         let params = self.params(subject, days, now)?;
         let ca = self.signing_ca(subject.ca(), now)?;
         let first = ca.certify(params.clone(), key)?;
+
         let mut renewals = Renewals::default();
         if term == Term::Default
             && let Some((secret, renewal_days)) = self.renewal_terms(subject)?
         {
-            let (fingerprint, first_end) = (Fingerprint::of(first.der()), now.plus_days(days));
+            let fingerprint = Fingerprint::of(first.der());
+            let first_end = now.plus_days(days);
             let periods =
-                std::iter::successors(Some(RenewalPeriod::at(now)), |one| Some(one.next()));
+                std::iter::successors(Some(RenewalPeriod::at(now)), |period| Some(period.next()));
             for period in periods.take_while(|period| period.start() < ca.end) {
                 let end = period.start().plus_days(renewal_days).min(ca.end);
                 if end > first_end {
@@ -240,6 +246,7 @@ impl Pki {
                 }
             }
         }
+
         renewals.secrets = self.server_secrets(subject)?;
         Ok((first, renewals.expose_pem()))
     }
@@ -254,6 +261,7 @@ impl Pki {
         let mut params = base_params(now, checked_days(days)?);
         params.subject_alt_names = vec![uri(&actor.spiffe_uri(self.cluster()))?];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+
         if let Subject::Node { hosts, .. } = subject {
             if hosts.is_empty() {
                 return Err(FieldError::new("host", "a node needs at least one").into());
@@ -265,6 +273,7 @@ impl Pki {
             }
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
+
         let name = Some(actor.to_string()).filter(|name| name.len() <= MAX_COMMON_NAME_LEN);
         let name = name.unwrap_or_else(|| subject.ca().as_str().to_owned());
         params.distinguished_name.push(DnType::CommonName, name);
@@ -278,6 +287,7 @@ impl Pki {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate =
             self.signing_ca(CaKind::Node, now)?.certify(self.signer_params(now)?, &key)?;
+
         Ok(SigningMaterial {
             chain: vec![Bytes::copy_from_slice(certificate.der())],
             private_key: Secret::new(key.serialized_der().to_vec()),
@@ -306,8 +316,8 @@ impl Pki {
     }
 
     /// Returns the secret of a subject's renewal keys, and the number of days from the start of a
-    /// period to the expiry of its certificate. Returns `None` for an agent, which the cluster's own
-    /// CA renews.
+    /// period to the expiry of its certificate. Returns `None` for an agent, which the cluster's
+    /// own CA renews.
     fn renewal_terms(&self, subject: &Subject) -> Result<Option<(RenewalSecret, u32)>, PkiError> {
         let secret = || self.renewal_secret(subject.ca());
         Ok(match subject {
@@ -335,13 +345,16 @@ pub fn one_time_identity(
     name: &str,
     now: Timestamp,
 ) -> Result<(CertificateDer<'static>, Identity), PkiError> {
-    let (ca_key, ca) = (IssuerKey::generate()?, ca_params("one-time CA".to_owned(), now, 1));
+    let ca_key = IssuerKey::generate()?;
+    let ca = ca_params("one-time CA".to_owned(), now, 1);
     let certificate = ca.self_signed(&ca_key)?;
     let ca = SigningCa { issuer: Issuer::new(ca, ca_key), end: now.plus_days(1) };
+
     let mut params = base_params(now, 1);
     params.distinguished_name.push(DnType::CommonName, name);
     params.subject_alt_names = vec![uri(&format!("spiffe://{name}"))?, host_name(name)?];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let chain = vec![ca.certify(params, &key)?.into()];
     Ok((certificate.into(), Identity::new(chain, Secret::new(key.serialized_der().to_vec()))?))
@@ -361,11 +374,13 @@ impl SigningCa {
         key: &impl PublicKeyData,
     ) -> Result<Certificate, PkiError> {
         let end = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(self.end.as_millis());
+
         // A certificate stops being valid when its CA expires, so its own expiry date must not be
         // later.
         params.not_after = params.not_after.min(end);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
+
         Ok(params.signed_by(key, &self.issuer)?)
     }
 }
@@ -380,6 +395,7 @@ fn renewal_params(
     let mut params = params.clone();
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(end.as_millis());
     params.serial_number = Some(random_serial());
+
     let attribute = DnType::CustomDnType(FIRST_CERTIFICATE_ATTRIBUTE.to_vec());
     params
         .distinguished_name
@@ -400,10 +416,10 @@ fn uri(text: &str) -> Result<SanType, PkiError> {
 }
 
 fn host_name(host: &str) -> Result<SanType, PkiError> {
-    let bad = || FieldError::new("host", format!("{host:?} is not a DNS name or IP address"));
-    match ServerName::try_from(host.to_owned()).map_err(|_| bad())? {
+    let invalid = || FieldError::new("host", format!("{host:?} is not a DNS name or IP address"));
+    match ServerName::try_from(host.to_owned()).map_err(|_| invalid())? {
         ServerName::IpAddress(address) => Ok(SanType::IpAddress(address.into())),
         ServerName::DnsName(name) => Ok(SanType::DnsName(name.as_ref().try_into()?)),
-        _ => Err(bad().into()),
+        _ => Err(invalid().into()),
     }
 }

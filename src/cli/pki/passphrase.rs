@@ -74,12 +74,14 @@ impl Unlocker {
     /// Decrypts `text`, which is the content of the file `path`.
     pub(super) fn decrypt(&mut self, path: &Path, text: &str) -> Result<SecretDocument, PkiError> {
         let key = EncryptedKey::parse(text).ok_or_else(|| PkiError::KeyEncryption(path.into()))?;
+
         if let Some(file) = self.file.as_deref().filter(|_| self.known.is_empty()) {
             self.known.push(read(file)?);
         }
         if let Some(plain) = self.known.iter().find_map(|known| key.decrypt(known)) {
             return Ok(plain);
         }
+
         let prompts = if self.file.is_some() { 0 } else { MAX_PROMPTS };
         for attempt in 0..prompts {
             let retry = if attempt == 0 { "" } else { "The passphrase is wrong. " };
@@ -90,6 +92,7 @@ impl Unlocker {
                 return Ok(plain);
             }
         }
+
         Err(PkiError::WrongPassphrase(path.into()))
     }
 }
@@ -111,21 +114,25 @@ fn prompt_for_new() -> Result<SecretString, PkiError> {
             hint = "The passphrase is too short or too long.";
             continue;
         };
-        let again = prompt("Repeat the passphrase: ").map_err(PkiError::NoNewPassphrase)?;
-        if again.expose_secret() == typed.expose_secret() {
+
+        let repeated = prompt("Repeat the passphrase: ").map_err(PkiError::NoNewPassphrase)?;
+        if repeated.expose_secret() == typed.expose_secret() {
             return Ok(typed);
         }
         hint = "The passphrases differ.";
     }
+
     Err(PkiError::PassphraseNotChosen)
 }
 
 fn check_length(passphrase: SecretString) -> Result<SecretString, PkiError> {
     let text = passphrase.expose_secret();
     if text.chars().count() < MIN_PASSPHRASE_CHARS || text.len() > MAX_PASSPHRASE_BYTES {
-        let (min_chars, max_bytes) = (MIN_PASSPHRASE_CHARS, MAX_PASSPHRASE_BYTES);
+        let min_chars = MIN_PASSPHRASE_CHARS;
+        let max_bytes = MAX_PASSPHRASE_BYTES;
         return Err(PkiError::PassphraseLength { min_chars, max_bytes });
     }
+
     Ok(passphrase)
 }
 

@@ -42,6 +42,7 @@ impl OperatorFiles {
         if !renewals.ever_extends(self.not_after()) {
             return Err(PkiError::NotRenewable(self.certificate.clone()));
         }
+
         Ok(renewals.extends(RenewalPeriod::at(now), self.not_after()))
     }
 
@@ -49,16 +50,17 @@ impl OperatorFiles {
     /// file beside it, replaces that too, and returns its path and its new password.
     ///
     /// # Errors
-    /// Fails if the key does not fit, or a file cannot be replaced. The certificate file is replaced
-    /// last and atomically, so a failed renewal can be repeated.
+    /// Fails if the key does not fit, or a file cannot be replaced. The certificate file is
+    /// replaced last and atomically, so a failed renewal can be repeated.
     pub fn renew(&mut self, key: &RenewalKey) -> Result<Option<(PathBuf, String)>, PkiError> {
         let renewed = self.identity.renewed(key);
         let renewed = renewed.filter(|renewed| renewed.leaf().not_after >= self.not_after());
         let Some((renewed, der)) =
-            renewed.as_ref().and_then(|one| Some((one, one.chain().first()?)))
+            renewed.as_ref().and_then(|identity| Some((identity, identity.chain().first()?)))
         else {
             return Err(PkiError::NotRenewable(self.certificate.clone()));
         };
+
         let mut browser_file = None;
         let path = self.certificate.with_extension("p12");
         if path.exists() {
@@ -67,6 +69,7 @@ impl OperatorFiles {
             replace(&path, &content)?;
             browser_file = Some((path, password));
         }
+
         replace(&self.certificate, certificate_pem(der).as_bytes())?;
         self.identity = renewed.clone();
         Ok(browser_file)

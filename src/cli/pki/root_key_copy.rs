@@ -55,5 +55,7 @@ pub(super) fn decrypt(copy: &Path, out: &Path, mut unlocker: Unlocker) -> Result
     if !encrypted_key::is_encrypted(&text) {
         return Err(PkiError::NotARootKeyCopy(copy.to_owned()));
     }
-    write_new(out, unlocker.root_key(copy, &text)?.expose_file_text().as_bytes(), READ_ONLY)
+
+    let root = unlocker.root_key(copy, &text)?;
+    write_new(out, root.expose_file_text().as_bytes(), READ_ONLY)
 }

@@ -45,6 +45,7 @@ pub(super) fn not_after(certificate: &CertificateDer<'_>) -> Result<Timestamp, P
 fn summary(der: &CertificateDer<'_>) -> Result<CertificateSummary, PkiError> {
     let (_, certificate) =
         X509Certificate::from_der(der).map_err(|_| CertificateError::Malformed)?;
+
     let mut uris = Vec::new();
     let mut hosts = Vec::new();
     let names = certificate.subject_alternative_name().map_err(|_| CertificateError::Malformed)?;
@@ -57,6 +58,7 @@ fn summary(der: &CertificateDer<'_>) -> Result<CertificateSummary, PkiError> {
             hosts.push(address(bytes));
         }
     }
+
     let millis = |seconds: i64| {
         Timestamp::from_millis(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
     };

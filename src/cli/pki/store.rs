@@ -85,10 +85,12 @@ impl Pki {
         if entries.next().is_some() {
             return Err(PkiError::NotEmpty(directory.to_owned()));
         }
+
         let mut pki = Self { directory: directory.to_owned(), cluster, unlocked: BTreeMap::new() };
         for kind in CaKind::ALL {
             pki.create_ca(kind, passphrase, now)?;
         }
+
         // Write this file last, so that an interrupted initialisation is not mistaken for a
         // complete PKI.
         let file = ClusterFile { format: FORMAT, cluster_id: cluster };
@@ -97,6 +99,7 @@ impl Pki {
             .map_err(|source| PkiError::ClusterFile { path: path.clone(), source })?;
         text.push(b'\n');
         write_new(&path, &text, PUBLIC)?;
+
         Ok(pki)
     }
 
@@ -108,11 +111,13 @@ impl Pki {
             std::io::ErrorKind::NotFound => PkiError::NoPki(directory.to_owned()),
             _ => io(&path, "can't be read")(error),
         })?;
+
         let file: ClusterFile = serde_json::from_slice(&text)
             .map_err(|source| PkiError::ClusterFile { path: path.clone(), source })?;
         if file.format != FORMAT {
             return Err(PkiError::NewerFormat { path, format: file.format });
         }
+
         let unlocked = BTreeMap::new();
         Ok(Self { directory: directory.to_owned(), cluster: file.cluster_id, unlocked })
     }
@@ -131,6 +136,7 @@ impl Pki {
                 self.unlocked.insert(*kind, key.as_str().into());
             }
         }
+
         Ok(self)
     }
 
@@ -181,7 +187,9 @@ impl Pki {
         let key = IssuerKey::generate()?;
         let name = format!("Holdfast {} CA {}", kind.as_str(), self.cluster);
         let certificate = ca_params(name, now, CA_DAYS).self_signed(&key)?;
-        let (path, key) = (self.ca_key_path(kind), key.expose_pem());
+
+        let path = self.ca_key_path(kind);
+        let key = key.expose_pem();
         if let Some(passphrase) = passphrase {
             let (_, der) =
                 SecretDocument::from_pem(&key).map_err(|_| PkiError::KeyContent(path.clone()))?;
@@ -190,6 +198,7 @@ impl Pki {
         } else {
             write_new(&path, key.as_bytes(), PRIVATE)?;
         }
+
         write_new(&self.ca_path(kind), certificate.pem().as_bytes(), PUBLIC)
     }
 
@@ -205,6 +214,7 @@ impl Pki {
         if super::show::not_after(certificate)? < now {
             return Err(PkiError::CaExpired(kind.as_str()));
         }
+
         Ok((Issuer::from_ca_cert_der(certificate, self.ca_key(kind)?)?, certificate.clone()))
     }
 
@@ -232,6 +242,7 @@ pub(super) fn base_params(now: Timestamp, days: u32) -> CertificateParams {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let now = Duration::from_millis(now.as_millis());
     let lifetime = Duration::from_secs(u64::from(days).saturating_mul(86_400));
+
     let mut params = CertificateParams::default();
     params.not_before = epoch + now.saturating_sub(CLOCK_SKEW_WINDOW);
     params.not_after = epoch + now.saturating_add(lifetime);

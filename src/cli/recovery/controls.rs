@@ -33,13 +33,25 @@ pub enum ControlsCommand {
 #[group(required = true, multiple = true)]
 pub struct PolicyArgs {
     /// Maximum disclosures per requester per hour
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_REQUESTER_PER_HOUR)))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_REQUESTER_PER_HOUR))
+    )]
     per_hour: Option<u32>,
     /// Maximum disclosures per requester per day
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_REQUESTER_PER_DAY)))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_REQUESTER_PER_DAY))
+    )]
     per_day: Option<u32>,
     /// Maximum disclosures per hour, over all requesters
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_CLUSTER_PER_HOUR)))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_CLUSTER_PER_HOUR))
+    )]
     cluster_per_hour: Option<u32>,
     /// How long an approval stays valid, such as 5m or 1h (1m to 24h)
     #[arg(long, value_name = "TIME", value_parser = ttl)]
@@ -60,15 +72,17 @@ impl PolicyArgs {
         parts.requester_hour = self.per_hour.unwrap_or(parts.requester_hour);
         parts.requester_day = self.per_day.unwrap_or(parts.requester_day);
         parts.cluster_hour = self.cluster_per_hour.unwrap_or(parts.cluster_hour);
-        if let Some(life) = self.approval_ttl {
-            parts.approval_ms = u64::try_from(life.as_millis()).unwrap_or(u64::MAX);
+        if let Some(lifetime) = self.approval_ttl {
+            parts.approval_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
         }
+
         if let Some(groups) = self.dual_control {
             parts.dual_control = groups.into_iter().collect();
         }
         if self.no_dual_control {
             parts.dual_control.clear();
         }
+
         Ok(DisclosurePolicy::new(parts)?)
     }
 }
@@ -93,6 +107,7 @@ pub enum MassRecoveryCommand {
 
 pub(super) async fn run(context: &Context, command: ControlsCommand) -> CommandResult {
     let client = context.connection.client()?;
+
     match command {
         ControlsCommand::Show => {
             context.printer.print(&named_status(context, &client).await?)?;
@@ -101,13 +116,16 @@ pub(super) async fn run(context: &Context, command: ControlsCommand) -> CommandR
             let status = client.disclosure_status().await?;
             let old = wire::parse_policy(&status.policy.ok_or_else(no_policy)?)?;
             let policy = args.apply_to(&old)?;
+
             let changed = client.set_disclosure_policy(status.revision, &policy).await?;
             context.printer.print(&ChangedView { what: policy.to_string(), changed })?;
+
             if policy.parts().dual_control != old.parts().dual_control {
                 crate::warn_of_stranded_machines(context.printer, &client).await;
             }
         }
     }
+
     Ok(Exit::Ok)
 }
 
@@ -116,6 +134,7 @@ pub(super) async fn mass_recovery(
     command: MassRecoveryCommand,
 ) -> Result<(), CliError> {
     let client = context.connection.client()?;
+
     match command {
         MassRecoveryCommand::Start { duration, reason } => {
             client.start_mass_recovery(duration, &reason).await?;
@@ -127,6 +146,7 @@ pub(super) async fn mass_recovery(
             if number == 0 {
                 return Err(CliError::new(Exit::Conflict, "no mass recovery has been started"));
             }
+
             client.end_mass_recovery(number).await?;
             let what = format!("mass recovery {number} has ended: quotas apply again");
             context.printer.print(&ChangedView { what, changed: true })
@@ -136,11 +156,13 @@ pub(super) async fn mass_recovery(
 
 async fn named_status(context: &Context, client: &Client) -> Result<StatusView, CliError> {
     let mut status = client.disclosure_status().await?;
+
     let recovery = status.mass_recovery.iter_mut();
     let people = recovery.flat_map(|recovery| {
         [&mut recovery.started_by, &mut recovery.approved_by, &mut recovery.ended_by]
     });
     context.add_names(client, people.chain([&mut status.set_by])).await;
+
     Ok(StatusView::new(status)?)
 }
 
@@ -196,6 +218,7 @@ impl StatusView {
     fn new(status: v1::GetDisclosureStatusResponse) -> Result<Self, ClientError> {
         let now = status.time_ms;
         let policy = status.policy.ok_or_else(no_policy)?;
+
         Ok(Self {
             policy: PolicyView {
                 requester_per_hour: policy.requester_per_hour,
@@ -221,6 +244,7 @@ impl MassRecoveryView {
         } else {
             MassRecoveryState::Over
         };
+
         Self {
             number: last.number,
             state,
@@ -259,6 +283,7 @@ impl Show for StatusView {
         let mass_recovery =
             self.mass_recovery.as_ref().map_or_else(off, MassRecoveryView::describe);
         let policy = &self.policy;
+
         TextOutput::new().key_values([
             ("per requester per hour", policy.requester_per_hour.to_string()),
             ("per requester per day", policy.requester_per_day.to_string()),
@@ -290,14 +315,17 @@ mod tests {
     fn omitted_settings_stay_unchanged() {
         let old = DisclosurePolicy::default();
         assert_eq!(nothing().apply_to(&old).unwrap(), old);
+
         let groups = vec!["vip".parse().unwrap()];
         let args = PolicyArgs { per_hour: Some(7), dual_control: Some(groups), ..nothing() };
         let new = args.apply_to(&old).unwrap().parts();
         assert_eq!((new.requester_hour, new.requester_day), (7, old.parts().requester_day));
         let new = DisclosurePolicy::new(new).unwrap();
         assert!(new.has_dual_control());
+
         let args = PolicyArgs { no_dual_control: true, ..nothing() };
         assert!(!args.apply_to(&new).unwrap().has_dual_control());
+
         let args = PolicyArgs { approval_ttl: Some(Duration::from_secs(1)), ..nothing() };
         assert!(args.apply_to(&old).is_err());
     }
@@ -306,14 +334,14 @@ mod tests {
     fn mass_recovery_is_described_in_each_state() {
         let on = v1::MassRecovery { number: 3, until_ms: 300, ..Default::default() };
         let ended = v1::MassRecovery { ended_at_ms: 250, until_ms: 0, ..on.clone() };
-        for (last, now, state, said) in [
+        for (last, now, state, expected_text) in [
             (&on, 299, MassRecoveryState::On, "ON UNTIL"),
             (&on, 300, MassRecoveryState::Over, "off"),
             (&ended, 260, MassRecoveryState::Ended, "was ended by"),
         ] {
             let view = MassRecoveryView::new(last.clone(), now);
             assert_eq!(view.state, state);
-            assert!(view.describe().contains(said), "{}", view.describe());
+            assert!(view.describe().contains(expected_text), "{}", view.describe());
         }
     }
 }

@@ -32,6 +32,7 @@ impl<'a> From<&'a Disclosure> for DisclosureView<'a> {
             audit_sequence: other.audit.sequence,
             malformed: other.malformed,
         };
+
         Self {
             keys: requested.with_others(disclosure.other_keys.iter().map(other)),
             requested,
@@ -45,24 +46,33 @@ impl DisclosureView<'_> {
     /// Returns the warnings about the device, about each key and about the keys that are missing.
     pub(super) fn warnings(&self) -> Vec<String> {
         let list = format!("`holdfast key history --device {}`", self.requested.key.device_id);
-        let theft = self.keys.iter().find_map(|one| one.key.theft_warning());
+        let theft = self.keys.iter().find_map(|disclosed| disclosed.key.theft_warning());
         let mut warnings = Vec::from_iter(theft);
+
         for DisclosedKeyView { key, malformed, .. } in &self.keys {
             let volume = match self.keys.len() {
                 1 => String::new(),
                 _ => format!("{}: ", dash(&key.mount_point)),
             };
             if *malformed {
-                warnings.push(format!("{volume}this is not a well-formed key; the device's agent escrowed something else"));
+                warnings.push(format!(
+                    "{volume}this is not a well-formed key; the device's agent \
+                     escrowed something else"
+                ));
             }
             if let Some(warning) = key.status_warning() {
                 warnings.push(format!("{volume}{warning} {list} lists the device's keys."));
             }
         }
+
         if !self.omitted_volumes.is_empty() {
             let names = self.omitted_volumes.join(", ");
-            warnings.push(format!("the boot also needs these volumes, whose keys are not included: {names}. {list} lists the keys that you may request separately."));
+            warnings.push(format!(
+                "the boot also needs these volumes, whose keys are not \
+                 included: {names}. {list} lists the keys that you may request separately."
+            ));
         }
+
         warnings
     }
 }
@@ -79,22 +89,32 @@ impl Show for DisclosureView<'_> {
             ("imported by", dash(&key.imported_by)),
             ("audit record", audit_sequence.to_string()),
         ]);
+
         if key.stays_valid() {
-            output = output.line("no agent replaces this key unless it reports the key id: the key unlocks the volume until it is replaced on the device");
+            output = output.line(
+                "no agent replaces this key unless it reports the key id: the \
+                 key unlocks the volume until it is replaced on the device",
+            );
         } else if key.device_denied {
-            output = output.line("the servers refuse this device, so it cannot replace this key: the key keeps unlocking the volume");
+            output = output.line(
+                "the servers refuse this device, so it cannot replace this key: \
+                 the key keeps unlocking the volume",
+            );
         }
+
         if self.keys.len() == 1 {
             return output;
         }
-        let rows = self.keys.iter().map(|one| {
+
+        let rows = self.keys.iter().map(|disclosed| {
             [
-                dash(&one.key.mount_point),
-                one.recovery_key.to_owned(),
-                one.key.protector_id.clone(),
-                one.audit_sequence.to_string(),
+                dash(&disclosed.key.mount_point),
+                disclosed.recovery_key.to_owned(),
+                disclosed.key.protector_id.clone(),
+                disclosed.audit_sequence.to_string(),
             ]
         });
+
         let heading = "the boot needs these volumes, in this order, and each has its own key:";
         let header = ["mounted on", "recovery key", "key id", "audit record"];
         output.line("").line(heading).table(header, rows)

@@ -87,6 +87,7 @@ impl Show for RetiredDevicesView {
                  scheduled: see `holdfast device deletions`."
             )
         });
+
         TextOutput::new()
             .table(
                 ["device", "host name", "retired on", "newest key", "lost", "result", "details"],
@@ -107,6 +108,7 @@ pub(super) async fn delete(
         true => request_deletions(client, &mut view.devices, reason).await,
         false => Ok(()),
     };
+
     // The deletions before a failure remain scheduled, so they are shown in any case.
     context.printer.print(&view)?;
 
@@ -120,12 +122,12 @@ pub(super) async fn delete(
             "nothing was changed: pass --yes to delete these devices",
         ))
     } else if view.has(DeletionState::Refused) {
-        let what = "the servers refused some deletions: see the column \"details\"";
-        Err(CliError::new(Exit::Partial, what))
+        let message = "the servers refused some deletions: see the column \"details\"";
+        Err(CliError::new(Exit::Partial, message))
     } else if view.has(DeletionState::Pending) {
-        let what =
+        let message =
             "the deletions wait for a second administrator: see `holdfast approval change list`";
-        Err(CliError::new(Exit::Pending, what))
+        Err(CliError::new(Exit::Pending, message))
     } else {
         Ok(Exit::Ok)
     }
@@ -135,14 +137,16 @@ pub(super) async fn delete(
 async fn select(client: &Client, args: &RetiredArgs) -> Result<RetiredDevicesView, CliError> {
     let days =
         args.retired_days.ok_or_else(|| CliError::usage("give a device or --retired-days"))?;
+
     let mut devices = Vec::new();
     for device_id in client.retired_devices(days, args.group.as_ref()).await? {
-        let found = match client.device(device_id, false).await {
+        let response = match client.device(device_id, false).await {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            found => found?,
+            result => result?,
         };
-        let device =
-            found.device.ok_or_else(|| CliError::failed("the server's answer holds no device"))?;
+        let device = response
+            .device
+            .ok_or_else(|| CliError::failed("the server's answer holds no device"))?;
         let Some(retired) = device.retired else { continue };
         let keys = client.key_history(device_id, None).await?;
 
@@ -152,10 +156,11 @@ async fn select(client: &Client, args: &RetiredArgs) -> Result<RetiredDevicesVie
             retired_at_ms: retired.at_ms,
             newest_key_ms: keys.iter().map(|key| key.escrowed_at_ms).max(),
             is_lost: device.lost.is_some(),
-            result: found.deletion.map_or(DeletionState::Listed, |_| DeletionState::Scheduled),
+            result: response.deletion.map_or(DeletionState::Listed, |_| DeletionState::Scheduled),
             details: String::new(),
         });
     }
+
     Ok(RetiredDevicesView { devices })
 }
 
@@ -177,5 +182,6 @@ async fn request_deletions(
             Err(error) => return Err(error),
         };
     }
+
     Ok(())
 }

@@ -45,12 +45,14 @@ pub enum AgentCaCommand {
 
 pub(super) async fn run(context: &Context, command: AgentCaCommand) -> CommandResult {
     let client = context.connection.client()?;
+
     match command {
         AgentCaCommand::Create { replace } => {
             let last = if replace { client.agent_cas().await?.len() } else { 0 };
             let number = u32::try_from(last.saturating_add(1)).unwrap_or(u32::MAX);
-            let made = client.create_agent_ca(number).await.map_err(CliError::from);
-            let made = made.map_err(|mut error| {
+
+            let created = client.create_agent_ca(number).await.map_err(CliError::from);
+            let created = created.map_err(|mut error| {
                 if error.has_reason(ErrorReason::AgentCaNumber) && !replace {
                     error.add_advice(
                         "an agent CA already exists: --replace creates the next one".to_owned(),
@@ -58,12 +60,14 @@ pub(super) async fn run(context: &Context, command: AgentCaCommand) -> CommandRe
                 }
                 error
             })?;
-            context.printer.print(&AgentCaView::from(made))?;
+
+            context.printer.print(&AgentCaView::from(created))?;
         }
         AgentCaCommand::Withdraw { number, reason } => {
             let changed = client.deny(&DenialSubject::AgentCa(number), &reason).await?;
             let what = format!("agent CA {number} is withdrawn");
             context.printer.print(&ChangedView { what, changed })?;
+
             crate::warn_of_stranded_machines(context.printer, &client).await;
         }
         AgentCaCommand::Restore { number } => {
@@ -73,18 +77,26 @@ pub(super) async fn run(context: &Context, command: AgentCaCommand) -> CommandRe
         }
         AgentCaCommand::List => {
             let denials = client.denials().await?;
-            let withdrawn = |number| {
+            let is_withdrawn = |number| {
                 let subject = DenialSubject::AgentCa(number).to_string();
                 denials.iter().any(|denial| denial.subject == subject)
             };
-            let cas = client.agent_cas().await?.into_iter();
-            let cas = cas
-                .map(|ca| AgentCaView { withdrawn: withdrawn(ca.number), ..AgentCaView::from(ca) });
-            let agent_cas = cas.collect();
-            let view = AgentCasView { configured_withdrawn: withdrawn(0), agent_cas };
+
+            let agent_cas = client
+                .agent_cas()
+                .await?
+                .into_iter()
+                .map(|ca| AgentCaView {
+                    withdrawn: is_withdrawn(ca.number),
+                    ..AgentCaView::from(ca)
+                })
+                .collect();
+
+            let view = AgentCasView { configured_withdrawn: is_withdrawn(0), agent_cas };
             context.printer.print(&view)?;
         }
     }
+
     Ok(Exit::Ok)
 }
 
@@ -137,6 +149,7 @@ impl Show for AgentCasView {
             let until = time(ca.not_after_ms);
             [ca.number.to_string(), ca.fingerprint.clone(), until, state.to_owned()]
         });
+
         let output = TextOutput::new()
             .table(["agent ca", "fingerprint", "valid until", "certificates"], rows);
         if self.configured_withdrawn {

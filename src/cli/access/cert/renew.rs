@@ -28,10 +28,12 @@ impl Show for RenewedView {
         let until = time(self.not_after_ms);
         let output =
             TextOutput::new().line(format!("the certificate {state}, and valid until {until}"));
+
         let Some((file, password)) = self.browser_file.as_ref().zip(self.browser_password.as_ref())
         else {
             return output;
         };
+
         output
             .line(format!("for browsers: {}", file.display()))
             .line(format!("its password, shown this once: {password}"))
@@ -45,19 +47,26 @@ pub(super) async fn run(context: &Context) -> Result<(), CliError> {
             "give --cert and --key: the certificate to renew, and its key",
         ));
     };
-    let (client, mut files) = (connection.client()?, OperatorFiles::load(cert, key)?);
-    let (before, mut browser) = (files.not_after(), None);
+
+    let client = connection.client()?;
+    let mut files = OperatorFiles::load(cert, key)?;
+    let previous_not_after = files.not_after();
+
+    let mut browser = None;
     if files.is_renewable(SystemClock.now())? {
         browser = files.renew(&client.renewal_key().await?)?;
     }
+
     let (browser_file, browser_password) = browser.unzip();
-    let (changed, not_after_ms) = (files.not_after() != before, files.not_after().as_millis());
+    let changed = files.not_after() != previous_not_after;
+    let not_after_ms = files.not_after().as_millis();
     context.printer.print(&RenewedView {
         changed,
         not_after_ms,
         browser_file,
         browser_password,
     })?;
+
     present(&connection.client()?).await
 }
 

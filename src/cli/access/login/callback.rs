@@ -55,10 +55,11 @@ impl AuthorizationResponse {
     /// Parses the query of the redirect, or returns why it is not for the login with `state`.
     fn parse(query: &str, state: &str) -> Result<Self, &'static str> {
         let field = |wanted: &str| {
-            let found = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == wanted);
+            let pair = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == wanted);
             let is_plain = |value: &String| value.bytes().all(|byte| byte.is_ascii_graphic());
-            found.map(|(_, value)| value.into_owned()).filter(is_plain)
+            pair.map(|(_, value)| value.into_owned()).filter(is_plain)
         };
+
         // Digests are compared, so that the time of the comparison reveals nothing about the state.
         if field("state").is_none_or(|given| Sha256::digest(given) != Sha256::digest(state)) {
             return Err("another state");
@@ -66,6 +67,7 @@ impl AuthorizationResponse {
         if field("error").is_some() {
             return Ok(Self::Cancelled);
         }
+
         Ok(Self::Granted {
             code: field("code").ok_or("no code")?,
             actor: field("actor").ok_or("no actor")?,
@@ -105,9 +107,9 @@ impl Callback {
                         connections.push(serve_one_request(stream, state));
                     }
                 }
-                Some(given) = connections.next() => {
+                Some(received) = connections.next() => {
                     // A browser that prefetches pages delivers several codes. One is enough.
-                    if let Some(answer) = given {
+                    if let Some(answer) = received {
                         drop(answers.try_send(answer));
                     }
                 }
@@ -118,21 +120,23 @@ impl Callback {
 
 /// Serves one request, and returns the authorization response that it carried, if any.
 async fn serve_one_request(stream: TcpStream, state: &str) -> Option<AuthorizationResponse> {
-    let given = Mutex::new(None);
+    let received = Mutex::new(None);
     let service = service_fn(|request: Request<Incoming>| {
         let (response, answer) = respond(&request, state);
-        *given.lock() = answer;
+        *received.lock() = answer;
         async move { Ok::<_, Infallible>(response) }
     });
+
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_READ_TIMEOUT)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service)
         .await;
+
     // Ignore errors: a client that disconnects early does not need the page.
     drop(served);
-    given.into_inner()
+    received.into_inner()
 }
 
 fn respond<B>(
@@ -150,10 +154,12 @@ fn respond<B>(
         response.headers_mut().insert(ALLOW, METHODS);
         return (response, None);
     }
+
     match AuthorizationResponse::parse(request.uri().query().unwrap_or_default(), state) {
-        Err(what) => {
+        Err(reason) => {
             let text = format!(
-                "This response does not match the pending login ({what}). To continue, open the address that `holdfast login` has printed last."
+                "This response does not match the pending login ({reason}). To continue, open the \
+                 address that `holdfast login` has printed last."
             );
             (page(StatusCode::BAD_REQUEST, &text), None)
         }
@@ -172,6 +178,7 @@ fn respond<B>(
 fn preflight_response(origin: Option<&HeaderValue>) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::default());
     *response.status_mut() = StatusCode::NO_CONTENT;
+
     let headers = response.headers_mut();
     headers.insert(ALLOW, METHODS);
     if let Some(origin) = origin {
@@ -180,15 +187,18 @@ fn preflight_response(origin: Option<&HeaderValue>) -> Response<Full<Bytes>> {
         headers.insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
         headers.insert(ALLOW_PRIVATE_NETWORK, HeaderValue::from_static("true"));
     }
+
     response
 }
 
 fn page(status: StatusCode, text: &str) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(format!("{text}\n"))));
     *response.status_mut() = status;
+
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+
     response
 }
 

@@ -91,7 +91,10 @@ pub struct GrantArgs {
     /// looks the name up and stores its SID; ad/SID and group/SID also work while it is down.
     name: String,
     /// Role to grant or revoke
-    #[arg(value_parser = PossibleValuesParser::new(Role::ALL.map(Role::as_str)).try_map(|role| role.parse::<Role>()))]
+    #[arg(
+        value_parser = PossibleValuesParser::new(Role::ALL.map(Role::as_str))
+            .try_map(|role| role.parse::<Role>())
+    )]
     role: Role,
 }
 
@@ -138,18 +141,23 @@ impl GrantArgs {
             let grantee = self.name.parse()?;
             return Ok(Target { shown: self.name.clone(), grantee, notes: Vec::new() });
         }
+
         let credential = match is_grant {
             true => client.credential_for_grant(PersonName(&self.name)).await?,
             false => client.credential(PersonName(&self.name)).await?,
         };
-        let of_role = credential.grants.iter().filter(|one| one.role() == wire::role(self.role));
-        let groups = of_role
+
+        let role_grants =
+            credential.grants.iter().filter(|grant| grant.role() == wire::role(self.role));
+        let groups = role_grants
             .filter(|grant| matches!(grant.grantee.parse(), Ok(Grantee::Group(_))))
             .map(|grant| named(&grant.grantee_name, &grant.grantee, Form::Exact));
+
         let shown = match credential.identity.parse() {
             Ok(Actor::Operator(name)) => name.to_string(),
             _ => credential_text(&credential),
         };
+
         let note = |group| format!("BUT at the last login, {shown} had this role through {group}");
         Ok(Target {
             grantee: credential.identity.parse()?,
@@ -167,18 +175,22 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
             let Target { shown, grantee, mut notes } = args.target(&client, false).await?;
             // A script that removes a person must not see success while the role remains.
             let keeps_role = !notes.is_empty();
-            let done = client.revoke(&grantee, args.role).await?;
-            let (changed, replaced) = (done.changed, done.replaced_changes.iter());
+
+            let response = client.revoke(&grantee, args.role).await?;
+            let changed = response.changed;
+            let replaced = response.replaced_changes.iter();
             notes.extend(replaced.map(|id| format!("this replaces pending change {id}")));
+
             let what = format!("role {} revoked from {shown}", args.role);
             let changed = ChangedView { what, changed };
             context.printer.print(&RoleChangeView { changed, notes })?;
+
             if keeps_role {
-                let what = format!(
+                let message = format!(
                     "{shown} keeps the role through a group: remove them from the group at the \
                      identity provider, or deny them with `holdfast cert deny`"
                 );
-                return Err(CliError::new(Exit::Conflict, what));
+                return Err(CliError::new(Exit::Conflict, message));
             }
         }
         GrantCommand::Link { names, no_login } => {
@@ -191,18 +203,23 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
             let search = search.unwrap_or_default();
             let mut grants = if search.is_empty() { client.grants().await? } else { Vec::new() };
             context.add_names(&client, grants.iter_mut().map(|grant| &mut grant.granted_by)).await;
+
             context.printer.print(&PeopleView::new(grants, client.credentials(&search).await?))?;
         }
     }
+
     Ok(Exit::Ok)
 }
 
 async fn grant(client: &Client, args: AddArgs) -> Result<RoleChangeView, CliError> {
-    let (role, reach) = (args.grant.role, DeviceScope::of(args.groups)?);
-    reach.check(role)?;
+    let role = args.grant.role;
+    let scope = DeviceScope::of(args.groups)?;
+    scope.check(role)?;
+
     let Target { shown, grantee, notes } = args.grant.target(client, true).await?;
-    let changed = client.grant_for(&grantee, role, &reach).await?.changed;
-    let what = format!("{shown} has the role {role} for {reach}");
+    let changed = client.grant_for(&grantee, role, &scope).await?.changed;
+
+    let what = format!("{shown} has the role {role} for {scope}");
     Ok(RoleChangeView { changed: ChangedView { what, changed }, notes })
 }
 
@@ -216,14 +233,17 @@ async fn person(
     for name in names {
         identities.push(client.credential(PersonName(name)).await?.identity);
     }
+
     // A forgotten login would make its owner count as two people.
-    let has_login = identities.iter().any(|one| matches!(one.parse(), Ok(Actor::Oidc(_))));
+    let has_login =
+        identities.iter().any(|identity| matches!(identity.parse(), Ok(Actor::Oidc(_))));
     if has_login == no_login {
         return Err(CliError::usage(match has_login {
             true => "--no-login cannot be combined with a login",
             false => "name the person's login too, as login/NAME, or give --no-login",
         }));
     }
+
     Ok(identities)
 }
 
@@ -243,10 +263,12 @@ async fn appoint(
         true => Vec::new(),
         false => person(client, &[args.link, vec![args.name]].concat(), args.no_login).await?,
     };
+
     let root = match &args.key_file {
         Some(path) => load_root_key(path)?,
         None => combine_shares(context, &args.share_files, "the root key")?.0,
     };
+
     let what = format!("{identity} has the role administrator, approved with the root key");
     client.appoint_administrator(identity, link, &root).await?;
     Ok(ChangedView { what, changed: true })

@@ -74,6 +74,7 @@ impl Show for UnlockedView {
 
 pub(super) async fn run(context: &Context, command: PortalCommand) -> CommandResult {
     let client = context.connection.client()?;
+
     match command {
         PortalCommand::LoginLink => {
             let link = client.create_login_link().await?;
@@ -85,17 +86,20 @@ pub(super) async fn run(context: &Context, command: PortalCommand) -> CommandRes
             })?;
         }
         PortalCommand::Unlock { account } => {
-            let done = client.unlock_login(&account).await?;
+            let response = client.unlock_login(&account).await?;
             let view = UnlockedView {
-                login: done.login,
-                display_name: done.display_name,
-                internal_port_paused: done.internal_port_paused,
-                self_service_port_paused: done.self_service_port_paused,
+                login: response.login,
+                display_name: response.display_name,
+                internal_port_paused: response.internal_port_paused,
+                self_service_port_paused: response.self_service_port_paused,
             };
             context.printer.print(&view)?;
+
             if view.internal_port_paused || view.self_service_port_paused {
                 return Err(CliError::failed(
-                    "the account is locked in the domain, or too close to the domain's lockout threshold. Unlock it there too, with `Unlock-ADAccount` or `samba-tool user unlock`",
+                    "the account is locked in the domain, or too close to the domain's lockout \
+                     threshold. Unlock it there too, with `Unlock-ADAccount` or `samba-tool user \
+                     unlock`",
                 ));
             }
         }

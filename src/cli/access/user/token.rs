@@ -45,16 +45,21 @@ pub enum ServiceTokenCommand {
 
 pub(super) async fn run(context: &Context, command: ServiceTokenCommand) -> CommandResult {
     let client = context.connection.client()?;
+
     match command {
         ServiceTokenCommand::Create { account, ttl, out } => {
             let file = out.as_deref().map(OutFile::create).transpose()?;
             let token = service_token::generate(&mut system_rng());
             let digest = service_token::digest(&token);
+
             let issued = client.issue_service_token(&account, &digest, ttl).await;
             // Only this process has the token, so it cannot be shown after the approval.
             let pending = issued.as_ref().is_err_and(|error| error.is_pending());
             if issued.is_ok() || pending {
-                file.map(|file| file.write(token.as_bytes())).transpose()?;
+                if let Some(file) = file {
+                    file.write(token.as_bytes())?;
+                }
+
                 context.printer.print(&NewTokenView {
                     account,
                     token_id: service_token::id(&digest),
@@ -63,6 +68,7 @@ pub(super) async fn run(context: &Context, command: ServiceTokenCommand) -> Comm
                     pending,
                 })?;
             }
+
             issued?;
         }
         ServiceTokenCommand::List => {
@@ -74,6 +80,7 @@ pub(super) async fn run(context: &Context, command: ServiceTokenCommand) -> Comm
                 expires_at_ms: token.expires_at_ms,
             });
             let mut tokens: Vec<_> = tokens.collect();
+
             context.add_names(&client, tokens.iter_mut().map(|token| &mut token.issued_by)).await;
             context.printer.print(&TokensView { tokens })?;
         }
@@ -105,8 +112,8 @@ impl Show for NewTokenView<'_> {
             Some(file) => ("token file", file.display().to_string()),
             None => ("token", self.token.unwrap_or_default().to_owned()),
         };
-        let named = [("account", self.account.clone()), ("id", self.token_id.to_string()), token];
-        TextOutput::new().key_values(named).line(match self.pending {
+        let fields = [("account", self.account.clone()), ("id", self.token_id.to_string()), token];
+        TextOutput::new().key_values(fields).line(match self.pending {
             true => "Keep the token: it cannot be shown again, and works once it is approved.",
             false => "Keep the token: it cannot be shown again.",
         })
@@ -132,10 +139,19 @@ impl Show for TokensView {
         if self.tokens.is_empty() {
             return TextOutput::new().line("no service account has a token");
         }
-        let rows = self.tokens.iter().map(|one| {
-            let (created, expires) = (time(one.issued_at_ms), time(one.expires_at_ms));
-            [one.token_id.clone(), one.account.clone(), one.issued_by.clone(), created, expires]
+
+        let rows = self.tokens.iter().map(|token| {
+            let created = time(token.issued_at_ms);
+            let expires = time(token.expires_at_ms);
+            [
+                token.token_id.clone(),
+                token.account.clone(),
+                token.issued_by.clone(),
+                created,
+                expires,
+            ]
         });
+
         TextOutput::new().table(["id", "account", "created by", "created", "expires"], rows)
     }
 }

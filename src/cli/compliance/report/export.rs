@@ -41,20 +41,24 @@ pub(super) async fn run(context: &Context, args: ExportArgs) -> CommandResult {
         Some("sqlite" | "sqlite3" | "db") => ExportSink::database(&args.to)?,
         Some("csv" | "xlsx" | "json") => {
             return Err(CliError::usage(
-                "--to: there are several tables: name a directory for a CSV file of each, or a database that ends in .sqlite",
+                "--to: there are several tables: name a directory for a CSV file of each, or a \
+                 database that ends in .sqlite",
             ));
         }
         _ => ExportSink::directory(&args.to)?,
     };
+
     let export = context.connection.client()?.export_reports(args.stale).await;
     let mut export = export.map_err(|error| with_stale_hint(error, args.stale))?;
     check(&export.tables)?;
     out.begin(&export.tables)?;
-    let mut lines = vec![0; export.tables.len()];
+
+    let mut line_counts = vec![0; export.tables.len()];
     while let Some(part) = export.next().await? {
         for line in &part {
             let index = usize::try_from(line.table).ok();
-            let table = index.and_then(|index| export.tables.get(index).zip(lines.get_mut(index)));
+            let table =
+                index.and_then(|index| export.tables.get(index).zip(line_counts.get_mut(index)));
             let fits =
                 |(table, _): &(&v1::ExportedTable, _)| table.columns.len() == line.cells.len();
             let Some((table, count)) = table.filter(fits) else {
@@ -62,13 +66,16 @@ pub(super) async fn run(context: &Context, args: ExportArgs) -> CommandResult {
                     "the server sent a line that fits none of its tables",
                 ));
             };
+
             out.add(table, &line.cells)?;
             *count += 1;
         }
     }
     out.finish()?;
+
     let names = export.tables.into_iter().map(|table| table.name);
-    let (to, lines) = (args.to.display().to_string(), names.zip(lines).collect());
+    let to = args.to.display().to_string();
+    let lines = names.zip(line_counts).collect();
     context.printer.print(&ExportView { to, lines })?;
     Ok(Exit::Ok)
 }
@@ -81,6 +88,7 @@ fn check(tables: &[v1::ExportedTable]) -> Result<(), CliError> {
     let is_plain = |name: &String| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
     };
+
     match names.find(|name| !is_plain(name)) {
         None => Ok(()),
         Some(name) => Err(CliError::failed(format!("the server names a table or column {name:?}"))),
@@ -89,7 +97,7 @@ fn check(tables: &[v1::ExportedTable]) -> Result<(), CliError> {
 
 enum ExportSink {
     Database { file: OutFile, database: Connection },
-    Directory { to: PathBuf, made: TempDir, files: BTreeMap<String, BufWriter<File>> },
+    Directory { to: PathBuf, staging: TempDir, files: BTreeMap<String, BufWriter<File>> },
 }
 
 fn sql(path: &Path) -> impl Fn(rusqlite::Error) -> CliError {
@@ -104,21 +112,27 @@ impl ExportSink {
     fn database(to: &Path) -> Result<Self, CliError> {
         let file = OutFile::create(to)?;
         let database = Connection::open(file.content_path()).map_err(sql(to))?;
+
         // No journal is needed, because the file gets its final name only when it is complete.
         database
             .execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN")
             .map_err(sql(to))?;
+
         Ok(Self::Database { file, database })
     }
 
     fn directory(to: &Path) -> Result<Self, CliError> {
         refuse_existing(to)?;
+
         // The export shows who uses which device and who read which key, so other local users must
         // not read it.
         let mut builder = tempfile::Builder::new();
-        let made = builder.permissions(Permissions::from_mode(0o700)).tempdir_in(directory_of(to));
-        let made = made.map_err(|error| CliError::usage(format!("{}: {error}", to.display())))?;
-        Ok(Self::Directory { to: to.to_owned(), made, files: BTreeMap::new() })
+        let staging =
+            builder.permissions(Permissions::from_mode(0o700)).tempdir_in(directory_of(to));
+        let staging =
+            staging.map_err(|error| CliError::usage(format!("{}: {error}", to.display())))?;
+
+        Ok(Self::Directory { to: to.to_owned(), staging, files: BTreeMap::new() })
     }
 
     fn begin(&mut self, tables: &[v1::ExportedTable]) -> Result<(), CliError> {
@@ -136,15 +150,17 @@ impl ExportSink {
                     let create = format!("CREATE TABLE {} ({})", table.name, columns.join(", "));
                     database.execute(&create, ()).map_err(sql(file.path()))?;
                 }
-                Self::Directory { made, files, .. } => {
-                    let path = made.path().join(format!("{}.csv", table.name));
+                Self::Directory { staging, files, .. } => {
+                    let path = staging.path().join(format!("{}.csv", table.name));
                     let mut file = BufWriter::new(File::create_new(&path).map_err(io(&path))?);
                     let head = Csv::header(table.columns.iter().map(|column| &column.name));
                     file.write_all(&head.into_bytes()).map_err(io(&path))?;
+
                     files.insert(table.name.clone(), file);
                 }
             }
         }
+
         Ok(())
     }
 
@@ -165,6 +181,7 @@ impl ExportSink {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -175,15 +192,16 @@ impl ExportSink {
                 database.close().map_err(|(_, error)| sql(file.path())(error))?;
                 file.finish()
             }
-            Self::Directory { to, made, files } => {
+            Self::Directory { to, staging, files } => {
                 let failed = io(&to);
                 for file in files.into_values() {
                     let file = file.into_inner().map_err(|error| failed(error.into_error()))?;
                     file.sync_all().map_err(&failed)?;
                 }
-                std::fs::rename(made.path(), &to).map_err(&failed)?;
+
+                std::fs::rename(staging.path(), &to).map_err(&failed)?;
                 // The directory has been renamed, so there is nothing to clean up.
-                drop(made.keep());
+                drop(staging.keep());
                 sync_directory(&to).map_err(failed)
             }
         }
@@ -250,10 +268,12 @@ mod tests {
         };
         out.begin(&ExportTable::ALL.iter().map(table).collect::<Vec<_>>()).unwrap();
         let ExportSink::Database { database, .. } = &out else { panic!("a directory") };
+
         let documentation = include_str!("../../../../docs/reference/reports.md");
         let queries = documentation.split("```sql\n").skip(1);
         let queries: Vec<_> = queries.map(|rest| rest.split("```").next().unwrap()).collect();
         assert_eq!(queries.len(), 5);
+
         for query in queries {
             database.prepare(query).unwrap_or_else(|error| panic!("{error}: {query}"));
         }
@@ -267,12 +287,14 @@ mod tests {
         let table = table("devices", "device_id");
         out.begin(std::slice::from_ref(&table)).unwrap();
         let ExportSink::Database { database, .. } = &out else { panic!("a directory") };
+
         // SQLite reports the page limit with the same error as a full disk.
         database.pragma_update(None, "max_page_count", 4).unwrap();
         let cell = v1::ReportCell { value: Some(Cell::Text("x".repeat(2000))), status: None };
         let mut lines = (0..100).map(|_| out.add(&table, std::slice::from_ref(&cell)));
-        let full = lines.find_map(Result::err).unwrap();
-        assert!(full.to_string().contains("new.sqlite: database or disk is full"), "{full}");
+        let error = lines.find_map(Result::err).unwrap();
+
+        assert!(error.to_string().contains("new.sqlite: database or disk is full"), "{error}");
         drop(out);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }

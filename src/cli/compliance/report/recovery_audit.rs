@@ -64,6 +64,7 @@ pub(super) async fn run(context: &Context, args: AuditArgs) -> CommandResult {
         Some(KeyType::RecoveryKeyPassword) => v1::RecoveryKeyType::Password,
         Some(KeyType::RecoveryKeyId) => v1::RecoveryKeyType::Id,
     };
+
     let request = v1::RunRecoveryAuditRequest {
         helpdesk_user: args.helpdesk_user,
         end_user: args.end_user,
@@ -77,13 +78,16 @@ pub(super) async fn run(context: &Context, args: AuditArgs) -> CommandResult {
         in_words: context.printer.format() == Format::Table,
         ..Default::default()
     };
+
     let report = context.connection.client()?.recovery_audit(&request).await;
     let report = report.map_err(|error| with_stale_hint(error, args.stale))?;
+
     if let Some(notice) = archived_notice(report.head.archived_sequence) {
         context.printer.progress(notice);
     }
-    let standing = describe_freshness(&report.head);
+
+    let freshness = describe_freshness(&report.head);
     let heading =
-        format!("generated at {} from the audit log, {standing}", time(report.head.time_ms));
+        format!("generated at {} from the audit log, {freshness}", time(report.head.time_ms));
     show(context, report, heading).await
 }

@@ -66,6 +66,7 @@ pub(super) async fn plan(context: &Context, client: &Client, file: &Path) -> Com
         }
         csv.end();
     }
+
     context.printer.raw(&csv.into_bytes())?;
 
     let held_back = plans.iter().filter(|plan| plan.key_ids.is_empty()).count();
@@ -150,6 +151,7 @@ fn parse(text: &str, required: &[&str]) -> Result<Vec<FileRow>, CliError> {
     let records = csv_records(text).map_err(|error| CliError::usage(error.to_string()))?;
     let mut records = records.into_iter();
     let header = records.next().map(|record| record.cells).unwrap_or_default();
+
     let column = |name: &str| header.iter().position(|title| title.eq_ignore_ascii_case(name));
     if let Some(missing) = required.iter().find(|name| column(name).is_none()) {
         let advice = match *missing {
@@ -179,6 +181,7 @@ fn parse(text: &str, required: &[&str]) -> Result<Vec<FileRow>, CliError> {
             key_ids: key_ids.split_whitespace().map(str::to_owned).collect(),
         });
     }
+
     Ok(rows)
 }
 

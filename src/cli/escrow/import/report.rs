@@ -181,21 +181,26 @@ impl ImportView {
             missing: compare.then(SpillList::default),
             ..Self::default()
         };
+
         Ok((view, merged.keys))
     }
 
     /// Records the findings about a key, and prepares it for sending unless it is refused.
-    pub(super) fn prepare(&mut self, mut found: FoundKey) -> Option<PendingKey> {
-        let (location, computer) = (found.location.clone(), found.computer.name.clone());
-        let (place, protector_id) = (|| location.to_string(), found.protector);
-        if let Some(what) = found.repaired.take() {
+    pub(super) fn prepare(&mut self, mut found_key: FoundKey) -> Option<PendingKey> {
+        let location = found_key.location.clone();
+        let computer = found_key.computer.name.clone();
+        let place = || location.to_string();
+        let protector_id = found_key.protector;
+
+        if let Some(what) = found_key.repaired.take() {
             let computer = computer.clone();
             self.repaired.push(RepairedView { place: place(), computer, protector_id, what });
         }
-        if found.deleted {
-            self.deleted.push(NamedKeyView::new(&location, &found.computer, protector_id));
+        if found_key.deleted {
+            self.deleted.push(NamedKeyView::new(&location, &found_key.computer, protector_id));
         }
-        match PendingKey::new(found, &mut self.notes) {
+
+        match PendingKey::new(found_key, &mut self.notes) {
             Ok(key) => {
                 if protector_id.is_none() {
                     self.without_id.push(WithoutIdView { place: place(), computer });
@@ -212,9 +217,9 @@ impl ImportView {
     /// Records the outcome of a key that was sent.
     pub(super) fn count(&mut self, sent: SentKey) {
         let SentKey { location: place, computer, protector, outcome, differences } = sent;
-        for one in differences {
-            let is_time = one.field == TIME_FIELD;
-            let list = match one.resolution() {
+        for difference in differences {
+            let is_time = difference.field == TIME_FIELD;
+            let list = match difference.resolution() {
                 ImportResolution::Filled => {
                     self.fills_more_than_times |= !is_time;
                     &mut self.filled
@@ -224,20 +229,22 @@ impl ImportView {
                 ImportResolution::Corrected => &mut self.corrected,
                 ImportResolution::Pending => &mut self.pending,
             };
+
             list.push(DifferenceView {
                 place: place.clone(),
                 protector_id: protector,
-                field: one.field,
-                stored: one.stored,
-                imported: one.imported,
-                change_id: one.change_id,
+                field: difference.field,
+                stored: difference.stored,
+                imported: difference.imported,
+                change_id: difference.change_id,
             });
         }
+
         match outcome {
             ImportOutcome::Taken => {
                 self.taken += 1;
-                if let Some(all) = &mut self.missing {
-                    all.push(MissingView { computer, protector_id: protector });
+                if let Some(missing) = &mut self.missing {
+                    missing.push(MissingView { computer, protector_id: protector });
                 }
             }
             ImportOutcome::Known => self.known += 1,
@@ -247,7 +254,9 @@ impl ImportView {
                     place,
                     computer,
                     protector_id: Some(protector),
-                    why: "differs from the key already imported with this id, which is kept. If this one is right, `holdfast key escrow` adds it".to_owned(),
+                    why: "differs from the key already imported with this id, which is kept. If \
+                         this one is right, `holdfast key escrow` adds it"
+                        .to_owned(),
                 });
             }
         }
@@ -270,7 +279,7 @@ impl ImportView {
 
     pub(super) fn exit(&self) -> Exit {
         match &self.missing {
-            _ if self.proposals.iter().any(|one| one.is_required) => Exit::Usage,
+            _ if self.proposals.iter().any(|proposal| proposal.is_required) => Exit::Usage,
             _ if !self.short.is_empty() => Exit::Partial,
             Some(missing) if !missing.is_empty() || self.fills_more_than_times => Exit::Conflict,
             _ if !self.differing.is_empty() => Exit::Conflict,
@@ -286,6 +295,7 @@ impl ImportView {
         if printer.format() != Format::Json {
             return printer.raw(self.text().map_err(spill_error)?.as_str().as_bytes());
         }
+
         let mut output = BufWriter::new(Output(printer));
         let written = serde_json::to_writer_pretty(&mut output, self).map_err(io::Error::from);
         let written = written.and_then(|()| writeln!(output)).and_then(|()| output.flush());
@@ -314,28 +324,39 @@ impl ImportView {
             ("computers", self.computers.to_string()),
             ("computers without a key", self.without_key.len().to_string()),
         ]);
-        text = list(text, &self.filled, |one| one.line(filled))?;
-        text = list(text, &self.corrected, |one| one.line("corrected"))?;
-        text = list(text, &self.pending, |one| {
-            one.line(&format!("waits for a second administrator as change {}", one.change_id))
+
+        text = list(text, &self.filled, |difference| difference.line(filled))?;
+        text = list(text, &self.corrected, |difference| difference.line("corrected"))?;
+        text = list(text, &self.pending, |difference| {
+            difference.line(&format!(
+                "waits for a second administrator as change {}",
+                difference.change_id
+            ))
         })?;
-        text = list(text, &self.differing, |one| one.line("DIFFERS"))?;
+        text = list(text, &self.differing, |difference| difference.line("DIFFERS"))?;
         text = list(text, &self.differing_times, |difference| difference.line("another time"))?;
+
         if !self.differing.is_empty() || !self.differing_times.is_empty() {
-            text = text.line("the stored values are kept: if the source is right, an administrator adds --correct --yes");
+            text = text.line(
+                "the stored values are kept: if the source is right, an \
+                 administrator adds --correct --yes",
+            );
         }
+
         Ok(text)
     }
 
     fn text(&self) -> Result<TextOutput, SpillError> {
         let mut text = self.summary()?;
+
         text = list(text, &self.refused, |RefusedView { place, computer, why, .. }| {
             format!("refused: {} {why}", describe(&place, None, &computer))
         })?;
-        text = list(text, &self.causes()?, |(count, why)| match count {
-            1 => format!("refused once: the key {why}"),
-            count => format!("refused {count} times: the key {why}"),
+        text = list(text, &self.causes()?, |(count, cause)| match count {
+            1 => format!("refused once: the key {cause}"),
+            count => format!("refused {count} times: the key {cause}"),
         })?;
+
         text = list(text, &self.withheld, |key| {
             let key = describe(&key.place, key.protector_id, &key.computer);
             format!("withheld: {key} is listed without its password")
@@ -351,6 +372,7 @@ impl ImportView {
                 key.imported_under
             )
         })?;
+
         text = list(text, &self.repaired, |RepairedView { place, computer, what, .. }| {
             format!("repaired: {}: {what}", describe(&place, None, &computer))
         })?;
@@ -358,6 +380,7 @@ impl ImportView {
             let key = describe(&place, None, &computer);
             format!("without an id: {key} is found by its computer only")
         })?;
+
         if let Some(missing) = &self.missing {
             text = list(text, missing, |key| {
                 format!("not stored: key {} of {}", key.protector_id, key.computer)
@@ -368,6 +391,7 @@ impl ImportView {
         text = list(text, &self.short, |ShortView { source, what, wanted }| {
             format!("INCOMPLETE: {source}: {what}. Needed: {wanted}")
         })?;
+
         if self.has_uncompared_keys() {
             text = text.line(format!(
                 "SKIPPED: {} of {} keys may be stored already, and sealed servers cannot compare \
@@ -383,15 +407,22 @@ impl ImportView {
             ));
         }
 
-        text = self.proposals.iter().fold(text, |text, one| text.line(describe_proposal(one)));
+        text = self
+            .proposals
+            .iter()
+            .fold(text, |text, proposal| text.line(describe_proposal(proposal)));
         let required: Vec<_> =
-            self.proposals.iter().filter(|one| one.is_required).map(option).collect();
+            self.proposals.iter().filter(|proposal| proposal.is_required).map(option).collect();
         if !required.is_empty() {
-            text = text.line("nothing was changed, because searches depend on a proposed column. Reject one with --column WHAT=, or confirm by adding:");
+            text = text.line(
+                "nothing was changed, because searches depend on a proposed column. \
+                 Reject one with --column WHAT=, or confirm by adding:",
+            );
             text = text.line(format!("  {}", required.join(" ")));
         } else if self.dry_run && self.missing.is_none() {
             text = text.line("nothing was changed: --yes imports the keys");
         }
+
         Ok(text)
     }
 
@@ -403,18 +434,21 @@ impl ImportView {
         if self.refused.len() <= MAX_LISTED_LINES {
             return Ok(counts);
         }
+
         let mut causes = SpillList::of_texts();
         for refused in self.refused.iter() {
             causes.push(refused?.why);
         }
+
         let mut causes = causes.iter();
-        while let Some(why) = causes.next().transpose()? {
+        while let Some(cause) = causes.next().transpose()? {
             let mut count = 1;
-            while causes.next_if(|next| *next == why)?.is_some() {
+            while causes.next_if(|next| *next == cause)?.is_some() {
                 count += 1;
             }
-            counts.push((count, why));
+            counts.push((count, cause));
         }
+
         Ok(counts)
     }
 }
@@ -439,6 +473,7 @@ fn list<T: Serialize + DeserializeOwned>(
     for record in records.iter().take(MAX_LISTED_LINES) {
         text = text.line(line(record?));
     }
+
     Ok(match records.len().saturating_sub(MAX_LISTED_LINES) {
         0 => text,
         more => text.line(format!("  and {more} more (--output json lists all)")),
@@ -458,23 +493,25 @@ fn describe_proposal(proposal: &Proposal) -> String {
     let example = if example.is_empty() { String::new() } else { format!(", such as {example}") };
     let others = match alternatives.as_slice() {
         [] => String::new(),
-        all => format!(" Other candidates: {}.", all.join(", ")),
+        candidates => format!(" Other candidates: {}.", candidates.join(", ")),
     };
     let doubt = match (proposal.is_doubtful, proposal.field) {
         (false, _) => "",
         (true, "id") => " CHECK on one computer that this is the key's id, and not the device's.",
         (true, _) => " CHECK this: many keys without an id would share one name.",
     };
+
     let option = option(proposal);
     format!(
-        "proposed: {source}: {option} (distinct values: {distinct} in {rows} rows{example}).{others}{doubt}"
+        "proposed: {source}: {option} (distinct values: {distinct} in {rows} \
+         rows{example}).{others}{doubt}"
     )
 }
 
 fn describe(place: &str, id: Option<ProtectorId>, computer: &str) -> String {
     let id = id.map(|id| format!(" {id}")).unwrap_or_default();
-    let of = if computer.is_empty() { "" } else { " of " };
-    format!("{place}: the key{id}{of}{computer}")
+    let separator = if computer.is_empty() { "" } else { " of " };
+    format!("{place}: the key{id}{separator}{computer}")
 }
 
 /// The printer's standard output as a writer.

@@ -7,7 +7,6 @@ use holdfast_client::{Client, ErrorReason, ImportMode, ImportOutcome, NewImport}
 use holdfast_core::domain::{DeviceId, ProtectorId, Text, User, VolumeId, limits};
 use holdfast_import::{Computer, FoundKey, SpillError, SpillList, VolumeName};
 use holdfast_proto::v1;
-use zeroize::Zeroizing;
 
 /// Number of keys per import request. A server processes imports slowly while agents are writing,
 /// and all concurrent requests must be answered before their deadline.
@@ -42,14 +41,15 @@ pub(crate) struct PendingKey {
 
 impl PendingKey {
     /// Prepares a key, or returns why it is refused. Anything that is left out is added to `notes`.
-    pub(crate) fn new(found: FoundKey, notes: &mut SpillList<String>) -> Result<Self, String> {
-        let host_name = found.computer.qualified_name();
-        let number = u32::from(found.protector.is_none());
+    pub(crate) fn new(found_key: FoundKey, notes: &mut SpillList<String>) -> Result<Self, String> {
+        let host_name = found_key.computer.qualified_name();
+        let number = u32::from(found_key.protector.is_none());
         if number > 0 && host_name.is_empty() {
             return Err("has neither an id nor a computer: no search could find it".to_owned());
         }
-        let protector = found.protector.unwrap_or_else(|| derive_key_id(&host_name, number));
-        let Computer { serial_number, source_guid, source_id, .. } = &found.computer;
+
+        let protector = found_key.protector.unwrap_or_else(|| derive_key_id(&host_name, number));
+        let Computer { serial_number, source_guid, source_id, .. } = &found_key.computer;
         // Machines with one name and different serial numbers or source ids are different devices.
         let identifiers = [("serial", serial_number), ("guid", source_guid), ("id", source_id)];
         let identifiers = identifiers.into_iter().filter(|(_, value)| !value.is_empty());
@@ -58,33 +58,33 @@ impl PendingKey {
         });
         // A key without a known computer gets a device of its own.
         let known_as = if known_as.is_empty() { protector.to_string() } else { known_as };
+
         let serial_number = Text::serial_number("its serial number", serial_number);
-        let place = found.location.to_string();
-        let fits = |package: &Zeroizing<Vec<u8>>| (1..=MAX_PACKAGE_BYTES).contains(&package.len());
-        let package = found.package.filter(|package| {
-            if !fits(package) {
-                notes.push(format!("{place}: the key package is empty or too large, and left out"));
-            }
-            fits(package)
-        });
-        let source_volume = found.volume.map(|volume| match volume {
+        let place = found_key.location.to_string();
+        let mut package = found_key.package;
+        if package.take_if(|package| !(1..=MAX_PACKAGE_BYTES).contains(&package.len())).is_some() {
+            notes.push(format!("{place}: the key package is empty or too large, and left out"));
+        }
+
+        let source_volume = found_key.volume.map(|volume| match volume {
             VolumeName::Guid(id) => id,
             VolumeName::Label(label) => {
                 VolumeId::new(DeviceId::of_name(&format!("{known_as}/volume/{label}")).uuid())
             }
         });
+
         let key = NewImport {
             device: DeviceId::of_name(&known_as),
             protector,
             host_name: Text::name("its computer", host_name).map_err(|error| error.to_string())?,
             serial_number: serial_number.map_err(|error| error.to_string())?,
-            volume_kind: found.volume_kind,
-            key: found.key,
+            volume_kind: found_key.volume_kind,
+            key: found_key.key,
             package,
-            created: found.created.unwrap_or_default(),
-            disclosed: found.disclosed,
+            created: found_key.created.unwrap_or_default(),
+            disclosed: found_key.disclosed,
             source_volume,
-            user: found
+            user: found_key
                 .user
                 .map(|user| user.parse::<User>())
                 .transpose()
@@ -106,19 +106,18 @@ fn derive_key_id(host_name: &str, number: u32) -> ProtectorId {
 /// sealed, only the keys that need no comparison are stored, and a dry run fails.
 pub(crate) async fn send_batch(
     client: &Client,
-    mut part: Vec<PendingKey>,
+    mut pending: Vec<PendingKey>,
     mode: ImportMode,
 ) -> Result<Vec<SentKey>, CliError> {
-    let mut sent = Vec::with_capacity(part.len());
-    while !part.is_empty() {
-        let mut keys = Vec::with_capacity(part.len());
-        let about: Vec<_> = part
-            .drain(..)
-            .map(|PendingKey { location: place, key, number }| {
-                keys.push(key);
-                (place, number)
-            })
-            .collect();
+    let mut sent = Vec::with_capacity(pending.len());
+    while !pending.is_empty() {
+        let mut keys = Vec::with_capacity(pending.len());
+        let mut origins = Vec::with_capacity(pending.len());
+        for PendingKey { location: place, key, number } in pending.drain(..) {
+            keys.push(key);
+            origins.push((place, number));
+        }
+
         let keys = Arc::new(keys);
         let outcomes = match client.import(Arc::clone(&keys), mode).await {
             // A restored cluster stays sealed until its lost marks are repeated, and those need the
@@ -131,18 +130,21 @@ pub(crate) async fn send_batch(
         let keys = Arc::into_inner(keys).ok_or_else(|| {
             CliError::failed("the outcome of some keys is unknown: run the import again")
         })?;
+
         for (((place, number), mut key), (outcome, differences)) in
-            about.into_iter().zip(keys).zip(outcomes)
+            origins.into_iter().zip(keys).zip(outcomes)
         {
             if outcome == ImportOutcome::Different && (1..MAX_KEYS_WITHOUT_ID).contains(&number) {
                 let number = number + 1;
                 key.protector = derive_key_id(key.host_name.as_str(), number);
-                part.push(PendingKey { location: place, key, number });
+                pending.push(PendingKey { location: place, key, number });
             } else {
-                let (computer, protector) = (key.host_name.to_string(), key.protector);
+                let computer = key.host_name.to_string();
+                let protector = key.protector;
                 sent.push(SentKey { location: place, computer, protector, outcome, differences });
             }
         }
     }
+
     Ok(sent)
 }

@@ -67,7 +67,16 @@ pub(super) struct Sources {
     /// package or disclosed. NAME is the column's name or number, or in JSON and XML a path such as
     /// node.name.
     #[arg(long = "column", value_name = "WHAT=NAME", value_parser = column)]
-    columns: Vec<(String, String)>,
+    columns: Vec<ColumnMapping>,
+}
+
+/// The value of one `--column` option.
+#[derive(Debug, Clone)]
+struct ColumnMapping {
+    /// One of [`COLUMNS`].
+    field: String,
+    /// The column's name, number or path; empty if no column is mapped to the field.
+    column: String,
 }
 
 /// The options for connecting to a domain controller, a database or an Entra tenant.
@@ -110,25 +119,31 @@ pub(crate) struct SourceAccess {
 fn fingerprint(text: &str) -> Result<Fingerprint, String> {
     let digits = text.trim_start_matches("sha256:").replace(':', "");
     let bytes = hex::decode(digits).ok();
-    let read = bytes.and_then(|bytes| Fingerprint::from_slice(&bytes).ok());
-    read.ok_or_else(|| "it must be a SHA-256: 64 hexadecimal digits".to_owned())
+    let parsed = bytes.and_then(|bytes| Fingerprint::from_slice(&bytes).ok());
+    parsed.ok_or_else(|| "it must be a SHA-256: 64 hexadecimal digits".to_owned())
 }
 
-fn column(text: &str) -> Result<(String, String), String> {
-    let (what, name) = text.split_once('=').ok_or("write it as id=\"Password ID\"")?;
-    if !COLUMNS.contains(&what) {
-        return Err(format!("{what} is none of {}", COLUMNS.join(", ")));
+fn column(text: &str) -> Result<ColumnMapping, String> {
+    let (field, name) = text.split_once('=').ok_or("write it as id=\"Password ID\"")?;
+    if !COLUMNS.contains(&field) {
+        return Err(format!("{field} is none of {}", COLUMNS.join(", ")));
     }
-    Ok((what.to_owned(), name.to_owned()))
+
+    Ok(ColumnMapping { field: field.to_owned(), column: name.to_owned() })
 }
 
 impl Sources {
     /// Reads the recovery keys from all import sources: files, domain controllers, MBAM and Entra
     /// ID.
     pub(super) async fn read(self, printer: Printer) -> Result<ImportResult, CliError> {
-        let columns: ColumnOverrides = self.columns.iter().cloned().collect();
+        let columns: ColumnOverrides = self
+            .columns
+            .iter()
+            .map(|mapping| (mapping.field.clone(), mapping.column.clone()))
+            .collect();
         let mut imported = ImportResult::default();
         let mut password = None;
+
         for source in &self.sources {
             if source.starts_with("ldap://") || source.starts_with("ldaps://") {
                 let password = self.access.password(&mut password)?;
@@ -137,11 +152,13 @@ impl Sources {
                 read_file(printer, Path::new(source), &columns, &mut imported)?;
             }
         }
+
         if let Some(connection) = &self.mbam {
             let login = match &self.access.user {
                 Some(user) => Some((user.as_str(), self.access.password(&mut password)?)),
                 None => None,
             };
+
             let mut table = TableImporter::new("the database".into(), &columns);
             table.set_header(&sql::COLUMNS).map_err(CliError::failed)?;
             let read = sql::read(connection, login, &mut imported, |imported, row| {
@@ -150,9 +167,11 @@ impl Sources {
             read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
             table.finish(&mut imported);
         }
+
         if let Some(tenant) = &self.access.entra {
             self.entra(tenant, printer, &columns, &mut imported).await?;
         }
+
         Ok(imported)
     }
 
@@ -164,11 +183,13 @@ impl Sources {
     ) -> Result<(), CliError> {
         let ldap_config =
             ldap::LdapConfig { deleted: self.deleted, ..self.access.ldap(address, password)? };
+
         let mut directory = DirectoryImporter::new(address.into());
         let read = ldap::read(&ldap_config, imported, |imported, entry| {
             directory.add_entry(entry, imported)
         });
         read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
+
         directory.finish(true, imported);
         Ok(())
     }
@@ -181,24 +202,28 @@ impl Sources {
         imported: &mut ImportResult,
     ) -> Result<(), CliError> {
         printer.progress(
-            "each key that is read leaves a record in Entra's audit log: notify the team that monitors it",
+            "each key that is read leaves a record in Entra's audit log: notify the team that \
+             monitors it",
         );
-        let (entra, mut failed) = (self.access.entra(tenant)?, None);
+
+        let entra = self.access.entra(tenant)?;
+        let mut first_error = None;
         let read = graph::read(
             &entra,
             imported,
-            |what| printer.progress(what),
+            |message| printer.progress(message),
             |imported, page| {
                 let page = Zeroizing::new(page.to_string());
                 if let Err(error) =
                     holdfast_import::read(tenant, page.as_bytes(), columns, imported)
                 {
-                    failed.get_or_insert(error);
+                    first_error.get_or_insert(error);
                 }
             },
         );
+
         read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
-        failed.map_or(Ok(()), |error| Err(CliError::failed(with_causes(&error))))
+        first_error.map_or(Ok(()), |error| Err(CliError::failed(with_causes(&error))))
     }
 }
 
@@ -212,6 +237,7 @@ impl SourceAccess {
         if let Some(known) = known {
             return Ok(known.clone());
         }
+
         let user = self.user.as_deref();
         let user =
             user.ok_or_else(|| CliError::usage("give --user: keys cannot be read anonymously"))?;
@@ -226,6 +252,7 @@ impl SourceAccess {
                 })?)
             }
         };
+
         Ok(known.insert(password).clone())
     }
 
@@ -243,6 +270,7 @@ impl SourceAccess {
             ),
             (None, None) => Trust::Cas(system_roots()),
         };
+
         Ok(ldap::LdapConfig {
             address: address.to_owned(),
             user: self.user.clone().unwrap_or_default(),
@@ -258,6 +286,7 @@ impl SourceAccess {
         let fetcher = provider_config(&system_roots())
             .and_then(|tls| Fetcher::with_tls(&tls, graph::FETCH_OPTIONS));
         let fetcher = fetcher.map_err(|error| CliError::failed(with_causes(&error)))?;
+
         Ok(EntraConfig {
             tenant: tenant.to_owned(),
             client: self.client_id.clone().unwrap_or_default(),
@@ -287,9 +316,11 @@ fn read_file(
 ) -> Result<(), CliError> {
     let name = path.display().to_string();
     let file = File::open(path).map_err(|error| CliError::usage(format!("{name}: {error}")))?;
+
     // A pipe has no length, and shows no progress.
     let length = file.metadata().map_or(0, |metadata| metadata.len());
     let meter = ProgressMeter::start(printer, &format!("reading {name}"), Unit::Bytes);
+
     let read = holdfast_import::read(&name, meter.reading(file, length), columns, imported);
     read.map_err(|error| match error {
         ReadError::Spill(error) => spill_error(error),

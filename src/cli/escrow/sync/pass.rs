@@ -59,27 +59,34 @@ impl<'a> Synchroniser<'a> {
     /// Runs passes and reports them, until the future is dropped.
     pub(super) async fn run(mut self) {
         tracing::info!(source = self.name, "sync started");
-        let (mut last, mut was_reported) = (None, true);
+
+        let mut last_result = None;
+        let mut was_reported = true;
         loop {
             let result = self.pass().await;
-            if last.as_ref() != Some(&result) {
+            if last_result.as_ref() != Some(&result) {
                 self.log(&result);
             }
+
             match self.client.report_sync(self.report(&result)).await {
                 Ok(()) => was_reported = true,
-                Err(error) if std::mem::take(&mut was_reported) => tracing::warn!(
-                    event = "sync.report_failed",
-                    source = self.name,
-                    %error,
-                    "the pass was not reported, so the cluster status is outdated; retrying"
-                ),
+                Err(error) if was_reported => {
+                    was_reported = false;
+                    tracing::warn!(
+                        event = "sync.report_failed",
+                        source = self.name,
+                        %error,
+                        "the pass was not reported, so the cluster status is outdated; retrying"
+                    );
+                }
                 Err(_) => {}
             }
+
             let pause = match result {
                 Err(Failure::WrongPassword(_)) => WRONG_PASSWORD_INTERVAL,
                 _ => self.source.interval(),
             };
-            last = Some(result);
+            last_result = Some(result);
             tokio::time::sleep(pause).await;
         }
     }
@@ -87,20 +94,24 @@ impl<'a> Synchroniser<'a> {
     async fn pass(&mut self) -> Result<(), Failure> {
         // Do not load the source while its keys could not be stored.
         self.client.missing_imports(&[NO_ID]).await?;
+
         let listing = self.source.list().await?;
         let mut missing = self.client.missing_imports(&listing.ids).await?;
         missing.escrowed.retain(|id| !self.duplicates.contains(id));
+
         if listing.is_full {
             self.keys = listing.ids.len();
             self.logged.append(&mut self.refused);
             let wanted: BTreeSet<_> = missing.unknown.iter().chain(&missing.escrowed).collect();
             self.logged.retain(|id, _| wanted.contains(id) || *id == NO_ID);
         }
+
         if self.source.audits_reads() {
             self.refused.append(&mut self.logged);
             missing.unknown.retain(|id| !self.refused.contains_key(id));
             missing.escrowed.retain(|id| !self.refused.contains_key(id));
         }
+
         // New keys come first, because a sealed cluster can store them but cannot compare keys.
         for ids in missing.unknown.chunks(BATCH_SIZE).chain(missing.escrowed.chunks(BATCH_SIZE)) {
             self.import(ids).await?;
@@ -116,28 +127,36 @@ impl<'a> Synchroniser<'a> {
     }
 
     async fn import(&mut self, ids: &[ProtectorId]) -> Result<(), Failure> {
-        let mut read = self.source.read(ids).await?;
-        for key in read.refused.iter() {
+        let mut merged = self.source.read(ids).await?;
+        for key in merged.refused.iter() {
             let key = key?;
             self.refuse(key.protector, &key.computer, &key.reason);
         }
-        for shared in read.shared.iter() {
+
+        for shared in merged.shared.iter() {
             let SharedKey { kept, other, .. } = shared?;
-            let (kept, other) = (kept.qualified_name(), other.qualified_name());
-            read.notes
+            let kept = kept.qualified_name();
+            let other = other.qualified_name();
+            merged
+                .notes
                 .push(format!("a key of {other} is also one of {kept}, and is imported there"));
         }
+
         let mut pending = Vec::new();
-        for found in read.keys.iter() {
-            let found = found?;
-            let (id, computer) = (found.protector, found.computer.name.clone());
-            read.notes
-                .extend(found.repaired.as_ref().map(|how| format!("a key of {computer}: {how}")));
-            match PendingKey::new(found, &mut read.notes) {
-                Ok(key) => pending.push(key),
+        for key in merged.keys.iter() {
+            let key = key?;
+            let id = key.protector;
+            let computer = key.computer.name.clone();
+            merged.notes.extend(
+                key.repaired.as_ref().map(|repair| format!("a key of {computer}: {repair}")),
+            );
+
+            match PendingKey::new(key, &mut merged.notes) {
+                Ok(pending_key) => pending.push(pending_key),
                 Err(reason) => self.refuse(id, &computer, &reason),
             }
         }
+
         let mut imported = 0_usize;
         let mut is_sealed = false;
         for sent in send_batch(self.client, pending, ImportMode::Fill).await? {
@@ -152,9 +171,10 @@ impl<'a> Synchroniser<'a> {
                 }
             }
         }
+
         if imported > 0 {
             tracing::info!(source = self.name, keys = imported, "new keys were imported");
-            for note in read.notes.iter() {
+            for note in merged.notes.iter() {
                 let note = note?;
                 tracing::info!(source = self.name, "note: {note}");
             }
@@ -169,15 +189,19 @@ impl<'a> Synchroniser<'a> {
 
     fn refuse(&mut self, id: Option<ProtectorId>, computer: &str, reason: &str) {
         let prefix = id.map(|id| format!(" {}", id.prefix())).unwrap_or_default();
-        let (id, key) = (id.unwrap_or(NO_ID), format!("the key{prefix} of {computer} {reason}"));
+        let id = id.unwrap_or(NO_ID);
+        let key = format!("the key{prefix} of {computer} {reason}");
+
         if !self.logged.contains_key(&id) && !self.refused.contains_key(&id) {
             tracing::warn!(
                 event = "sync.key_refused",
                 source = self.name,
                 key,
-                "a key cannot be imported, so the help desk cannot find it; correct or delete it in the source"
+                "a key cannot be imported, so the help desk cannot find it; correct or delete it \
+                 in the source"
             );
         }
+
         self.refused.insert(id, key);
     }
 
@@ -213,9 +237,11 @@ impl<'a> Synchroniser<'a> {
             (Ok(()), Some(first)) => format!("{} refused, the first: {first}", self.refused.len()),
             (Ok(()), None) => String::new(),
         };
+
         // The text of a source's error may be anything, and must not make the report invalid.
         let mut problem = problem.replace(char::is_control, " ");
         problem.truncate(problem.floor_char_boundary(limits::MAX_TEXT_BYTES));
+
         v1::SyncReport {
             source: self.name.clone(),
             outcome: outcome.into(),

@@ -115,6 +115,7 @@ impl Source {
                 feed.withheld()
             }
         };
-        withheld.map_or(Ok(()), |what| Err(Failure::Denied(what.to_owned())))
+
+        withheld.map_or(Ok(()), |problem| Err(Failure::Denied(problem.to_owned())))
     }
 }

@@ -38,22 +38,28 @@ pub(super) async fn rotate(context: &Context, args: &RotateArgs) -> CommandResul
     let current = Epoch::new(before.epoch);
     let choice = SuiteChoice { suite: args.suite, allow_downgrade: args.allow_downgrade };
     let rotated = client.rotate_escrow_key(current, Epoch::new(args.above), choice).await?;
+
     let suite = suite_name(rotated.suite);
     context.printer.print(&RotatedView {
         epoch: rotated.epoch,
         suite,
         changed: rotated.changed,
     })?;
+
     if rotated.changed {
         context.printer.progress(
-            "note: stored keys are still encrypted to older epochs; `holdfast escrow-key reseal` re-encrypts them to this epoch",
+            "note: stored keys are still encrypted to older epochs; `holdfast escrow-key reseal` \
+             re-encrypts them to this epoch",
         );
     }
     if rotated.suite != before.suite && rotated.suite() == v1::CipherSuite::XWing {
         context.printer.progress(
-            "note: existing backups and copies of the disks are not protected by x-wing; only new recovery keys on the devices make them worthless (see \"Rotate the escrow key\" in the manual)",
+            "note: existing backups and copies of the disks are not protected by x-wing; only new \
+             recovery keys on the devices make them worthless (see \"Rotate the escrow key\" in \
+             the manual)",
         );
     }
+
     Ok(Exit::Ok)
 }
 
@@ -78,6 +84,7 @@ impl Show for RotatedView {
 
 pub(super) async fn reseal(context: &Context) -> CommandResult {
     let client = context.connection.client()?;
+
     let mut view = ResealView::default();
     let mut page_token = String::new();
     for steps in 1_u32.. {
@@ -89,6 +96,7 @@ pub(super) async fn reseal(context: &Context) -> CommandResult {
             ));
             error
         })?;
+
         // The escrow key was rotated in the meantime, so the keys re-encrypted so far are out of
         // date again.
         let is_behind = view.epoch != 0 && step.epoch > view.epoch;
@@ -98,6 +106,7 @@ pub(super) async fn reseal(context: &Context) -> CommandResult {
         view.changed_meanwhile =
             view.changed_meanwhile.saturating_add(step.changed_meanwhile.into());
         view.failed = view.failed.saturating_add(step.failed.into());
+
         if is_behind {
             page_token.clear();
             continue;
@@ -105,16 +114,20 @@ pub(super) async fn reseal(context: &Context) -> CommandResult {
         if step.next_page_token.is_empty() {
             break;
         }
+
         // A server that repeats the page token would cause an endless loop.
         if step.next_page_token == page_token {
             return Err(CliError::failed("a server gave the same page_token twice"));
         }
         page_token = step.next_page_token;
+
         if steps % BATCHES_PER_PROGRESS_LINE == 0 {
-            let (looked_at, resealed) = (view.looked_at, view.resealed);
+            let looked_at = view.looked_at;
+            let resealed = view.resealed;
             context.printer.progress(format!("{looked_at} keys checked, {resealed} resealed"));
         }
     }
+
     context.printer.print(&view)?;
     Ok(if view.failed > 0 { Exit::Partial } else { Exit::Ok })
 }

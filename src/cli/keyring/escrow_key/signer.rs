@@ -27,28 +27,33 @@ pub struct RenewSignerArgs {
 
 pub(super) async fn renew(context: &Context, args: &RenewSignerArgs) -> CommandResult {
     let pki = Pki::open(&args.pki)?.unlock(&[CaKind::Node], &mut args.passphrase.unlocker())?;
+
     let client = context.connection.client()?;
     let signer = client.escrow_signer().await.map_err(|error| {
         let forged = error.kind() == ErrorKind::Integrity;
         let mut error = CliError::from(error);
         if forged {
-            let advice = "--cacert has to hold the CA that issued the signer's current certificate, beside the new one";
+            let advice = "--cacert has to hold the CA that issued the signer's current \
+                 certificate, beside the new one";
             error.add_advice(advice.to_owned());
         }
         error
     })?;
+
     // Sign only for the escrow signer identity of this PKI's cluster.
-    let own = escrow_signer_uri(pki.cluster());
-    if signer.uri != own {
+    let expected_uri = escrow_signer_uri(pki.cluster());
+    if signer.uri != expected_uri {
         return Err(CliError::usage(format!(
-            "--pki: the escrow signer of {} is {own}, and that of the servers is {}",
+            "--pki: the escrow signer of {} is {expected_uri}, and that of the servers is {}",
             args.pki.display(),
             signer.uri
         )));
     }
+
     let chain = pki.renew_signer(&signer.public_key, SystemClock.now())?;
     let until = chain.first().ok_or(CertificateError::Missing).and_then(|der| not_after(der));
     let until = time(until.map_err(PkiError::from)?.as_millis());
+
     let changed = client.renew_escrow_signer(chain).await?;
     let what = format!("the escrow signer has a certificate until {until}");
     context.printer.print(&ChangedView { what, changed })?;

@@ -46,31 +46,34 @@ pub struct GenerateArgs {
 pub(super) async fn run(context: &Context, args: GenerateArgs) -> CommandResult {
     match (&args.out, args.key_shares.zip(args.key_threshold)) {
         (Some(out), _) => context.printer.print(&pki::generate_root_key(out.clone())?)?,
-        (None, Some(splitting)) => args.split(context, splitting).await?,
+        (None, Some((count, threshold))) => args.split(context, count, threshold).await?,
         (None, None) => {
             return Err(CliError::usage("give --key-shares and --key-threshold, or --out"));
         }
     }
+
     Ok(Exit::Ok)
 }
 
 impl GenerateArgs {
-    async fn split(&self, context: &Context, splitting: (u8, u8)) -> Result<(), CliError> {
+    async fn split(&self, context: &Context, count: u8, threshold: u8) -> Result<(), CliError> {
         let cluster = self.cluster(context).await?;
         let root = RootKey::generate(&mut system_rng());
-        let shares = Share::split(&root, cluster, splitting, &mut system_rng())
+        let shares = Share::split(&root, cluster, (count, threshold), &mut system_rng())
             .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
         let Some(set) = shares.first().map(|share| share.label().set) else {
             return Err(CliError::usage("--key-shares: must be 2 or more"));
         };
+
         let share_files = match &self.share_dir {
             Some(dir) => self.write(dir, context, &shares)?,
             None => show(&shares, context.printer).map(|()| Vec::new())?,
         };
         context.printer.print(&SharesView { share_files, ..set.into() })?;
+
         context.printer.progress(format!(
-            "note: these shares are not in effect yet. Hand them out, and have {} holders enter theirs in `holdfast root-key rekey`, or for a new \
-             cluster in `holdfast root-key init`",
+            "note: these shares are not in effect yet. Hand them out, and have {} holders enter \
+             theirs in `holdfast root-key rekey`, or for a new cluster in `holdfast root-key init`",
             set.threshold()
         ));
         Ok(())
@@ -80,6 +83,7 @@ impl GenerateArgs {
         if let Some(dir) = &self.pki {
             return Ok(pki::Pki::open(dir)?.cluster());
         }
+
         let ask = async {
             let id = context.connection.client()?.status(false).await?.cluster_id;
             Ok(id.parse().map_err(ClientError::Field)?)
@@ -99,10 +103,11 @@ impl GenerateArgs {
     ) -> Result<Vec<PathBuf>, CliError> {
         let holders = self.share_recipients.len();
         if holders != 0 && holders != shares.len() {
-            let what =
+            let message =
                 format!("--share-recipient: there are {} shares, not {holders}", shares.len());
-            return Err(CliError::usage(what));
+            return Err(CliError::usage(message));
         }
+
         let mut files = Vec::with_capacity(shares.len());
         let written = self.write_all(dir, shares, &mut files);
         written.map_err(|(path, error)| {
@@ -122,6 +127,7 @@ impl GenerateArgs {
             let path = path.to_owned();
             move |error| (path, error)
         };
+
         std::fs::create_dir_all(dir).map_err(at(dir))?;
         for (index, share) in shares.iter().enumerate() {
             let recipient = self.share_recipients.get(index);
@@ -129,17 +135,21 @@ impl GenerateArgs {
             let label = share.label();
             let name = format!("share-{}-of-{}.{ending}", label.number, label.set.shares());
             let path = dir.join(name);
+
             let mut text = share.expose_text();
             text.push('\n');
+
             let opened = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
             let mut file = opened.map_err(at(&path))?;
             files.push(path.clone());
+
             let filled = match recipient {
                 Some(recipient) => encrypt(recipient, text.as_bytes(), &file),
                 None => file.write_all(text.as_bytes()),
             };
             filled.and_then(|()| file.sync_all()).map_err(at(&path))?;
         }
+
         std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))
     }
 }
@@ -150,11 +160,12 @@ fn encrypt(recipient: &str, text: &[u8], file: &File) -> io::Result<()> {
     age.arg("--encrypt").arg(format!("--recipient={recipient}"));
     let age = age.stdin(Stdio::piped()).stdout(file.try_clone()?).spawn();
     let mut age = age.map_err(|error| io::Error::other(format!("the program age: {error}")))?;
+
     // If `age` exits early, it has printed the reason, and its exit code takes precedence over the
     // write error.
     let written = age.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(text));
-    let ended = age.wait()?;
-    if ended.success() {
+    let status = age.wait()?;
+    if status.success() {
         written
     } else {
         Err(io::Error::other(format!("the program age refuses the recipient {recipient}")))
@@ -166,6 +177,7 @@ fn show(shares: &[Share], printer: Printer) -> Result<(), CliError> {
     if printer.format() == Format::Json {
         return Err(CliError::usage("--share-dir: is needed with -o json"));
     }
+
     let output = shares.iter().zip(1..).fold(TextOutput::new(), |output, (share, number)| {
         output.line(format!("share {number}: {}", share.expose_text().as_str()))
     });
@@ -180,8 +192,8 @@ fn show(shares: &[Share], printer: Printer) -> Result<(), CliError> {
 fn remove(files: &[PathBuf], printer: Printer) {
     for path in files {
         if let Err(error) = std::fs::remove_file(path) {
-            let what = format!("the invalid share {} can't be removed: {error}", path.display());
-            printer.progress(what);
+            let warning = format!("the invalid share {} can't be removed: {error}", path.display());
+            printer.progress(warning);
         }
     }
 }

@@ -33,10 +33,12 @@ impl NewShareArgs {
         let (root, label) = combine_shares(context, &self.share_files, "the new root key")?;
         if label.cluster != cluster {
             return Err(CliError::usage(format!(
-                "the new shares are for cluster {}, and this is cluster {cluster}: create others with `holdfast root-key generate`",
+                "the new shares are for cluster {}, and this is cluster {cluster}: create others \
+                 with `holdfast root-key generate`",
                 label.cluster
             )));
         }
+
         Ok((root, label.set))
     }
 }
@@ -52,25 +54,32 @@ pub fn combine_shares(
     let mut shares = Vec::new();
     for path in files {
         let share = check_share(read_share(Some(path))?, &shares);
-        shares.push(share.map_err(|why| CliError::usage(format!("{}: {why}", path.display())))?);
+        shares.push(
+            share.map_err(|reason| CliError::usage(format!("{}: {reason}", path.display())))?,
+        );
     }
+
     let label = loop {
         match shares.first().map(|first| *first.label()) {
             Some(label) if shares.len() >= label.set.threshold().into() => break label,
             Some(label) if !files.is_empty() => {
-                let (needed, given) = (label.set.threshold(), shares.len());
-                let what = format!("{key} needs {needed} shares, and there are {given}");
-                return Err(CliError::usage(what));
+                let needed = label.set.threshold();
+                let given = shares.len();
+                let message = format!("{key} needs {needed} shares, and there are {given}");
+                return Err(CliError::usage(message));
             }
             Some(_) | None => {}
         }
+
         let typed = prompt_share(&format!("share {} of {key}: ", shares.len() + 1));
-        match typed.map_err(|error| error.about(key))?.and_then(|it| check_share(it, &shares)) {
+        match typed.map_err(|error| error.about(key))?.and_then(|share| check_share(share, &shares))
+        {
             Ok(share) => shares.push(share),
             // Retry instead of failing, because the other holders have already typed their shares.
-            Err(why) => context.printer.progress(format!("{why}; try again")),
+            Err(reason) => context.printer.progress(format!("{reason}; try again")),
         }
     };
+
     let root = Share::combine(&shares.iter().collect::<Vec<_>>());
     Ok((root.map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?, label))
 }
@@ -79,21 +88,24 @@ pub fn combine_shares(
 fn check_share(share: Share, others: &[Share]) -> Result<Share, String> {
     let ShareLabel { set, number, .. } = *share.label();
     if let Some(first) = others.first().filter(|first| first.label().set != set) {
-        let (own, first) = (set.id(), first.label().set.id());
+        let set_id = set.id();
+        let first = first.label().set.id();
         return Err(format!(
-            "share {number} is from set {own}, and the first one from set {first}"
+            "share {number} is from set {set_id}, and the first one from set {first}"
         ));
     }
+
     if others.iter().any(|other| other.label().number == number) {
         return Err(format!("share {number} was given already"));
     }
+
     Ok(share)
 }
 
 /// Reads a root key share from a file, from standard input (`-`), or, if `path` is `None`, from the
 /// terminal without echo.
 pub(super) fn read_share(path: Option<&Path>) -> Result<Share, CliError> {
-    let (text, from) = match path {
+    let (text, source) = match path {
         None => {
             return prompt_share("share: ")?.map_err(CliError::usage);
         }
@@ -103,8 +115,9 @@ pub(super) fn read_share(path: Option<&Path>) -> Result<Share, CliError> {
         ),
         Some(path) => (text::read(path, MAX_SHARE_FILE_BYTES), path.display().to_string()),
     };
-    let text = text.map_err(|error| CliError::usage(format!("{from}: {error}")))?;
-    Share::parse(text.as_bytes()).map_err(|fault| CliError::usage(format!("{from}: {fault}")))
+
+    let text = text.map_err(|error| CliError::usage(format!("{source}: {error}")))?;
+    Share::parse(text.as_bytes()).map_err(|fault| CliError::usage(format!("{source}: {fault}")))
 }
 
 /// Prompts for a share without echo. The inner error is a typing mistake, which can be retried.

@@ -1,4 +1,5 @@
-//! `holdfast root-key init`: initialises a cluster with a root key whose holders enter their shares.
+//! `holdfast root-key init`: initialises a cluster with a root key whose holders enter their
+//! shares.
 
 use holdfast_client::console::{CommandResult, Exit, Show, TextOutput};
 use holdfast_core::clock::{Clock as _, SystemClock};
@@ -24,10 +25,12 @@ pub(super) async fn run(context: &Context, args: SplitInitArgs) -> CommandResult
     let signer = pki.signer(SystemClock.now())?;
     let client = context.connection.client()?;
     let (root, set) = shares.read(context, pki.cluster())?;
+
     let nodes: Vec<_> = args.nodes.into_iter().map(|NodeArg(node)| node).collect();
     let initialise =
         || client.init_split_cluster(nodes.clone(), &args.admin, &signer, (&root, set));
     let created = retry_while_servers_start(context.printer, initialise).await?;
+
     context.printer.print(&InitView {
         cluster_id: created.cluster_id,
         epoch: created.epoch,
@@ -35,9 +38,11 @@ pub(super) async fn run(context: &Context, args: SplitInitArgs) -> CommandResult
         shares: set.into(),
     })?;
     context.printer.progress(
-        "note: only the server that was called is unsealed; give the others their shares with `holdfast root-key unseal`",
+        "note: only the server that was called is unsealed; give the others their shares with \
+         `holdfast root-key unseal`",
     );
     note_caller(context, &args.admin);
+
     Ok(Exit::Ok)
 }
 

@@ -28,11 +28,11 @@ pub(super) async fn query_seal_status(
     only: Option<NodeId>,
 ) -> Result<Vec<MemberSealStatus>, CliError> {
     let members = members(context, only).await?.into_iter();
-    let asked = members.map(|member| async move {
+    let queries = members.map(|member| async move {
         let status = seal_status(&context.connection, &member.address).await;
         (member, status)
     });
-    Ok(futures::future::join_all(asked).await)
+    Ok(futures::future::join_all(queries).await)
 }
 
 /// Fills in the seal status of the members whose client addresses are internal, such as the pods of
@@ -46,34 +46,40 @@ pub(super) async fn ask_through_peers(
     answer: &v1::GetSealStatusResponse,
 ) -> Result<Vec<u64>, CliError> {
     let named = context.connection.anonymous_options()?.endpoints;
-    let is_named = |text: &str| text.parse::<Address>().is_ok_and(|own| named.contains(&own));
+    let is_named =
+        |text: &str| text.parse::<Address>().is_ok_and(|address| named.contains(&address));
     let internal = rows.iter_mut().filter(|(member, status)| {
         !is_named(&member.address)
             && status.as_ref().is_err_and(|error| error.exit() == Exit::Unavailable)
     });
-    let (internal, mut reported): (Vec<_>, _) = (internal.collect(), Vec::new());
+    let internal: Vec<_> = internal.collect();
+
+    let mut reported = Vec::new();
     if internal.is_empty() {
         return Ok(reported);
     }
+
     let peers = context.connection.client()?.status_with_leader(true).await?.members;
     for (member, status) in internal {
         let is_member = |node: &v1::NodeSpec| node.node_id == member.id;
         let peer = peers.iter().find(|peer| peer.node.as_ref().is_some_and(is_member));
+
         if member.id == answer.node_id {
             *status = Ok(answer.clone());
         } else if let Some(peer) = peer.filter(|peer| peer.reachable) {
             let is_explained = peer.unsealed || !peer.root_key_trouble.is_empty();
-            let why = if is_explained { "" } else { "see that server's log or /readyz" };
+            let reason = if is_explained { "" } else { "see that server's log or /readyz" };
             *status = Ok(v1::GetSealStatusResponse {
                 node_id: member.id,
                 unsealed: peer.unsealed,
-                sealed_because: why.to_owned(),
+                sealed_because: reason.to_owned(),
                 trouble: peer.root_key_trouble.clone(),
                 ..Default::default()
             });
             reported.push(member.id);
         }
     }
+
     Ok(reported)
 }
 
@@ -92,6 +98,7 @@ async fn members(context: &Context, only: Option<NodeId>) -> Result<Vec<Member>,
         .filter(|node| only.is_none_or(|only| only.get() == node.node_id))
         .map(|node| Member { id: node.node_id, address: node.client_address })
         .collect();
+
     match (members.is_empty(), only) {
         (true, Some(only)) => Err(CliError::usage(format!("node {only} is not a member"))),
         (true, None) => Err(CliError::failed("the cluster has no members")),

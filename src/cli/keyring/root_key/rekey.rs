@@ -42,6 +42,7 @@ pub(super) async fn run(context: &Context, args: RekeyArgs) -> CommandResult {
     let status = client.seal_status(true).await?;
     let cluster = client.status(false).await?.cluster_id;
     let cluster: ClusterId = cluster.parse().map_err(ClientError::Field)?;
+
     let (root, set) = match &args.key_file {
         Some(path) => (load_durable(path)?, None),
         None => args.shares.read(context, cluster).map(|(root, set)| (root, Some(set)))?,
@@ -49,6 +50,7 @@ pub(super) async fn run(context: &Context, args: RekeyArgs) -> CommandResult {
     let check = root.check_value(cluster).map_err(|error| CliError::failed(error.to_string()))?;
     let root_key_id = RootKeyId::of(&check).to_string();
     let changed = root_key_id != status.root_key_id;
+
     let current = match &args.current_key_file {
         // A repetition after a lost response needs no other key.
         _ if !changed => None,
@@ -57,21 +59,31 @@ pub(super) async fn run(context: &Context, args: RekeyArgs) -> CommandResult {
             Some(combine_shares(context, &args.current_share_files, "the current root key")?.0)
         }
         None => {
-            let what = "--current-key-file: is missing: the current root key is not in shares";
-            return Err(CliError::usage(what));
+            let message = "--current-key-file: is missing: the current root key is not in shares";
+            return Err(CliError::usage(message));
         }
     };
+
     client.rekey(current.as_ref().unwrap_or(&root), &root, set).await.map_err(with_advice)?;
     context.printer.print(&RekeyView { changed, root_key_id, shares: set.map(Into::into) })?;
+
     if changed {
-        let next = args.key_file.map_or_else(
-            || "have the holders give the servers the new shares with `holdfast root-key unseal`".to_owned(),
-            |path| format!("no server has stored the new root key yet. Keep {} as its offline copy, and install it on every server", path.display()),
-        );
+        let next = match args.key_file {
+            Some(path) => format!(
+                "no server has stored the new root key yet. Keep {} as its offline copy, and \
+             install it on every server",
+                path.display()
+            ),
+            None => "have the holders give the servers the new shares with \
+                 `holdfast root-key unseal`"
+                .to_owned(),
+        };
         context.printer.progress(format!(
-            "note: {next}. Keep the old root key until you have completed \"Replace the root key\" in the manual"
+            "note: {next}. Keep the old root key until you have completed \"Replace the root \
+             key\" in the manual"
         ));
     }
+
     Ok(Exit::Ok)
 }
 
@@ -83,15 +95,18 @@ pub(crate) fn load(path: &Path) -> Result<RootKey, CliError> {
 /// stored the key, that file may be its only copy.
 fn load_durable(path: &Path) -> Result<RootKey, CliError> {
     let root = load(path)?;
+
     let sync = || {
         if is_in_memory(path)? {
             return Err(std::io::Error::other(
-                "is in memory, so a power failure could lose every recovery key: move it to a disk or a removable medium",
+                "is in memory, so a power failure could lose every recovery key: move it to a \
+                 disk or a removable medium",
             ));
         }
         // Unlike fsync, syncfs covers the file's directories and works on a read-only medium.
         Ok(rustix::fs::syncfs(File::open(path)?)?)
     };
+
     sync().map_err(|error| CliError::usage(format!("--key-file: {}: {error}", path.display())))?;
     Ok(root)
 }
@@ -128,7 +143,10 @@ impl Show for RekeyView {
         let output = TextOutput::new().line(if self.changed {
             format!("the root key was changed to {id}")
         } else {
-            format!("nothing changed: the key that you gave as the new one, {id}, is already the root key")
+            format!(
+                "nothing changed: the key that you gave as the new one, {id}, is already the root \
+                 key"
+            )
         });
         match &self.shares {
             Some(shares) => shares.add_to(output),

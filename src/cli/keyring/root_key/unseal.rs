@@ -36,6 +36,7 @@ pub(super) async fn run(context: &Context, args: UnsealArgs) -> CommandResult {
     if args.auto {
         return from_files(context).await;
     }
+
     // Find the servers first, so that the user does not type a share in vain.
     let only = match &args.node {
         Some(node) => Some(node.id(&context.connection.client()?).await?),
@@ -45,22 +46,30 @@ pub(super) async fn run(context: &Context, args: UnsealArgs) -> CommandResult {
     if args.share_file.is_none() && args.node.is_none() && !may_be_split(&members) {
         return from_files(context).await;
     }
+
     let share = read_share(args.share_file.as_deref())?;
-    let given = members.iter().map(|asked| submit_share(context, asked, &share));
-    let given = futures::future::join_all(given).await;
+    let submissions = members.iter().map(|member| submit_share(context, member, &share));
+    let results = futures::future::join_all(submissions).await;
+
     let view = UnsealView {
         share: share.label().number,
         threshold: share.label().set.threshold(),
         share_set: share.label().set.id().to_string(),
-        nodes: members.iter().zip(&given).map(|(asked, given)| node_view(asked, given)).collect(),
+        nodes: members
+            .iter()
+            .zip(&results)
+            .map(|(member, result)| node_view(member, result))
+            .collect(),
     };
-    let failed = given.iter().filter(|given| given.is_err()).count();
-    if failed == given.len() {
-        return Err(given.into_iter().find_map(Result::err).map_or_else(
+
+    let failed = results.iter().filter(|result| result.is_err()).count();
+    if failed == results.len() {
+        return Err(results.into_iter().find_map(Result::err).map_or_else(
             || CliError::failed("there is no server"),
             |error| error.about(&format!("share {}", share.label().number)),
         ));
     }
+
     context.printer.print(&view)?;
     Ok(if failed > 0 { Exit::Partial } else { Exit::Ok })
 }
@@ -68,7 +77,8 @@ pub(super) async fn run(context: &Context, args: UnsealArgs) -> CommandResult {
 async fn from_files(context: &Context) -> CommandResult {
     let changed = context.connection.client()?.unseal_cluster().await?;
     let what =
-        "servers read the root key from their files or commands again, and can disclose keys a moment later"
+        "servers read the root key from their files or commands again, and can disclose keys a \
+         moment later"
             .to_owned();
     context.printer.print(&ChangedView { what, changed })?;
     Ok(Exit::Ok)
@@ -122,19 +132,21 @@ struct NodeView {
 
 fn node_view(
     (member, status): &MemberSealStatus,
-    given: &Result<v1::GiveShareResponse, CliError>,
+    result: &Result<v1::GiveShareResponse, CliError>,
 ) -> NodeView {
-    let known = given.as_ref().ok();
+    let response = result.as_ref().ok();
     NodeView {
         node_id: member.id,
         client_address: member.address.clone(),
-        unsealed: known.map(|given| given.unsealed),
+        unsealed: response.map(|response| response.unsealed),
         // An unsealed server that lacks only a newer root key reports that in `trouble`, and does
         // need shares.
-        was_unsealed: status.as_ref().is_ok_and(|was| was.unsealed && was.trouble.is_empty())
-            && known.is_some_and(|given| given.unsealed),
-        shares_given: known.map(|given| given.shares_given),
-        error: given.as_ref().err().map(CliError::to_string).unwrap_or_default(),
+        was_unsealed: status
+            .as_ref()
+            .is_ok_and(|before| before.unsealed && before.trouble.is_empty())
+            && response.is_some_and(|response| response.unsealed),
+        shares_given: response.map(|response| response.shares_given),
+        error: result.as_ref().err().map(CliError::to_string).unwrap_or_default(),
     }
 }
 
@@ -149,6 +161,7 @@ impl Show for UnsealView {
             };
             [node.node_id.to_string(), node.client_address.clone(), state, dash(&node.error)]
         });
+
         TextOutput::new()
             .line(format!("share {} of set {}", self.share, self.share_set))
             .table(["node", "address", "state", "error"], rows)

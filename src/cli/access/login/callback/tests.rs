@@ -21,6 +21,7 @@ async fn ask(port: u16, request: &str) -> String {
     let (line, headers) = request.split_once('\n').unwrap_or((request, ""));
     let request = format!("{line} HTTP/1.1\r\nHost: 127.0.0.1\r\n{headers}\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
+
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();
     answer
@@ -30,8 +31,10 @@ async fn ask(port: u16, request: &str) -> String {
 /// first authorization response.
 async fn with_pending_login(browser: impl AsyncFnOnce(u16, &str)) -> Option<AuthorizationResponse> {
     let callback = Callback::listen(0).await.unwrap();
-    let (port, state) = (callback.port, "s1");
+    let port = callback.port;
+    let state = "s1";
     let (sender, mut answers) = mpsc::channel(1);
+
     tokio::select! {
         Err(error) = callback.serve(state, sender) => panic!("{error}"),
         () = browser(port, state) => answers.try_recv().ok(),
@@ -41,13 +44,15 @@ async fn with_pending_login(browser: impl AsyncFnOnce(u16, &str)) -> Option<Auth
 #[tokio::test]
 async fn response_with_wrong_state_is_rejected_and_login_keeps_waiting() {
     let answer = with_pending_login(async |port, state| {
-        for other in ["code=c0&state=older", "code=c0", "error=access_denied", ""] {
-            let page = ask(port, &format!("GET /callback?{other}")).await;
+        for query in ["code=c0&state=older", "code=c0", "error=access_denied", ""] {
+            let page = ask(port, &format!("GET /callback?{query}")).await;
             assert!(page.starts_with("HTTP/1.1 400") && page.contains("another state"), "{page}");
         }
+
         let page = ask(port, &format!("GET /callback?code=c1&state={state}&{REST}")).await;
         assert!(page.starts_with("HTTP/1.1 200") && page.contains("no-store"), "{page}");
     });
+
     assert_eq!(answer.await, Some(granted()));
 }
 
@@ -57,11 +62,12 @@ async fn unrelated_browser_requests_are_answered_and_ignored() {
         // A preconnected socket that is never used.
         let idle = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         assert!(ask(port, "GET /favicon.ico").await.starts_with("HTTP/1.1 404"));
+
         let callback = format!("/callback?code=c1&state={state}");
         // Chrome's Private Network Access preflight request.
-        let asks =
+        let headers =
             "\nOrigin: https://idp.example\r\nAccess-Control-Request-Private-Network: true\r\n";
-        let page = ask(port, &format!("OPTIONS {callback}{asks}")).await;
+        let page = ask(port, &format!("OPTIONS {callback}{headers}")).await;
         assert!(page.starts_with("HTTP/1.1 204"), "{page}");
         for allowed in [
             "access-control-allow-origin: https://idp.example",
@@ -69,9 +75,11 @@ async fn unrelated_browser_requests_are_answered_and_ignored() {
         ] {
             assert!(page.contains(allowed), "{page}");
         }
+
         assert!(ask(port, &format!("HEAD {callback}")).await.starts_with("HTTP/1.1 405"));
         drop(idle);
     });
+
     assert!(answer.await.is_none());
 }
 
@@ -83,6 +91,7 @@ async fn prefetching_browser_gets_each_page_and_first_code_is_used() {
             assert!(page.starts_with("HTTP/1.1 200"), "{page}");
         }
     });
+
     assert_eq!(answer.await, Some(granted()));
 }
 
@@ -92,5 +101,6 @@ async fn cancellation_is_delivered_as_the_response() {
         let page = ask(port, &format!("GET /callback?error=access_denied&state={state}")).await;
         assert!(page.starts_with("HTTP/1.1 200") && page.contains("terminal"), "{page}");
     });
+
     assert_eq!(answer.await, Some(AuthorizationResponse::Cancelled));
 }
