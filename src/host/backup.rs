@@ -78,20 +78,23 @@ async fn create(context: &Context, to: &Path) -> CommandResult {
     if to == Path::new("-") {
         return write_to_stdout(context).await;
     }
-    let (place, named) = place(to).await?;
+
+    let (place, given_name) = place(to).await?;
     let backup =
         context.connection.client()?.create_backup(snapshot_progress(context.printer)).await?;
     let manifest = backup.manifest.clone();
-    let name = match named {
+
+    let name = match given_name {
         Some(name) => name,
         None => BackupName::from_manifest(&manifest)
             .ok_or_else(|| CliError::failed("the backup's manifest is malformed"))?
             .to_string(),
     };
     place.put(&name, received(context, backup)).await?;
-    let directory = if to.ends_with(&name) { None } else { Some(to.join(&name)) };
+
+    let in_directory = if to.ends_with(&name) { None } else { Some(to.join(&name)) };
     context.printer.print(&CreatedView {
-        file: directory.as_deref().unwrap_or(to).display().to_string(),
+        file: in_directory.as_deref().unwrap_or(to).display().to_string(),
         node_id: manifest.node_id,
         created_at_ms: manifest.created_at_ms,
         size_bytes: manifest.size_bytes,
@@ -103,11 +106,13 @@ async fn create(context: &Context, to: &Path) -> CommandResult {
 async fn write_to_stdout(context: &Context) -> CommandResult {
     let backup =
         context.connection.client()?.create_backup(snapshot_progress(context.printer)).await?;
+
     let failed = |error| CliError::failed(format!("standard output: {error}"));
     let mut chunks = std::pin::pin!(received(context, backup));
     while let Some(chunk) = chunks.try_next().await? {
         std::io::stdout().write_all(&chunk).map_err(failed)?;
     }
+
     std::io::stdout().flush().map_err(failed)?;
     Ok(Exit::Ok)
 }
@@ -121,6 +126,7 @@ async fn place(to: &Path) -> Result<(BackupLocation, Option<String>), CliError> 
     if text.ends_with('/') {
         return Err(CliError::usage(format!("--to: there is no directory {text}")));
     }
+
     let (location, name) = new_file(to).await?;
     Ok((location, Some(name)))
 }
@@ -139,19 +145,21 @@ fn received(
 }
 
 async fn list(context: &Context, place: &str) -> CommandResult {
-    let kept = BackupLocation::open(place).await?.list().await?;
-    let row = |kept: &ListedBackup| KeptView {
-        name: kept.name.to_string(),
-        cluster_id: kept.name.cluster.to_string(),
-        node_id: kept.name.node.get(),
-        taken_at_ms: kept.name.taken_at.as_millis(),
-        size_bytes: kept.bytes,
-        root_key_id: kept.name.root_key.to_string(),
-        verified: kept.verified,
-        in_future: is_in_future(kept.name.taken_at, SystemClock.now()),
+    let backups = BackupLocation::open(place).await?.list().await?;
+
+    let row = |backup: &ListedBackup| KeptView {
+        name: backup.name.to_string(),
+        cluster_id: backup.name.cluster.to_string(),
+        node_id: backup.name.node.get(),
+        taken_at_ms: backup.name.taken_at.as_millis(),
+        size_bytes: backup.bytes,
+        root_key_id: backup.name.root_key.to_string(),
+        verified: backup.verified,
+        in_future: is_in_future(backup.name.taken_at, SystemClock.now()),
     };
-    context.printer.print(&ListView { backups: kept.iter().map(row).collect() })?;
-    if kept.is_empty() {
+    context.printer.print(&ListView { backups: backups.iter().map(row).collect() })?;
+
+    if backups.is_empty() {
         return Err(CliError::new(
             Exit::NotFound,
             format!("{place} has no backup. {HIDDEN_ADVICE}"),
@@ -164,16 +172,20 @@ async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
     let file = BackupFile::open(context.printer, &args.file).await?;
     let root = args.root_key.load(context, file.header.root_key())?;
     let trial = file.trial_restore(&root)?;
-    let (manifest, view) = (file.header.manifest(), trial.restoring.state_store());
-    let unread = |error| CliError::failed(format!("{}: {error}", args.file));
-    let meta = StateMeta::load(view).map_err(unread)?;
-    let keyring = query::keyring(view).map_err(unread)?;
+
+    let manifest = file.header.manifest();
+    let view = trial.restoring.state_store();
+    let unreadable = |error| CliError::failed(format!("{}: {error}", args.file));
+    let meta = StateMeta::load(view).map_err(unreadable)?;
+    let keyring = query::keyring(view).map_err(unreadable)?;
     let newest = keyring.and_then(|keyring| keyring.epochs.last().map(|last| last.epoch.get()));
+
     let missing =
         args.evidence.check_against(view, file.header.cluster(), || pinned_ca(context))?;
     if let Err(error) = file.found.mark_verified().await {
         context.printer.progress(format!("`backup list` won't show it as verified: {error}"));
     }
+
     context.printer.print(&VerifiedView {
         cluster_id: manifest.cluster_id.clone(),
         created_at_ms: manifest.created_at_ms,
@@ -204,7 +216,8 @@ struct CreatedView {
 impl Show for CreatedView {
     fn text_output(&self) -> TextOutput {
         TextOutput::new().line(format!(
-            "{}: the state at {}, from node {}, for root key {}. Check it with `holdfast backup verify`",
+            "{}: the state at {}, from node {}, for root key {}. Check it with `holdfast backup \
+             verify`",
             self.file,
             time(self.created_at_ms),
             self.node_id,
@@ -233,15 +246,15 @@ struct KeptView {
 
 impl Show for ListView {
     fn text_output(&self) -> TextOutput {
-        let rows = self.backups.iter().map(|kept| {
-            let verified = if kept.verified { "yes" } else { "no" };
-            let future = if kept.in_future { " (IN THE FUTURE)" } else { "" };
-            let megabytes = kept.size_bytes.div_ceil(1_000_000).to_string();
+        let rows = self.backups.iter().map(|backup| {
+            let verified = if backup.verified { "yes" } else { "no" };
+            let future = if backup.in_future { " (IN THE FUTURE)" } else { "" };
+            let megabytes = backup.size_bytes.div_ceil(1_000_000).to_string();
             [
-                kept.name.clone(),
-                time(kept.taken_at_ms) + future,
+                backup.name.clone(),
+                time(backup.taken_at_ms) + future,
                 megabytes,
-                kept.root_key_id.clone(),
+                backup.root_key_id.clone(),
                 verified.to_owned(),
             ]
         });
@@ -275,6 +288,7 @@ impl Show for VerifiedView {
             || "the holder of the root key, with `holdfast backup from-data-dir`".to_owned(),
             |node| format!("node {node}"),
         );
+
         let output = TextOutput::new().line("the backup is authentic and intact").key_values([
             ("cluster", self.cluster_id.clone()),
             ("created", time(self.created_at_ms)),
@@ -287,6 +301,7 @@ impl Show for VerifiedView {
             ("newest epoch", self.newest_epoch.to_string()),
             ("decrypted", self.decrypted.summary()),
         ]);
+
         let output = self.decrypted.add_warning(output);
         self.missing
             .add_to(output.lines(holdfast_client::views::archived_notice(self.archived_sequence)))

@@ -23,7 +23,9 @@ use serde::Serialize;
 use tempfile::TempDir;
 
 /// Advice for a location that lacks a backup.
-pub(crate) const HIDDEN_ADVICE: &str = "If backups were deleted or overwritten in a bucket with Object Lock, their locked versions still exist: see \"Protect backups in a bucket\" in the manual";
+pub(crate) const HIDDEN_ADVICE: &str = "If backups were deleted or overwritten in a bucket with \
+     Object Lock, their locked versions still exist: see \"Protect backups in a bucket\" in the \
+     manual";
 /// Maximum number of devices, or of keys, that a message names.
 const MAX_NAMED: usize = 20;
 
@@ -51,14 +53,16 @@ impl RootKeyArgs {
         if let Some(path) = &self.key_file {
             return crate::custody::offline_copy::read(path);
         }
+
         if self.share_files.is_empty() {
-            let what =
+            let message =
                 format!("root key {needed} is needed: give its file, or enough of its shares");
             if !std::io::stdin().is_terminal() {
-                return Err(CliError::usage(format!("{what} (see --help)")));
+                return Err(CliError::usage(format!("{message} (see --help)")));
             }
-            context.printer.progress(what);
+            context.printer.progress(message);
         }
+
         combine_shares(context, &self.share_files, "the root key").map(|(root, _)| root)
     }
 }
@@ -109,12 +113,17 @@ impl KeysView {
         if devices.is_empty() {
             return output;
         }
+
         let named = devices.iter().take(MAX_NAMED).map(|device| {
             format!("  {} ({}): {} keys", device.host_name, device.device_id, device.keys)
         });
         let more = devices.len().saturating_sub(MAX_NAMED);
         output
-            .line("WARNING: keys of these devices were already undecryptable when the cluster received them. The backup is not at fault. Check the agents, and run `holdfast device rotate`:")
+            .line(
+                "WARNING: keys of these devices were already undecryptable when the cluster \
+                 received them. The backup is not at fault. Check the agents, and run `holdfast \
+                 device rotate`:",
+            )
             .lines(named)
             .lines((more > 0).then(|| format!("  and {more} more, which `-o json` lists")))
     }
@@ -130,12 +139,14 @@ impl BackupFile {
         let header = BackupHeader::read(&mut &found.file);
         let header = header.map_err(|error| CliError::failed(format!("{source}: {error}")))?;
         let file = Self { source: source.to_owned(), found, header, printer };
+
         // An attacker who can write to the location could give an old backup a recent name.
-        let own = file.name()?;
-        if file.found.name().parse::<BackupName>().is_ok_and(|stated| stated != own) {
-            let what = format!("{source}: it is another backup than its name states: {own}");
-            return Err(CliError::failed(what));
+        let actual = file.name()?;
+        if file.found.name().parse::<BackupName>().is_ok_and(|stated| stated != actual) {
+            let message = format!("{source}: it is another backup than its name states: {actual}");
+            return Err(CliError::failed(message));
         }
+
         Ok(file)
     }
 
@@ -178,22 +189,27 @@ impl BackupFile {
             client_address: String::new(),
         };
         let restoring = self.load(root, target)?;
+
         let mut meter =
             ProgressMeter::start(self.printer, "verifying", Unit::Items("audit records"));
         let chain = check_chain(&restoring, &mut |done, total| meter.update(done, total));
         chain.map_err(|error| self.failed(&error))?;
+
         let mut meter = ProgressMeter::start(self.printer, "decrypting", Unit::Items("keys"));
         let checked = check_keys(&restoring, root, &mut |done, total| meter.update(done, total));
         let checked = checked.map_err(|error| self.failed(&error))?;
+
         let mut damaged = checked.damaged();
         if !damaged.is_empty() {
-            let (source, count) = (&self.source, damaged.len());
+            let source = &self.source;
+            let count = damaged.len();
             damaged.truncate(MAX_NAMED);
             return Err(CliError::failed(format!(
                 "{source}: {count} keys can't be decrypted, such as {}",
                 damaged.join(", ")
             )));
         }
+
         let devices = checked.faulty_devices(restoring.state_store());
         let devices = devices.map_err(|error| self.failed(&error))?.into_iter();
         let devices = devices.map(|(host_name, id, keys)| InvalidKeysView {
@@ -203,6 +219,7 @@ impl BackupFile {
         });
         let keys =
             KeysView { keys_opened: checked.opened, devices_with_invalid_keys: devices.collect() };
+
         Ok(TrialRestore { restoring, keys, work })
     }
 
@@ -241,31 +258,33 @@ impl Candidates {
                 warn_skipped(context, &source, &"it is dated in the future, by this host's clock");
                 continue;
             }
+
             match self.location.header(&name).await? {
                 Ok(header) => return Ok(Some((source, header))),
                 Err(error) => warn_skipped(context, &source, &error),
             }
         }
+
         Ok(None)
     }
 
     /// Returns the error for a location in which no candidate remains.
     pub(crate) fn none_left(&self, cluster: ClusterId) -> CliError {
         let path = &self.path;
-        let what = format!("{path} has no usable backup of cluster {cluster}. {HIDDEN_ADVICE}");
-        CliError::new(Exit::NotFound, what)
+        let message = format!("{path} has no usable backup of cluster {cluster}. {HIDDEN_ADVICE}");
+        CliError::new(Exit::NotFound, message)
     }
 }
 
 /// Returns a function that prints the progress of a snapshot that begins now.
 pub(crate) fn snapshot_progress(printer: Printer) -> impl FnMut(SnapshotProgress) {
     let mut meter = ProgressMeter::start(printer, "taking a snapshot", Unit::Items("records"));
-    move |now| meter.update(now.done_records, now.total_records)
+    move |progress| meter.update(progress.done_records, progress.total_records)
 }
 
 /// Warns that a file is not taken as the newest backup.
-pub(crate) fn warn_skipped(context: &Context, source: &str, why: &dyn std::fmt::Display) {
-    context.printer.progress(format!("WARNING: skipping {source}: {why}"));
+pub(crate) fn warn_skipped(context: &Context, source: &str, reason: &dyn std::fmt::Display) {
+    context.printer.progress(format!("WARNING: skipping {source}: {reason}"));
 }
 
 /// Returns `source` if it names one backup, and the cluster's newest one if it names a location.
@@ -277,6 +296,7 @@ pub(crate) async fn choose_backup(
     if !source.ends_with('/') && (source.starts_with("s3://") || !is_directory(source).await?) {
         return Ok(source.to_owned());
     }
+
     let mut candidates = Candidates::list(source, cluster).await?;
     let newest = candidates.next(context).await?;
     newest.map(|(source, _)| source).ok_or_else(|| candidates.none_left(cluster))
@@ -296,10 +316,12 @@ pub(crate) async fn new_file(path: &Path) -> Result<(BackupLocation, String), Cl
     let directory = holdfast_core::fs::parent(path).to_string_lossy();
     let location = BackupLocation::open(&directory).await?;
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+
     if location.has_file(&name).await? {
-        let what = format!("{} exists; nothing is overwritten", path.display());
-        return Err(CliError::new(Exit::Conflict, what));
+        let message = format!("{} exists; nothing is overwritten", path.display());
+        return Err(CliError::new(Exit::Conflict, message));
     }
+
     Ok((location, name))
 }
 

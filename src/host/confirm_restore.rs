@@ -52,8 +52,8 @@ pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> CommandResult {
 
     if !args.yes && !std::io::stdin().is_terminal() {
         printer.print(&review)?;
-        let what = "the restore is not confirmed: check these changes, and then pass --yes";
-        return Err(CliError::new(Exit::Conflict, what));
+        let message = "the restore is not confirmed: check these changes, and then pass --yes";
+        return Err(CliError::new(Exit::Conflict, message));
     }
 
     review.show(printer)?;
@@ -62,9 +62,11 @@ pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> CommandResult {
     while !is_accepted {
         require_yes(
             printer,
-            "Type yes if these changes are intended, and the changes since the backup are repeated:",
+            "Type yes if these changes are intended, and the changes since the backup are \
+             repeated:",
             "the restore is not confirmed",
         )?;
+
         let current = Review::read(&client).await?;
         is_accepted = current == review;
         if !is_accepted {
@@ -75,7 +77,9 @@ pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> CommandResult {
     }
 
     let changed = client.confirm_restore(&root).await?;
-    let what = "the restored cluster can be unsealed (holdfast root-key unseal, with --auto unless the root key is split)".to_owned();
+    let what = "the restored cluster can be unsealed (holdfast root-key unseal, with --auto \
+         unless the root key is split)"
+        .to_owned();
     printer.print(&ChangedView { what, changed })?;
     Ok(Exit::Ok)
 }
@@ -103,7 +107,8 @@ async fn root_key(
     let config = args.config.clone().unwrap_or_else(|| etc("server.toml"));
     server_root_key(&config, needed).await.map_err(|mut error| {
         error.add_advice(format!(
-            "the confirmation needs root key {needed}: give --key-file, or run this command as root on a server's host"
+            "the confirmation needs root key {needed}: give --key-file, or run this command as \
+             root on a server's host"
         ));
         error
     })
@@ -159,6 +164,7 @@ impl Review {
         if printer.format() != Format::Json {
             return printer.print(self);
         }
+
         self.text_output().as_str().lines().for_each(|line| printer.progress(line));
         Ok(())
     }
@@ -169,12 +175,18 @@ impl Review {
 async fn administrators(client: &Client) -> Result<Vec<String>, CliError> {
     let is_administrator = |grant: &v1::Grant| grant.role() == v1::Role::Administrator;
     let credentials = client.credentials("").await?;
-    let denied: Vec<_> =
-        credentials.iter().filter(|one| one.denied).flat_map(|one| &one.person).collect();
+    let denied: Vec<_> = credentials
+        .iter()
+        .filter(|credential| credential.denied)
+        .flat_map(|credential| &credential.person)
+        .collect();
     let people = credentials
         .iter()
-        .filter(|one| one.grants.iter().any(is_administrator) && !denied.contains(&&one.identity))
-        .map(|one| format!("{} ({})", one.identity, dash(&one.name)));
+        .filter(|credential| {
+            credential.grants.iter().any(is_administrator)
+                && !denied.contains(&&credential.identity)
+        })
+        .map(|credential| format!("{} ({})", credential.identity, dash(&credential.name)));
 
     let grants = client.grants().await?.into_iter().filter(is_administrator);
     let groups = grants
@@ -218,7 +230,10 @@ impl Show for Review {
         TextOutput::new()
             .line("The restore, and what users have changed since:")
             .table(["record", "time", "by", "action", "device or user", "details"], rows)
-            .line("Anyone who has lost a role after the backup has it again, until you repeat that change.")
+            .line(
+                "Anyone who has lost a role after the backup has it again, until you repeat \
+                 that change.",
+            )
             .line("The administrators are now:")
             .lines(self.administrators.iter().map(|name| format!("  {name}")))
             .lines(pending)

@@ -39,13 +39,14 @@ impl SavedConnection {
     /// credentials are replaced as a whole, so that a saved key is never paired with a given
     /// certificate, and a given access token is not accompanied by a saved certificate.
     fn below(self, given: &ConnectionArgs) -> ConnectionArgs {
-        let mut all = given.clone();
-        all.addr = all.addr.or(self.addr);
-        all.cacert = all.cacert.or(self.cacert);
-        if all.cert.is_none() && all.key.is_none() && all.access_token_file.is_none() {
-            (all.cert, all.key) = (self.cert, self.key);
+        let mut merged = given.clone();
+        merged.addr = merged.addr.or(self.addr);
+        merged.cacert = merged.cacert.or(self.cacert);
+        if merged.cert.is_none() && merged.key.is_none() && merged.access_token_file.is_none() {
+            merged.cert = self.cert;
+            merged.key = self.key;
         }
-        all
+        merged
     }
 }
 
@@ -68,19 +69,22 @@ fn complete_from(
         Some(path) => format!("there is no connection file {}", path.display()),
         None => "there is no home directory for a connection file".to_owned(),
     };
+
     let user = user_file.and_then(|path| Some((path, read_user_file(path).transpose()?)));
     // No other server accepts this server's certificate.
     let as_server = reads_status && given.addr.is_none();
     // This also loads the server's saved addresses, which a user's connection needs as well.
     let server = read_server_file(server_file, as_server);
+
     let (saved, status) = match user {
         Some((path, Ok(saved))) => (saved, format!("{} does not set it", path.display())),
-        Some((_, Err(why))) => (SavedConnection::default(), why),
+        Some((_, Err(reason))) => (SavedConnection::default(), reason),
         None => match server {
             Ok(saved) => (saved.unwrap_or_default(), absent),
-            Err(why) => (SavedConnection::default(), format!("{absent}, and {why}")),
+            Err(reason) => (SavedConnection::default(), format!("{absent}, and {reason}")),
         },
     };
+
     ConnectionArgs { file_status: Some(status), ..saved.below(given) }
 }
 
@@ -107,23 +111,27 @@ fn trusted(path: &Path) -> Result<Option<PathBuf>, String> {
         }
         Err(error) => return Err(format!("{}: {error}", path.display())),
     };
+
     for part in [parent(&real), &real] {
         let metadata = part.metadata().map_err(|error| format!("{}: {error}", part.display()))?;
         let owners = [0, rustix::process::geteuid().as_raw()];
         if !owners.contains(&metadata.uid()) || metadata.mode() & 0o022 != 0 {
             return Err(format!(
-                "{} is not used, because another user can change {} (correct its owner, or run chmod go-w)",
+                "{} is not used, because another user can change {} (correct its owner, or run \
+                 chmod go-w)",
                 path.display(),
                 part.display()
             ));
         }
     }
+
     Ok(Some(real))
 }
 
 fn read_user_file(path: &Path) -> Result<Option<SavedConnection>, String> {
     let Some(path) = trusted(path)? else { return Ok(None) };
     let mut saved: SavedConnection = read_file(&path).map_err(|error| with_causes(&error))?;
+
     // A relative path must not depend on the current directory.
     for file in [&mut saved.cacert, &mut saved.cert, &mut saved.key].into_iter().flatten() {
         *file = parent(&path).join(&*file);
@@ -136,22 +144,27 @@ fn read_user_file(path: &Path) -> Result<Option<SavedConnection>, String> {
 /// is set.
 fn read_server_file(path: &Path, as_server: bool) -> Result<Option<SavedConnection>, String> {
     let Some(real) = trusted(path)? else { return Ok(None) };
+
     let sources = ConfigSources { config: Some(real), ..ConfigSources::default() };
     // The status must be readable on a server whose root key file is the fault.
     let config = sources.load_without_key_file();
     let config = config.map_err(|error| format!("{}: {}", path.display(), with_causes(&error)))?;
+
     let tls = &config.tls;
     if [&tls.node_ca, &tls.cert, &tls.key, &config.data_dir].iter().any(|path| path.is_relative()) {
         return Err(format!("{} is not used, because it has relative paths", path.display()));
     }
+
     // The status must be readable on a server while the name servers are down.
     SavedAddresses::load(StdFs, &config.data_dir);
+
     let credentials = match certificate_in(&parent(path).join("pki")) {
         Some(cert) => Some((cert.clone(), cert.with_extension("key"))),
         None => as_server.then(|| (tls.current_cert(&config.data_dir), tls.key.clone())),
     };
     let (cert, key) = credentials.unzip();
-    let (addr, cacert) = (Some(config.client_address.clone()), Some(tls.node_ca.clone()));
+    let addr = Some(config.client_address.clone());
+    let cacert = Some(tls.node_ca.clone());
     Ok(Some(SavedConnection { addr, cacert, cert, key }))
 }
 
@@ -159,6 +172,7 @@ fn read_server_file(path: &Path, as_server: bool) -> Result<Option<SavedConnecti
 pub(crate) fn save(context: &Context) -> CommandResult {
     let no_home = || CliError::usage("set HOME or XDG_CONFIG_HOME to an absolute path");
     let path = user_file().ok_or_else(no_home)?;
+
     let changed = save_to(context, &path)?;
     let what = format!("the connection is saved in {}", path.display());
     context.printer.print(&ChangedView { what, changed })?;
@@ -169,10 +183,12 @@ pub(crate) fn save(context: &Context) -> CommandResult {
 fn save_to(context: &Context, path: &Path) -> Result<bool, CliError> {
     let failed = |error: std::io::Error| CliError::failed(error.to_string());
     let read = || read_user_file(path).map(Option::unwrap_or_default).map_err(CliError::usage);
+
     let given = ConnectionArgs { access_token_file: None, ..context.connection.clone() };
     let context = Context { connection: read()?.below(&given), printer: context.printer };
     context.connection.anonymous_options()?;
     pinned_ca(&context)?;
+
     let ConnectionArgs { addr, cacert, cert, key, .. } = context.connection;
     match (&cert, &key) {
         (Some(cert), Some(key)) => {
@@ -181,6 +197,7 @@ fn save_to(context: &Context, path: &Path) -> Result<bool, CliError> {
         (None, None) => {}
         _ => return Err(CliError::usage("give both --cert and --key, or neither")),
     }
+
     let absolute =
         |file: Option<PathBuf>| file.map(std::path::absolute).transpose().map_err(failed);
     let new = SavedConnection {
@@ -190,9 +207,11 @@ fn save_to(context: &Context, path: &Path) -> Result<bool, CliError> {
         key: absolute(key)?,
     };
     let changed = new != read()?;
+
     let text = toml::to_string(&new).map_err(|error| CliError::failed(error.to_string()))?;
     create_private_dir(parent(path)).map_err(failed)?;
     replace_private(path, text.as_bytes()).map_err(failed)?;
+
     // An existing directory may be writable by others, and every command would refuse the file.
     read()?;
     Ok(changed)

@@ -21,6 +21,7 @@ pub(crate) async fn configured_root_key(config: &Config) -> Result<Option<RootKe
     if let Some(name) = config.inaccessible_credential() {
         return credential::load(name).map(Some);
     }
+
     let file = config.auto_unseal_key_file.as_deref();
     let root = file.map(|path| RootKey::load(path, &config.data_dir)).transpose();
     root.map_err(|error| CliError::usage(with_causes(&error)))

@@ -67,16 +67,18 @@ pub(crate) async fn order(context: &Context, args: FenceArgs) -> CommandResult {
     for order in sign(context, args, &former_servers(&client).await?)? {
         client.fence_server(&order).await?;
     }
+
     let deadline = Instant::now() + CHECK_TIMEOUT;
     loop {
         let servers = former_servers(&client).await?.servers;
-        let any = |state| servers.iter().any(|server| server.state() == state);
-        if !any(State::Unspecified) || deadline <= Instant::now() {
-            let needs_attention = any(State::Unspecified) || any(State::Running);
+        let any_is = |state| servers.iter().any(|server| server.state() == state);
+        if !any_is(State::Unspecified) || deadline <= Instant::now() {
+            let needs_attention = any_is(State::Unspecified) || any_is(State::Running);
             let servers = servers.into_iter().map(ServerView::from).collect();
             context.printer.print(&ServersView { servers })?;
             return Ok(if needs_attention { Exit::Partial } else { Exit::Ok });
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -84,8 +86,9 @@ pub(crate) async fn order(context: &Context, args: FenceArgs) -> CommandResult {
 async fn former_servers(client: &Client) -> Result<v1::ListFormerServersResponse, CliError> {
     let former = client.former_servers().await?;
     if former.servers.is_empty() {
-        let what = "the server that responded is not part of a restored cluster: name only the restored servers in --addr";
-        return Err(CliError::new(Exit::NotFound, what));
+        let message = "the server that responded is not part of a restored cluster: name only the \
+             restored servers in --addr";
+        return Err(CliError::new(Exit::NotFound, message));
     }
     Ok(former)
 }
@@ -97,23 +100,28 @@ fn sign(
     former: &v1::ListFormerServersResponse,
 ) -> Result<Vec<FenceOrder>, CliError> {
     let FenceArgs { nodes, key_file, share_files, rekeyed, yes } = args;
-    let names = |name: &NamedNode, server: &v1::FormerServer| {
+
+    let is_name_of = |name: &NamedNode, server: &v1::FormerServer| {
         name.matches(NodeId::new(server.node_id), &server.addresses)
     };
-    if !nodes.iter().all(|name| former.servers.iter().any(|server| names(name, server))) {
-        let all = former
+    if !nodes.iter().all(|name| former.servers.iter().any(|server| is_name_of(name, server))) {
+        let listed = former
             .servers
             .iter()
-            .map(|one| format!("{} ({})", one.node_id, one.addresses.join(", ")));
-        let what = format!(
+            .map(|server| format!("{} ({})", server.node_id, server.addresses.join(", ")));
+        let message = format!(
             "only former servers can be fenced; they are {}",
-            all.collect::<Vec<_>>().join(", ")
+            listed.collect::<Vec<_>>().join(", ")
         );
-        return Err(CliError::new(Exit::NotFound, what));
+        return Err(CliError::new(Exit::NotFound, message));
     }
-    let named = former.servers.iter().filter(|server| nodes.iter().any(|name| names(name, server)));
+
+    let named =
+        former.servers.iter().filter(|server| nodes.iter().any(|name| is_name_of(name, server)));
     let Some(first) = named.clone().next() else { return Ok(Vec::new()) };
-    let (identity, cluster) = (own_identity(context)?, former.cluster_id.parse().map_err(failed)?);
+
+    let identity = own_identity(context)?;
+    let cluster = former.cluster_id.parse().map_err(failed)?;
     if !yes {
         confirm(context.printer, named.clone())?;
     }
@@ -126,10 +134,12 @@ fn sign(
         let needed: RootKeyId = server.root_key_id.parse().map_err(failed)?;
         if given != needed && !rekeyed {
             return Err(CliError::usage(format!(
-                "node {} needs root key {needed}, and the given one is {given}. If that server was rekeyed after the backup, add --rekeyed",
+                "node {} needs root key {needed}, and the given one is {given}. If that server \
+                 was rekeyed after the backup, add --rekeyed",
                 server.node_id
             )));
         }
+
         let backup = server.backup.unwrap_or_default();
         let fields = FenceFields {
             id: RequestId::new(holdfast_core::runtime::random_uuid()),
@@ -142,14 +152,16 @@ fn sign(
             backup_time: Timestamp::from_millis(server.backup_time_ms),
             signed_at: SystemClock.now(),
         };
+
         let chain = identity.chain().iter().map(|der| Bytes::copy_from_slice(der)).collect();
-        FenceOrder::sign(fields, &root, chain, identity.private_key().expose_secret()).map_err(failed)
+        FenceOrder::sign(fields, &root, chain, identity.private_key().expose_secret())
+            .map_err(failed)
     });
     orders.collect()
 }
 
-/// Fails unless the user confirms that `servers` are to be stopped. That includes those which do not
-/// respond, because they may be running behind a firewall, and an order cannot be withdrawn.
+/// Fails unless the user confirms that `servers` are to be stopped. That includes those which do
+/// not respond, because they may be running behind a firewall, and an order cannot be withdrawn.
 fn confirm<'a>(
     printer: Printer,
     servers: impl Iterator<Item = &'a v1::FormerServer>,
@@ -164,16 +176,19 @@ fn confirm<'a>(
         let addresses = server.addresses.join(", ");
         printer.progress(format!("Server {} ({addresses}) {effect}.", server.node_id));
     }
+
     printer.progress("A fenced server does not start again until the fence is undone on its host.");
     printer.progress(
-        "If the restore was a test, these are your PRODUCTION servers: stop the test server instead.",
+        "If the restore was a test, these are your PRODUCTION servers: stop the test server \
+         instead.",
     );
 
     if !std::io::stdin().is_terminal() {
-        let what =
+        let message =
             "no server was fenced: pass --yes if the restored cluster replaces these servers";
-        return Err(CliError::new(Exit::Conflict, what));
+        return Err(CliError::new(Exit::Conflict, message));
     }
+
     let question = "Type yes if the restored cluster replaces these servers:";
     require_yes(printer, question, "no server was fenced")
 }
@@ -189,13 +204,17 @@ pub(crate) fn status(sources: ConfigSources, printer: Printer) -> CommandResult 
         printer.print(&StatusView { fence: None })?;
         return Ok(Exit::Ok);
     };
-    let (fields, work) = (order.fields(), work_directory()?);
+
+    let fields = order.fields();
+    let work = work_directory()?;
     let certificate = order.signer().map_err(failed)?.first().cloned().unwrap_or_default();
     let signer =
         Actor::from_spiffe_uri(&Leaf::read(&certificate).map_err(failed)?.uri, fields.cluster);
+
     // The whole log counts: the other servers may have acknowledged its last entries.
     let state = salvage(StdFs.into(), &path, work.path()).map_err(failed)?;
     let keys = query::keys_after_backup(&*state.state_store, fields).map_err(failed)?;
+
     let keys = keys.into_iter().map(|key| KeyView {
         key_id: key.at.protector.to_string(),
         version: key.at.version.get(),
@@ -210,6 +229,7 @@ pub(crate) fn status(sources: ConfigSources, printer: Printer) -> CommandResult 
         newer_keys: keys.collect(),
     });
     printer.print(&StatusView { fence })?;
+
     let Some(damage) = state.damage else { return Ok(Exit::Ok) };
     printer.progress(format!("the list has only the keys before the damage: {damage}"));
     Ok(Exit::Partial)
@@ -248,6 +268,7 @@ impl From<v1::FormerServer> for ServerView {
             }
         };
         let detail = detail.to_owned();
+
         let v1::FormerServer { node_id, addresses, root_key_id, .. } = server;
         Self { node_id, addresses, root_key_id, state, detail }
     }
@@ -255,9 +276,16 @@ impl From<v1::FormerServer> for ServerView {
 
 impl Show for ServersView {
     fn text_output(&self) -> TextOutput {
-        let rows = self.servers.iter().map(|one| {
-            let (node, addresses) = (one.node_id.to_string(), one.addresses.join(", "));
-            [node, addresses, one.root_key_id.clone(), one.state.to_owned(), one.detail.clone()]
+        let rows = self.servers.iter().map(|server| {
+            let node = server.node_id.to_string();
+            let addresses = server.addresses.join(", ");
+            [
+                node,
+                addresses,
+                server.root_key_id.clone(),
+                server.state.to_owned(),
+                server.detail.clone(),
+            ]
         });
         TextOutput::new()
             .table(["former node", "peer address", "root key", "state", "detail"], rows)
@@ -301,13 +329,16 @@ impl Show for StatusView {
         if fence.newer_keys.is_empty() {
             return output;
         }
+
         let rows = fence.newer_keys.iter().map(|key| {
-            let (version, at) = (key.version.to_string(), time(key.escrowed_at_ms));
+            let version = key.version.to_string();
+            let at = time(key.escrowed_at_ms);
             [key.key_id.clone(), version, key.host_name.clone(), key.device_id.clone(), at]
         });
-        output
-            .table(["key id", "version", "host", "device", "escrowed"], rows)
-            .line("Keep this disk until the restored cluster has these keys, or newer keys of their volumes.")
+        output.table(["key id", "version", "host", "device", "escrowed"], rows).line(
+            "Keep this disk until the restored cluster has these keys, or newer keys of \
+                 their volumes.",
+        )
     }
 }
 

@@ -61,28 +61,36 @@ pub(crate) async fn run(context: &Context, command: FreezeCommand) -> CommandRes
     let load = |sources: Box<ConfigSources>| {
         sources.load().map_err(|error| CliError::usage(error.to_string()))
     };
+
     match command {
         FreezeCommand::Freeze { at_most, sources } => {
             if at_most > MAX_FREEZE_DURATION {
                 return Err(CliError::usage("--for: must be at most 10m"));
             }
+
             let config = load(sources)?;
             if !is_running(&config)? {
-                let what = "the server is not running: its files don't change. Never start a server from this copy; restore it with `holdfast backup from-data-dir`";
-                context.printer.print(&FreezeView { frozen: false, since_ms: 0, what })?;
+                let message = "the server is not running: its files don't change. Never start a \
+                     server from this copy; restore it with `holdfast backup from-data-dir`";
+                context.printer.print(&FreezeView { frozen: false, since_ms: 0, message })?;
                 return Ok(Exit::Ok);
             }
+
             connect(&config)?.freeze(Some(at_most)).await.map_err(failed)?;
             show(context, &config)
         }
         FreezeCommand::Thaw(sources) => {
             let config = load(sources)?;
-            let was =
+            let was_frozen =
                 is_running(&config)? && connect(&config)?.freeze(None).await.map_err(failed)?;
+
             // The examples in `deploy/backup` match on the first of these two messages.
-            let what =
-                if was { "the server has resumed writes" } else { "the server was not frozen" };
-            context.printer.print(&FreezeView { frozen: false, since_ms: 0, what })?;
+            let message = if was_frozen {
+                "the server has resumed writes"
+            } else {
+                "the server was not frozen"
+            };
+            context.printer.print(&FreezeView { frozen: false, since_ms: 0, message })?;
             Ok(Exit::Ok)
         }
         FreezeCommand::FreezeStatus(sources) => show(context, &load(sources)?),
@@ -101,13 +109,14 @@ fn is_running(config: &Config) -> Result<bool, CliError> {
     used.map_err(|error| CliError::failed(error.to_string()))
 }
 
-/// Prepares calls to this host's server. They go to the peer port with the server's own certificate,
-/// so any user who can read the server's private key is authorised.
+/// Prepares calls to this host's server. They go to the peer port with the server's own
+/// certificate, so any user who can read the server's private key is authorised.
 fn connect(config: &Config) -> Result<LocalServer, CliError> {
     let listen = config.peer_listen;
     // `[::]` includes IPv4, and a host on which IPv6 is disabled has no `::1`.
     let ip = if listen.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen.ip() };
     let address = SocketAddr::new(ip, listen.port()).to_string();
+
     let options = config.node_options(StateVersion::NEWEST);
     LocalServer::new(&options, address, Arc::new(SystemClock)).map_err(failed)
 }
@@ -120,25 +129,30 @@ async fn resume(context: &Context, config: &Config, yes: bool) -> CommandResult 
     if !is_running(config)? {
         return Err(CliError::failed("this host's server is not running: start it first"));
     }
+
     let ResumeResponse { newest, voters } = connect(config)?.resume(yes).await.map_err(failed)?;
+
     let servers = voters.into_iter().map(|voter| {
         let last = voter.condition.as_ref().and_then(|condition| condition.last_log);
         ComparedServer {
             node_id: voter.node_id,
             disk: voter
                 .condition
-                .map_or("missing", |one| if one.copied { "copy" } else { "intact" }),
+                .map_or("missing", |condition| if condition.copied { "copy" } else { "intact" }),
             log_term: last.map(|last| last.term),
             log_index: last.map(|last| last.index),
         }
     });
     let view = ResumeView { resumed: yes, newest_node_id: newest, servers: servers.collect() };
     context.printer.print(&view)?;
+
     if yes {
         return Ok(Exit::Ok);
     }
-    let what = "nothing was changed. Start any server or original disk that still exists, because it may hold newer keys. Otherwise pass --yes";
-    Err(CliError::new(Exit::Conflict, what))
+
+    let message = "nothing was changed. Start any server or original disk that still exists, \
+         because it may hold newer keys. Otherwise pass --yes";
+    Err(CliError::new(Exit::Conflict, message))
 }
 
 #[derive(Serialize)]
@@ -159,15 +173,16 @@ struct ComparedServer {
 impl Show for ResumeView {
     fn text_output(&self) -> TextOutput {
         let number = |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
-        let rows = self.servers.iter().map(|one| {
+        let rows = self.servers.iter().map(|server| {
             [
-                one.node_id.to_string(),
-                one.disk.to_owned(),
-                number(one.log_term),
-                number(one.log_index),
+                server.node_id.to_string(),
+                server.disk.to_owned(),
+                number(server.log_term),
+                number(server.log_index),
             ]
         });
         let output = TextOutput::new().table(["node", "disk", "term", "index"], rows);
+
         let newest = self.newest_node_id;
         if !self.resumed {
             return output.line(format!(
@@ -175,21 +190,28 @@ impl Show for ResumeView {
             ));
         }
         output
-            .line(format!("The cluster continues from the log of node {newest}. It stores keys, and discloses none."))
-            .line("Repeat the lost changes (see \"After a restore\" in the manual), run `holdfast cluster confirm-restore` here or with the root key, and unseal the cluster.")
+            .line(format!(
+                "The cluster continues from the log of node {newest}. It stores keys, \
+                 and discloses none."
+            ))
+            .line(
+                "Repeat the lost changes (see \"After a restore\" in the manual), run `holdfast \
+                 cluster confirm-restore` here or with the root key, and unseal the cluster.",
+            )
     }
 }
 
 fn show(context: &Context, config: &Config) -> CommandResult {
     let since = DataDir::frozen_since(&Fs::from(StdFs), &config.data_dir);
     let since = since.map_err(|error| CliError::failed(error.to_string()))?;
-    let what = match since {
+    let message = match since {
         Some(_) if is_running(config)? => "the server is frozen",
         Some(_) => "this is a copy, or the server was killed while frozen",
         None => "the server is not frozen",
     };
+
     let since_ms = since.map_or(0, |since| since.as_millis());
-    context.printer.print(&FreezeView { frozen: since.is_some(), since_ms, what })?;
+    context.printer.print(&FreezeView { frozen: since.is_some(), since_ms, message })?;
     Ok(Exit::Ok)
 }
 
@@ -198,14 +220,14 @@ struct FreezeView {
     frozen: bool,
     since_ms: u64,
     #[serde(skip)]
-    what: &'static str,
+    message: &'static str,
 }
 
 impl Show for FreezeView {
     fn text_output(&self) -> TextOutput {
         let since =
             if self.frozen { format!(", since {}", time(self.since_ms)) } else { String::new() };
-        TextOutput::new().line(format!("{}{since}", self.what))
+        TextOutput::new().line(format!("{}{since}", self.message))
     }
 }
 
@@ -231,6 +253,7 @@ impl PathsView {
         let files = [&tls.node_ca, &tls.agent_ca, &tls.operator_ca, &tls.cert];
         let files = file.into_iter().chain(files.map(std::path::PathBuf::as_path));
         let data = |name: &str| text(&config.data_dir.join(name));
+
         let mut components = vec![
             Component {
                 name: "configuration",
@@ -241,13 +264,15 @@ impl PathsView {
             },
             Component {
                 name: "state",
-                what: "recovery keys (sealed), compliance, audit log, roles. Freeze before copying, thaw afterwards",
+                what: "recovery keys (sealed), compliance, audit log, roles. Freeze before \
+                     copying, thaw afterwards",
                 paths: vec![text(&config.data_dir)],
                 // The state store is rebuilt from the other files. The lock file and temporary
                 // files are useless in a copy.
                 leave_out: vec![data("state"), data("LOCK"), data("*.tmp")],
             },
         ];
+
         let encrypted = config.inaccessible_credential().map(crate::custody::credential::path);
         let root_key = encrypted.as_deref().or(config.auto_unseal_key_file.as_deref());
         components.extend(root_key.map(|path| Component {
@@ -256,22 +281,20 @@ impl PathsView {
             paths: vec![text(path)],
             leave_out: Vec::new(),
         }));
+
         Self { components }
     }
 }
 
 impl Show for PathsView {
     fn text_output(&self) -> TextOutput {
-        self.components.iter().fold(TextOutput::new(), |output, component| {
-            let output = output.line(format!("{}: {}", component.name, component.what));
-            let output = component
-                .paths
-                .iter()
-                .fold(output, |output, path| output.line(format!("  {path}")));
-            component
-                .leave_out
-                .iter()
-                .fold(output, |output, path| output.line(format!("  without {path}")))
-        })
+        let mut output = TextOutput::new();
+        for component in &self.components {
+            output = output
+                .line(format!("{}: {}", component.name, component.what))
+                .lines(component.paths.iter().map(|path| format!("  {path}")))
+                .lines(component.leave_out.iter().map(|path| format!("  without {path}")));
+        }
+        output
     }
 }

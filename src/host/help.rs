@@ -6,7 +6,8 @@ use clap::{Args as _, Command};
 use holdfast_cli::ConnectionArgs;
 
 /// The line that summarises the connection options in the help of a subcommand.
-pub(crate) const CONNECTION_SUMMARY: &str = "Connection: --addr, --cacert, --cert, --key, --access-token-file, --timeout (see `holdfast --help`)";
+pub(crate) const CONNECTION_SUMMARY: &str = "Connection: --addr, --cacert, --cert, --key, \
+     --access-token-file, --timeout (see `holdfast --help`)";
 
 /// The sections of `holdfast --help`: each audience's heading, and the names of its commands.
 pub(crate) const GROUPS: [(&str, &[&str]); 6] = [
@@ -25,9 +26,11 @@ pub(crate) const GROUPS: [(&str, &[&str]); 6] = [
 /// because clap supports only one heading for subcommands.
 pub(crate) fn template<C: clap::Subcommand>() -> StyledStr {
     let program = C::augment_subcommands(Command::new("holdfast"));
-    let (header, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
+    let header = program.get_styles().get_header();
+    let literal = program.get_styles().get_literal();
     let width = program.get_subcommands().map(|command| command.get_name().len()).max();
     let width = width.unwrap_or_default();
+
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (audience, names) in GROUPS {
         text += &format!("\n{header}{audience}:{header:#}\n");
@@ -37,10 +40,12 @@ pub(crate) fn template<C: clap::Subcommand>() -> StyledStr {
             text += &format!("  {literal}{name:width$}{literal:#}  {summary}\n");
         }
     }
+
     text += "\nRun `holdfast COMMAND --help` for the details of a command.\n";
     text += &format!("\n{header}Options:{header:#}\n{{options}}");
     text += "\n\nFlags override the environment, which overrides the connection file. That is\n\
-        ~/.config/holdfast/client.toml (`holdfast setup client`), or else /etc/holdfast/server.toml.\n";
+                 ~/.config/holdfast/client.toml (`holdfast setup client`), or else \
+                 /etc/holdfast/server.toml.\n";
     text.into()
 }
 
@@ -51,6 +56,7 @@ pub(crate) fn summarise_connection(command: Command) -> Command {
     fn add_summary(command: Command) -> Command {
         command.after_help(CONNECTION_SUMMARY).mut_subcommands(add_summary)
     }
+
     let connection = ConnectionArgs::augment_args(Command::new("connection"));
     add_summary(command.args(connection.get_arguments().map(|arg| arg.clone().hide(true))))
 }

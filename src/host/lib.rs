@@ -161,8 +161,8 @@ enum BackupCommand {
     Routine(backup::BackupCommand),
     /// Test that the newest backup can be restored, and record the success
     ///
-    /// The backup is restored into a temporary directory (TMPDIR). No server is started, and nothing
-    /// is written to the backup location. The cluster only records the time of the success.
+    /// The backup is restored into a temporary directory (TMPDIR). No server is started, and
+    /// nothing is written to the backup location. The cluster only records the time of the success.
     ///
     /// Example: `holdfast backup rehearse /mnt/backup/holdfast --key-file root.key`
     Rehearse(rehearse::RehearseArgs),
@@ -191,7 +191,8 @@ enum ClusterCommand {
     /// Run this on the machine that has the CAs. For each host, the command prints the invitation
     /// for `holdfast setup server --join`, asks you to confirm a code that both machines show, and
     /// waits until the host is a server with a vote. After an interruption, run the same command
-    /// again, and it continues. With `-o json`, each invitation and each result is one line of JSON.
+    /// again, and it continues. With `-o json`, each invitation and each result is one line of
+    /// JSON.
     ///
     /// Example: `holdfast cluster invite --host keys2.example.org --host keys3.example.org`
     Invite(setup::InviteArgs),
@@ -199,7 +200,8 @@ enum ClusterCommand {
     ///
     /// This confirms that you have repeated the changes made since the backup, which `holdfast
     /// backup verify --audit-file` lists. The command first shows what users have changed since the
-    /// restore. As root on a server's host, it uses that server's root key, unless the key is split.
+    /// restore. As root on a server's host, it uses that server's root key, unless the key is
+    /// split.
     ///
     /// Example: `holdfast cluster confirm-restore --key-file pki/encrypted-root.key`
     ConfirmRestore(confirm_restore::ConfirmArgs),
@@ -220,14 +222,16 @@ pub fn run() -> u8 {
         Err(code) => return code,
     };
     let context = Context { connection: cli.connection, printer: Printer::new(cli.output) };
+
     // Clients handle plaintext keys too, not only servers.
     if let Err(error) = holdfast_core::hardening::keep_memory_private() {
-        let what = format!("this process's memory can't be kept private: {error}");
-        return finish(Err(CliError::failed(what)), context.printer);
+        let message = format!("this process's memory can't be kept private: {error}");
+        return finish(Err(CliError::failed(message)), context.printer);
     }
     // Other users must not be able to modify what a command writes, such as a CA certificate or an
     // export.
     holdfast_core::hardening::restrict_umask(0o022);
+
     match cli.command {
         Command::Server(args) => server::run(*args, context.printer),
         Command::Setup(SetupCommand::DemoAgent { args }) => holdfast_agent::cli::run_with(args),
@@ -265,11 +269,13 @@ fn run_async(mut context: Context, command: Command) -> CommandResult {
         );
         context.connection = connection_file::complete(&context.connection, reads_status);
     }
+
     if !matches!(command, Command::Cert(cert::CertCommand::Renew))
         && let Some(warning) = context.connection.expiry_warning()
     {
         context.printer.progress(warning);
     }
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -327,6 +333,7 @@ fn manual(dir: &std::path::Path) -> CommandResult {
         let dir = dir.join(name);
         std::fs::create_dir_all(&dir).and_then(|()| clap_mangen::generate_to(program, dir))
     };
+
     let written = write("server", Cli::command());
     let written = written.and_then(|()| write("agent", holdfast_agent::cli::command()));
     written.map_err(|error| CliError::failed(format!("{}: {error}", dir.display())))?;
@@ -366,6 +373,7 @@ mod tests {
         let enrol =
             format!("holdfast device enrol --token-file t --firmware-uuid {device} --out o");
         let token = "holdfast token create --group berlin --count 1".to_owned();
+
         for line in [
             enrol.clone(),
             format!("{enrol} --addr a:1 --ca f -o json"),
@@ -381,6 +389,7 @@ mod tests {
             let parsed = Cli::try_parse_from(line.split(' '));
             assert!(parsed.is_ok(), "{line}: {:?}", parsed.err());
         }
+
         for line in [
             format!("{enrol} --device {device}"),
             "holdfast token create".to_owned(),
@@ -408,6 +417,7 @@ mod tests {
             let parsed = Cli::try_parse_from(line.split(' '));
             assert!(parsed.is_ok(), "{line}: {:?}", parsed.err());
         }
+
         for line in [
             "holdfast user revoke bob help-desk --group berlin".to_owned(),
             "holdfast user grant bob help-desk --group a/b".to_owned(),
@@ -438,6 +448,7 @@ mod tests {
             let parsed = Cli::try_parse_from(line.split(' '));
             assert!(parsed.is_ok(), "{line}: {:?}", parsed.err());
         }
+
         for line in [
             "holdfast approval key approve 0",
             "holdfast key controls set",

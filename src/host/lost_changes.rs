@@ -1,4 +1,5 @@
-//! Lists the changes that a restore undoes, from audit records that were stored outside the cluster.
+//! Lists the changes that a restore undoes, from audit records that were stored outside the
+//! cluster.
 
 mod bindings;
 mod plan;
@@ -65,35 +66,43 @@ impl LostChanges {
         if files.is_empty() {
             return Ok(None);
         }
-        let unread = |error: StoreError| CliError::failed(error.to_string());
-        let meta = StateMeta::load(state).map_err(unread)?;
+
+        let unreadable = |error: StoreError| CliError::failed(error.to_string());
+        let meta = StateMeta::load(state).map_err(unreadable)?;
         // An older record that the state lacks was archived, or was lost by an earlier restore that
         // has been confirmed.
         let since = meta.unconfirmed_restore().map_or(meta.time, |restore| restore.state_time);
-        let (mut found, mut lost) = (Self::default(), LostRecords::default());
+
+        let mut changes = Self::default();
+        let mut lost = LostRecords::default();
         for path in files {
             let mut reader = RecordReader::new(BufReader::new(open(path)?), cluster);
             let unusable = |error| failed(path, "the audit file can't be used", &error);
-            let (mut damaged, mut first_damaged) = (0_u64, None);
+
+            let mut damaged = 0_u64;
+            let mut first_damaged = None;
             while let Some(line) = reader.next_line().map_err(unusable)? {
                 match line {
                     SavedLine::Record(record) => {
-                        found.known_until_ms = found.known_until_ms.max(record.time.as_millis());
-                        lost.add(state, since, *record).map_err(unread)?;
+                        changes.known_until_ms =
+                            changes.known_until_ms.max(record.time.as_millis());
+                        lost.add(state, since, *record).map_err(unreadable)?;
                     }
                     SavedLine::Damaged(number) => {
-                        (damaged, first_damaged) = (damaged + 1, first_damaged.or(Some(number)));
+                        damaged += 1;
+                        first_damaged = first_damaged.or(Some(number));
                     }
                 }
             }
-            found.damaged.extend(
-                first_damaged.map(|first| {
-                    format!("{}: {damaged} lines, first line {first}", path.display())
-                }),
-            );
+
+            if let Some(first) = first_damaged {
+                let summary = format!("{}: {damaged} lines, first line {first}", path.display());
+                changes.damaged.push(summary);
+            }
         }
-        found.summarise(state, &lost).map_err(unread)?;
-        Ok(Some(found))
+
+        changes.summarise(state, &lost).map_err(unreadable)?;
+        Ok(Some(changes))
     }
 
     fn summarise(&mut self, state: &impl Store, lost: &LostRecords) -> Result<(), StoreError> {
@@ -106,10 +115,12 @@ impl LostChanges {
             }
         }
         self.records = lost.links.len();
+
         // Records of several histories are repeated in the order of their time, not their number.
         let mut changes: Vec<_> = lost.changes.values().collect();
         changes.sort_by_key(|record| (record.time, record.sequence));
         let mut plan = Plan::new(state, Reversals::of(&changes))?;
+
         let mut changes = changes.into_iter().peekable();
         let mut bindings = LostBindings::default();
         let mut version = u64::from(StateMeta::load(state)?.version.get());
@@ -117,12 +128,14 @@ impl LostChanges {
             for binding in bindings.note(state, record)? {
                 plan.push(record, Remedy::revoke_binding(record, binding));
             }
+
             // Repeating a `finish-upgrade` without effect could finish a later upgrade.
             let raised = record.details.number(Detail::StateVersion);
             if raised.is_some_and(|to| to <= version) {
                 continue;
             }
             version = raised.unwrap_or(version);
+
             let Some(mut remedy) = Remedy::of(record) else { continue };
             while let Some(next) = changes.next_if(|next| remedy.is_continued_by(next)) {
                 remedy = remedy.setting(next);
@@ -142,10 +155,12 @@ impl LostChanges {
             ms => format!("end at {}", time(ms)),
         };
         let mut output = output.line(format!(
-            "The audit files {until}; later changes are unknown. The backup lacks {} of their records. Changes to repeat: {}",
+            "The audit files {until}; later changes are unknown. The backup lacks {} of their \
+             records. Changes to repeat: {}",
             self.records,
             self.to_repeat.len()
         ));
+
         if !self.to_repeat.is_empty() {
             let rows = self.to_repeat.iter().map(|change| {
                 [
@@ -161,29 +176,38 @@ impl LostChanges {
                 change
                     .missing
                     .iter()
-                    .map(|what| format!("Record {} needs {what}.", change.sequence))
+                    .map(|value| format!("Record {} needs {value}.", change.sequence))
             });
+
             output = output.table(header, rows).lines(missing).line(
-                "Audit files are not signed. Confirm each change that loosens a control with the person who is named.",
-            ).line("Run the commands in this order. If one waits for an approval, have it approved before you continue. Only the additions to groups at the end can wait.");
+                "Audit files are not signed. Confirm each change that loosens a control with the \
+                 person who is named.",
+            ).line("Run the commands in this order. If one waits for an approval, have it \
+                 approved before you continue. Only the additions to groups at the end can wait.");
         }
+
         if !self.attended_boots.is_empty() {
             let rows = self
                 .attended_boots
                 .iter()
-                .map(|one| [one.device_id.to_string(), dash(&one.host_name)]);
-            let what = "These devices lose a binding for network unlock. Each needs an attended boot, unless its running agent first binds again with the unsealed cluster:";
-            output = output.line(what).table(["device", "host name"], rows);
+                .map(|boot| [boot.device_id.to_string(), dash(&boot.host_name)]);
+            let heading = "These devices lose a binding for network unlock. Each needs an \
+                 attended boot, unless its running agent first binds again with the unsealed \
+                 cluster:";
+            output = output.line(heading).table(["device", "host name"], rows);
         }
+
         let gaps = self.gaps_before.iter().map(|sequence| {
             format!(
-                "WARNING: the list is incomplete: records before {sequence} are missing. Give the feed files of all servers."
+                "WARNING: the list is incomplete: records before {sequence} are missing. Give the \
+                 feed files of all servers."
             )
         });
         let damaged = self.damaged.iter().map(|file| format!("WARNING: not valid records: {file}"));
         let histories = "WARNING: the files hold several histories of the cluster. All are listed.";
         let omissions: BTreeSet<_> =
             self.to_repeat.iter().filter_map(LostChange::omission_warning).collect();
+
         output
             .lines(omissions)
             .lines(gaps.chain(damaged).chain(self.several_histories.then(|| histories.to_owned())))
@@ -207,6 +231,7 @@ impl LostRecords {
                 self.changes.entry(id).or_insert(record);
             }
         }
+
         Ok(())
     }
 }

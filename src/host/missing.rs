@@ -60,7 +60,7 @@ impl EvidenceArgs {
         cluster: ClusterId,
         node_ca: impl Fn() -> Result<Authority, CliError>,
     ) -> Result<Missing, CliError> {
-        let unread = |error: holdfast_state::StoreError| CliError::failed(error.to_string());
+        let unreadable = |error: holdfast_state::StoreError| CliError::failed(error.to_string());
         let now = SystemClock.now();
         let mut missing = Missing {
             audit_records: None,
@@ -69,18 +69,22 @@ impl EvidenceArgs {
             receipts: self.receipts.len(),
             changes: LostChanges::find(state, cluster, &self.audit_files)?,
         };
+
         if let Some(path) = &self.checkpoints {
-            let all = Checkpoint::read_all(BufReader::new(open(path)?), &node_ca()?, now);
-            let all = all.map_err(|error| failed(path, "a checkpoint doesn't verify", &error))?;
-            let own = all.iter().filter(|checkpoint| checkpoint.cluster == cluster);
-            let newest = own.max_by_key(|checkpoint| checkpoint.fields.head.sequence);
+            let checkpoints = Checkpoint::read_all(BufReader::new(open(path)?), &node_ca()?, now);
+            let checkpoints =
+                checkpoints.map_err(|error| failed(path, "a checkpoint doesn't verify", &error))?;
+            let of_cluster = checkpoints.iter().filter(|checkpoint| checkpoint.cluster == cluster);
+            let newest = of_cluster.max_by_key(|checkpoint| checkpoint.fields.head.sequence);
             let newest = newest.ok_or_else(|| {
                 CliError::usage(format!("{}: contains none for this cluster", path.display()))
             })?;
-            let last = StateMeta::load(state).map_err(unread)?.audit.sequence;
+
+            let last = StateMeta::load(state).map_err(unreadable)?.audit.sequence;
             missing.audit_records = Some(newest.fields.head.sequence.saturating_sub(last));
             missing.checkpoint_ms = newest.fields.time.as_millis();
         }
+
         let expected = ReceiptExpectations {
             cluster: Some(cluster),
             device: None,
@@ -91,10 +95,11 @@ impl EvidenceArgs {
         };
         for path in &self.receipts {
             let facts = read_receipt(path, node_ca()?, &expected, now)?.receipt.fields;
-            if query::key(state, facts.protector, facts.version).map_err(unread)?.is_none() {
+            if query::key(state, facts.protector, facts.version).map_err(unreadable)?.is_none() {
                 missing.keys.push(format!("{} version {}", facts.protector, facts.version));
             }
         }
+
         Ok(missing)
     }
 }
@@ -110,12 +115,16 @@ impl Missing {
                 time(self.checkpoint_ms)
             )),
         };
+
         let output = match (self.receipts, self.keys.len()) {
             (0, _) => output,
-            (all, 0) => output.line(format!("It has the keys of all {all} receipts.")),
-            (all, missing) => output.line(format!("It lacks {missing} keys of {all} receipts:")),
+            (receipts, 0) => output.line(format!("It has the keys of all {receipts} receipts.")),
+            (receipts, missing) => {
+                output.line(format!("It lacks {missing} keys of {receipts} receipts:"))
+            }
         };
         let output = output.lines(self.keys.iter().map(|key| format!("  {key}")));
+
         self.changes.iter().fold(output, |output, changes| changes.add_to(output))
     }
 }

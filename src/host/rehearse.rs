@@ -30,24 +30,28 @@ pub(crate) struct RehearseArgs {
 }
 
 pub(crate) async fn run(context: &Context, args: RehearseArgs) -> CommandResult {
-    let (cluster, actor, certificate) = administrator(context)?;
+    let Administrator { cluster, actor, certificate } = administrator(context)?;
     let client = context.connection.client()?;
     let recorded = client.status_with_leader(false).await?.backups.unwrap_or_default().newest_name;
     let (source, root) = newest_backup(context, &args, cluster, recorded.parse().ok()).await?;
+
     let started = Instant::now();
     let file = BackupFile::open(context.printer, &source).await?;
     let name = file.name()?;
     let TrialRestore { restoring, keys: decrypted, work } = file.trial_restore(&root)?;
-    let restored = complete(restoring, &file, &root, BackupFile::TRIAL_NODE, (actor, certificate))?;
+    let restored = complete(restoring, &file, &root, BackupFile::TRIAL_NODE, actor, certificate)?;
+
     let directory = work.path().display().to_string();
     work.close().map_err(|error| {
         CliError::failed(format!("remove the decrypted state in {directory}: {error}"))
     })?;
     let seconds = started.elapsed().as_secs_f64();
+
     let request = client.record_rehearsal(name.to_string(), restored.keys, decrypted.keys_opened);
     let recorded = request.await.map_err(|error| {
         CliError::from(error).about("the backup was restored, but the rehearsal is not recorded")
     })?;
+
     context.printer.print(&RehearsedView {
         backup: name.to_string(),
         created_at_ms: file.header.manifest().created_at_ms,
@@ -72,12 +76,14 @@ async fn newest_backup(
     if let Some(recorded) = recorded {
         candidates.names.retain(|name| name.audit_sequence >= recorded.audit_sequence);
     }
+
     let mut loaded = None;
     while let Some((source, header)) = candidates.next(context).await? {
         let root = match loaded.take() {
             Some(root) => root,
             None => args.root_key.load(context, header.root_key())?,
         };
+
         let has_recorded = recorded.is_some_and(|recorded| candidates.names.contains(&recorded));
         match header.open(&root, std::io::empty()).map(drop) {
             Ok(()) => return Ok((source, root)),
@@ -88,23 +94,32 @@ async fn newest_backup(
         }
         loaded = Some(root);
     }
+
     let Some(recorded) = recorded else { return Err(candidates.none_left(cluster)) };
     Err(CliError::failed(format!(
-        "the cluster's newest backup is {recorded}, but {} has no usable backup that is as new. {HIDDEN_ADVICE}",
+        "the cluster's newest backup is {recorded}, but {} has no usable backup that is as new. \
+         {HIDDEN_ADVICE}",
         args.location
     )))
 }
 
+/// The holder of the certificate that `--cert` names.
+struct Administrator {
+    cluster: ClusterId,
+    actor: Actor,
+    certificate: Option<PresentedCertificate>,
+}
+
 /// Returns the cluster and the identity that `--cert` names. The certificate is not verified here:
 /// the restored state is discarded, and the cluster verifies it before it records the success.
-fn administrator(
-    context: &Context,
-) -> Result<(ClusterId, Actor, Option<PresentedCertificate>), CliError> {
+fn administrator(context: &Context) -> Result<Administrator, CliError> {
     let identity = own_identity(context)?;
     let named = Actor::parse_spiffe_uri(&identity.leaf().uri);
     let (cluster, actor) =
         named.map_err(|error| CliError::usage(format!("--cert: {}", with_causes(&error))))?;
-    Ok((cluster, actor, Some(identity.first_fingerprint().into())))
+
+    let certificate = Some(identity.first_fingerprint().into());
+    Ok(Administrator { cluster, actor, certificate })
 }
 
 #[derive(Serialize)]
@@ -134,6 +149,7 @@ impl Show for RehearsedView {
             ("decrypted", self.decrypted.summary()),
             ("duration", format!("{:.1} s", self.seconds)),
         ]);
+
         self.decrypted.add_warning(output)
     }
 }

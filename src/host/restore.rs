@@ -104,15 +104,18 @@ pub(crate) async fn restore_here(
     let credentials = Credentials::load(&config);
     let credentials = credentials.map_err(|error| CliError::usage(with_causes(&error)))?;
     let administrator = administrator(chain, &config, &credentials)?;
+
     let file = BackupFile::open(context.printer, &args.file).await?;
     // A refusal comes before the holders of key shares are asked for them.
     DataDir::check_writable(&StdFs.into(), &config.data_dir).map_err(failed)?;
+
     let configured =
         if args.root_key.is_given() { None } else { configured_root_key(&config).await? };
     let root = match configured {
         Some(root) => root,
         None => args.root_key.load(context, file.header.root_key())?,
     };
+
     let node = if args.keep_node_id { config.node_id } else { new_node_id(&config)? };
     let founder = RestoreTarget {
         cluster: config.cluster_id,
@@ -122,16 +125,19 @@ pub(crate) async fn restore_here(
         client_address: config.client_address.clone(),
     };
     let restoring = file.load(&root, founder)?;
+
     let node_ca = || Ok(credentials.authorities.node());
     let missing =
         args.evidence.check_against(restoring.state_store(), config.cluster_id, node_ca)?;
     let newer_backups = newer_backups(context, &file, &restoring).await?;
-    let by = (administrator.actor().clone(), administrator.certificate());
+
+    let actor = administrator.actor().clone();
+    let certificate = administrator.certificate();
     Ok(RestoredView {
         starts: false,
         needs_certificate: node != config.node_id,
         node_id: node.get(),
-        state: complete(restoring, &file, &root, node, by)?,
+        state: complete(restoring, &file, &root, node, actor, certificate)?,
         missing,
         newer_backups,
     })
@@ -140,10 +146,12 @@ pub(crate) async fn restore_here(
 /// Returns a random node id, or the id of an interrupted restore into the same data directory, on
 /// which no server has run.
 fn new_node_id(config: &Config) -> Result<NodeId, CliError> {
-    let (node, path) = (restored_node_id(), &config.data_dir);
+    let node = restored_node_id();
+    let path = &config.data_dir;
     if !DataDir::is_half_restored(&StdFs.into(), path).map_err(failed)? {
         return Ok(node);
     }
+
     let expected = ExpectedIdentity { cluster: config.cluster_id, node };
     match DataDir::begin_restore(StdFs, path, expected) {
         Ok(_) => Ok(node),
@@ -159,15 +167,18 @@ pub(crate) fn complete(
     file: &BackupFile,
     root: &RootKey,
     node: NodeId,
-    (administrator, certificate): (Actor, Option<PresentedCertificate>),
+    administrator: Actor,
+    certificate: Option<PresentedCertificate>,
 ) -> Result<RestoredState, CliError> {
     let meta = StateMeta::load(restoring.state_store()).map_err(failed)?;
     let keyring = query::keyring(restoring.state_store()).map_err(failed)?;
     let keyring = keyring.ok_or_else(|| CliError::failed("the backup has no keyring"))?;
+
     let [devices, keys] = [Table::Devices, Table::Keys].map(|table| restoring.record_count(table));
     let devices = count_devices(restoring.state_store(), devices).map_err(failed)?;
     let had_automatic_deletion =
         query::has_removed_setting(restoring.state_store()).map_err(failed)?;
+
     let log_index = meta.position.map_or(0, |last| last.index);
     let manifest = file.header.manifest();
     let details = AuditDetails::of(Detail::Event, AuditCode::Restore)
@@ -175,6 +186,7 @@ pub(crate) fn complete(
         .with_all(Detail::BackupNode, Some(manifest.node_id).filter(|node| *node != 0))
         .with(Detail::BackupTimeMs, manifest.created_at_ms)
         .with(Detail::BackupIndex, log_index);
+
     let epoch = epoch_after_restore(&keyring, root, SystemClock.now()).map_err(failed)?;
     let suite = epoch.epoch.public_key.suite().as_str();
     let bodies = [
@@ -182,6 +194,7 @@ pub(crate) fn complete(
         CommandBody::Rotate(epoch),
         CommandBody::Seal { reason: Text::default() },
     ];
+
     let now = SystemClock.now();
     let command = |body: CommandBody| Command {
         salt: holdfast_core::runtime::random_salt(),
@@ -193,9 +206,12 @@ pub(crate) fn complete(
         time: now,
         body,
     };
+
     let backup_key = BackupKey::issue(root, keyring.cluster, node, &mut system_rng());
-    let (commands, backup_key) = (bodies.map(command), backup_key.map_err(failed)?);
-    let (mut content, mut progress) = (file.content(root)?, snapshot_progress(file.printer));
+    let commands = bodies.map(command);
+    let backup_key = backup_key.map_err(failed)?;
+    let mut content = file.content(root)?;
+    let mut progress = snapshot_progress(file.printer);
     let finished = restoring.finish(
         &commands,
         &backup_key,
@@ -205,6 +221,7 @@ pub(crate) fn complete(
     finished.map_err(|error| {
         CliError::failed(format!("nothing is restored; run it again: {}", with_causes(&error)))
     })?;
+
     Ok(RestoredState {
         log_index,
         newest_command_ms: meta.time.as_millis(),
@@ -239,18 +256,22 @@ async fn newer_backups(
         ));
         Vec::new()
     });
+
     neighbours.retain(|(name, _)| name.cluster == chosen.cluster && *name != chosen);
     neighbours.sort_unstable();
+
     let mut newer = Vec::new();
     let meta = holdfast_state::StateMeta::load(restoring.state_store());
     let meta = meta.map_err(|error| CliError::failed(error.to_string()))?;
     neighbours.retain(|(name, _)| name.taken_at > chosen.taken_at || !name.is_before_log(&meta));
+
     for (name, file) in neighbours.into_iter().rev() {
         let record = name.record_in(restoring.state_store());
         if record.map_err(|error| CliError::failed(error.to_string()))?.is_none() {
             newer.push(file);
         }
     }
+
     Ok(newer)
 }
 
@@ -258,7 +279,8 @@ async fn newer_backups(
 pub(crate) fn own_identity(context: &Context) -> Result<Identity, CliError> {
     let (Some(cert), Some(key)) = (&context.connection.cert, &context.connection.key) else {
         return Err(CliError::usage(
-            "give --cert and --key: the certificate of an administrator, whom the audit log will name",
+            "give --cert and --key: the certificate of an administrator, whom the audit log will \
+             name",
         ));
     };
     Identity::load(cert, key).map_err(|error| CliError::usage(with_causes(&error)))
@@ -272,35 +294,41 @@ fn administrator(
     credentials: &Credentials,
 ) -> Result<Caller, CliError> {
     let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let (peer, now) = (PeerCertificates::new(chain, nowhere), SystemClock.now());
+    let peer = PeerCertificates::new(chain, nowhere);
+    let now = SystemClock.now();
     let caller = identify(&peer, &credentials.authorities, config.cluster_id, now);
     caller.map_err(|error| CliError::usage(format!("--cert: {}", with_causes(&error))))
 }
 
 pub(crate) async fn from_data_dir(context: &Context, args: FromDataDirArgs) -> CommandResult {
-    let ((location, name), work) = (new_file(&args.to).await?, work_directory()?);
+    let (location, name) = new_file(&args.to).await?;
+    let work = work_directory()?;
     let Salvaged { snapshot, meta, cluster, root_check, damage, .. } =
         salvage(StdFs.into(), &args.data_dir, work.path()).map_err(failed)?;
-    // The server's own backup key is not used: the disk may lack it, or have that of an earlier root
-    // key. The holder of the root key vouches for the disk instead.
+
+    // The server's own backup key is not used: the disk may lack it, or have that of an earlier
+    // root key. The holder of the root key vouches for the disk instead.
     let needed = RootKeyId::of(&root_check);
     let root = args.root_key.load(context, needed)?;
     if root.check(cluster, &root_check).is_err() {
-        let what =
+        let message =
             format!("the data directory needs root key {needed}, which is not the given one");
-        return Err(CliError::usage(what));
+        return Err(CliError::usage(message));
     }
+
     let key =
         BackupKey::issue(&root, cluster, NodeId::new(0), &mut system_rng()).map_err(failed)?;
     let pieces =
         BackupStream::new(&key, snapshot, meta.audit, SystemClock.now()).map_err(failed)?;
     let pieces = pieces.map(|piece| piece.map(bytes::Bytes::from).map_err(failed));
     location.put(&name, futures::stream::iter(pieces)).await?;
+
     if let Some(damage) = damage {
         context
             .printer
             .progress(format!("the backup contains only the entries before the damage: {damage}"));
     }
+
     let last = meta.position.unwrap_or_default();
     context.printer.print(&RecoveredView {
         file: args.to.display().to_string(),
@@ -351,68 +379,128 @@ impl Show for RestoredView {
         let mut output = TextOutput::new();
         if !self.newer_backups.is_empty() {
             output = output.line(
-                "WARNING: these backups beside the chosen one are newer or of another history. They may hold keys that the restored state lacks:",
+                "WARNING: these backups beside the chosen one are newer or of another history. \
+                 They may hold keys that the restored state lacks:",
             );
             for file in &self.newer_backups {
                 output = output.line(format!("  {file}"));
             }
             output = output.line(
-                "Keep them. To restore one of them instead, see \"Choose between several histories\" in the manual.",
+                "Keep them. To restore one of them instead, see \"Choose between several \
+                 histories\" in the manual.",
             );
         }
+
         let state = &self.state;
         let origin = state.signed_by.map_or_else(
-            || "The backup is of one server's disk. The other servers may have acknowledged more.".to_owned(),
-            |node| format!("The backup was signed by node {node}. Do not use it if that server's disk was stolen before the root key was replaced."),
+            || {
+                "The backup is of one server's disk. The other servers may have acknowledged \
+                 more."
+                    .to_owned()
+            },
+            |node| {
+                format!(
+                    "The backup was signed by node {node}. Do not use it if that server's disk was \
+                 stolen before the root key was replaced."
+                )
+            },
         );
         let unconfirmed = state.unconfirmed_since_ms.map(|since| {
             format!(
-                "The backup is of a restored cluster that was not confirmed: repeat the changes since {} too.",
+                "The backup is of a restored cluster that was not confirmed: repeat the changes \
+                 since {} too.",
                 time(since)
             )
         });
-        let no_list = "To list the changes to repeat, run `holdfast backup verify` with --audit-file and an audit export or feed file.";
+        let no_list = "To list the changes to repeat, run `holdfast backup verify` with \
+             --audit-file and an audit export or feed file.";
+
         let output = output
             .line(format!(
-                "node {} has the state as it was at {} (log index {}). What came after that is missing. Agents send their newer keys again, unless the escrow key was rotated after the backup.",
+                "node {} has the state as it was at {} (log index {}). What came after that is \
+                 missing. Agents send their newer keys again, unless the escrow key was rotated \
+                 after the backup.",
                 self.node_id,
                 time(state.newest_command_ms),
                 state.log_index
             ))
-            .line(format!("It has {} devices and {} recovery keys. New keys are encrypted with {}.", state.devices, state.keys, state.suite))
+            .line(format!(
+                "It has {} devices and {} recovery keys. New keys are encrypted with \
+                 {}.",
+                state.devices, state.keys, state.suite
+            ))
             .line(format!("The backup, and so the restored cluster, is in {} mode.", state.mode))
             .line(origin)
             .lines(unconfirmed)
-            .lines(state.had_automatic_deletion.then(|| format!("The backup's setting {REMOVED_SETTING_NOTICE}.")))
-            .line("All enrolment tokens are revoked. So are the tokens of service accounts. The keys of devices that enrolled after the backup need an approval until you add the devices to a group.")
-            .line("A restore does not stop the former servers. If this cluster replaces them and they can return, run `holdfast cluster fence` (see \"Stop a superseded cluster\" in the manual).")
-            .line("If this is a test, fence nothing, and isolate this host: it has production's settings for mail, backups and audit records.");
+            .lines(
+                state
+                    .had_automatic_deletion
+                    .then(|| format!("The backup's setting {REMOVED_SETTING_NOTICE}.")),
+            )
+            .line(
+                "All enrolment tokens are revoked. So are the tokens of service accounts. The \
+                 keys of devices that enrolled after the backup need an approval until you add \
+                 the devices to a group.",
+            )
+            .line(
+                "A restore does not stop the former servers. If this cluster replaces them and \
+                 they can return, run `holdfast cluster fence` (see \"Stop a superseded cluster\" \
+                 in the manual).",
+            )
+            .line(
+                "If this is a test, fence nothing, and isolate this host: it has production's \
+                 settings for mail, backups and audit records.",
+            );
         let output = self
             .missing
             .add_to(output)
             .lines(self.missing.changes.is_none().then(|| no_list.to_owned()));
+
+        self.add_next_steps(output)
+    }
+}
+
+impl RestoredView {
+    /// Appends the steps that remain until the restored cluster discloses keys.
+    fn add_next_steps(&self, output: TextOutput) -> TextOutput {
         if self.starts {
-            return output.line("This server starts now. It is sealed: it stores keys, and discloses none. `holdfast cluster invite` shows the next step.");
+            return output.line(
+                "This server starts now. It is sealed: it stores keys, and \
+                 discloses none. `holdfast cluster invite` shows the next step.",
+            );
         }
+
         let start = if self.needs_certificate {
             format!(
-                "  1. Install a certificate from `holdfast cert issue node --id {0}`, set node_id = {0}, and start this server.",
+                "  1. Install a certificate from `holdfast cert issue node --id {0}`, set node_id \
+                 = {0}, and start this server.",
                 self.node_id
             )
         } else {
             "  1. Start this server.".to_owned()
         };
+
         output
             .line("The cluster is sealed: it stores keys, and discloses none. Next:")
             .line(start)
-            .line("  2. Repeat what was changed after the backup, above all denials, revoked roles, the mode, dual control and lost marks (see \"After a restore\" in the manual). Then")
-            .line("     confirm that with the root key, or as root on this host: holdfast cluster confirm-restore")
-            .line(if state.root_key_split {
+            .line(
+                "  2. Repeat what was changed after the backup, above all denials, revoked \
+                 roles, the mode, dual control and lost marks (see \"After a restore\" in the \
+                 manual). Then",
+            )
+            .line(
+                "     confirm that with the root key, or as root on this host: holdfast cluster \
+                 confirm-restore",
+            )
+            .line(if self.state.root_key_split {
                 "  3. Unseal with enough shares: holdfast root-key unseal"
             } else {
                 "  3. Unseal: holdfast root-key unseal --auto"
             })
-            .line("  4. Keys can be disclosed now. Add two servers with the next two ids (see \"Restore a cluster\" in the manual).")
+            .line(
+                "  4. Keys can be disclosed now. Add two servers with the next two ids (see \
+                 \"Restore a cluster\" in the manual).",
+            )
     }
 }
 
@@ -427,7 +515,8 @@ struct RecoveredView {
 impl Show for RecoveredView {
     fn text_output(&self) -> TextOutput {
         TextOutput::new().line(format!(
-            "{}: the state to term {}, log index {}, of {}. The other servers may have acknowledged more. Restore it as \"Restore a cluster\" in the manual describes",
+            "{}: the state to term {}, log index {}, of {}. The other servers may have \
+             acknowledged more. Restore it as \"Restore a cluster\" in the manual describes",
             self.file,
             self.log_term,
             self.log_index,

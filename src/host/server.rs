@@ -41,8 +41,8 @@ enum ServerCommand {
     SetAddress(Box<SetAddressArgs>),
     /// Show whether this host's server is fenced, and list its keys that are newer than the backup
     ///
-    /// No recovery key is shown. The temporary directory (TMPDIR) needs free space for a copy of the
-    /// data.
+    /// No recovery key is shown. The temporary directory (TMPDIR) needs free space for a copy of
+    /// the data.
     FenceStatus(Box<ConfigSources>),
     /// Undo the fence of this host's server, so that it can be started again
     ///
@@ -64,7 +64,10 @@ struct SetAddressArgs {
 
 /// A server and its peer address, as written on the command line.
 #[derive(Debug, Clone)]
-struct PeerAddressArg(NamedNode, String);
+struct PeerAddressArg {
+    node: NamedNode,
+    address: String,
+}
 
 impl std::str::FromStr for PeerAddressArg {
     type Err = String;
@@ -73,7 +76,7 @@ impl std::str::FromStr for PeerAddressArg {
         let bad = || "must be NODE=PEER_HOST:PORT".to_owned();
         let (node, address) = text.split_once('=').ok_or_else(bad)?;
         let address = address.parse::<Address>().map_err(|error| error.what.to_string())?;
-        Ok(Self(node.parse()?, address.to_string()))
+        Ok(Self { node: node.parse()?, address: address.to_string() })
     }
 }
 
@@ -105,30 +108,36 @@ fn set_address(args: SetAddressArgs, printer: Printer) -> CommandResult {
     let config = args.sources.load().map_err(|error| CliError::usage(error.to_string()))?;
     let failed = |error: &dyn std::error::Error| CliError::failed(with_causes(error));
     if Addresses::read(&StdFs.into(), &config.data_dir).map_err(|error| failed(&error))?.is_none() {
-        let what = format!("{}: no server of a cluster has run here", config.data_dir.display());
-        return Err(CliError::failed(what));
+        let message = format!("{}: no server of a cluster has run here", config.data_dir.display());
+        return Err(CliError::failed(message));
     }
+
     let expected = ExpectedIdentity { cluster: config.cluster_id, node: config.node_id };
     // Fails if the server is running, because it holds the directory's lock.
     let data_dir = DataDir::open_or_create(StdFs, &config.data_dir, expected);
     let data_dir = data_dir.map_err(|error| failed(&error))?;
+
     let mut addresses = data_dir.addresses().map_err(|error| failed(&error))?;
     let recorded: Vec<_> = addresses.recorded().map(|(id, at)| (id, at.to_owned())).collect();
-    for PeerAddressArg(node, address) in args.nodes {
+    for PeerAddressArg { node, address } in args.nodes {
         let id = node.id_among(&recorded)?;
         if id == config.node_id && address != config.peer_address {
-            let what = format!(
-                "this server is node {id}, and its configuration says peer_address = {:?}: correct one of them",
+            let message = format!(
+                "this server is node {id}, and its configuration says peer_address = {:?}: \
+                 correct one of them",
                 config.peer_address
             );
-            return Err(CliError::usage(what));
+            return Err(CliError::usage(message));
         }
+
         if !addresses.set_override(id, &address) {
             let members: Vec<_> = addresses.recorded().map(|(id, _)| id.to_string()).collect();
-            let what = format!("node {id} is not a member; the members are {}", members.join(", "));
-            return Err(CliError::new(Exit::NotFound, what));
+            let message =
+                format!("node {id} is not a member; the members are {}", members.join(", "));
+            return Err(CliError::new(Exit::NotFound, message));
         }
     }
+
     let members = member_addresses(&addresses)?;
     data_dir.save_addresses(&addresses).map_err(|error| failed(&error))?;
     printer.print(&MemberAddressesView { members })?;
@@ -139,18 +148,22 @@ fn set_address(args: SetAddressArgs, printer: Printer) -> CommandResult {
 /// the same address.
 fn member_addresses(addresses: &Addresses) -> Result<Vec<MemberAddressView>, CliError> {
     let mut taken = BTreeMap::new();
-    addresses
-        .recorded()
-        .map(|(id, recorded)| {
-            let address = addresses.override_for(id, recorded).unwrap_or(recorded);
-            if let Some(other) = taken.insert(address.to_owned(), id) {
-                let what = format!("node {other} and node {id} can't both be at {address}");
-                return Err(CliError::usage(what));
-            }
-            let (peer_address, recorded) = (address.to_owned(), recorded.to_owned());
-            Ok(MemberAddressView { node_id: id.get(), peer_address, recorded })
-        })
-        .collect()
+    let mut members = Vec::new();
+    for (id, recorded) in addresses.recorded() {
+        let address = addresses.override_for(id, recorded).unwrap_or(recorded);
+        if let Some(other) = taken.insert(address.to_owned(), id) {
+            let message = format!("node {other} and node {id} can't both be at {address}");
+            return Err(CliError::usage(message));
+        }
+
+        members.push(MemberAddressView {
+            node_id: id.get(),
+            peer_address: address.to_owned(),
+            recorded: recorded.to_owned(),
+        });
+    }
+
+    Ok(members)
 }
 
 #[derive(Debug, Serialize)]

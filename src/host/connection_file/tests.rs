@@ -28,7 +28,9 @@ impl Host {
         let [pem, key] = ["any.pem", "node.key"].map(|name| self.server_file.with_file_name(name));
         write(&pem, "");
         write(&key, "");
-        let (pem, key) = (pem.display(), key.display());
+
+        let pem = pem.display();
+        let key = key.display();
         let text = format!(
             "node_id = 2\ncluster_id = '{CLUSTER}'\ndata_dir = '/nonexistent'\n\
              client_listen = '0.0.0.0:7401'\nclient_address = 'keys2:7401'\n\
@@ -60,14 +62,18 @@ fn at(addr: &str) -> ConnectionArgs {
 
 #[test]
 fn options_override_the_users_file_which_overrides_the_servers() {
-    let (host, none) = (Host::new().with_server(), ConnectionArgs::default());
+    let host = Host::new().with_server();
+    let none = ConnectionArgs::default();
     assert_eq!(host.complete(&none, false).addr.unwrap(), "keys2:7401");
+
     write(&host.user_file, "addr = 'a:1'\ncacert = 'ca.pem'\ncert = '/u.pem'\nkey = '/u.key'");
-    let all = host.complete(&none, true);
-    assert_eq!((all.addr.unwrap(), all.cert.unwrap()), ("a:1".into(), "/u.pem".into()));
-    assert_eq!(all.cacert.unwrap(), host.user_file.with_file_name("ca.pem"));
-    let all = host.complete(&at("b:2"), false);
-    assert_eq!((all.addr.unwrap(), all.key.unwrap()), ("b:2".into(), "/u.key".into()));
+    let completed = host.complete(&none, true);
+    assert_eq!((completed.addr.unwrap(), completed.cert.unwrap()), ("a:1".into(), "/u.pem".into()));
+    assert_eq!(completed.cacert.unwrap(), host.user_file.with_file_name("ca.pem"));
+
+    let completed = host.complete(&at("b:2"), false);
+    assert_eq!((completed.addr.unwrap(), completed.key.unwrap()), ("b:2".into(), "/u.key".into()));
+
     let own_cert = ConnectionArgs { cert: Some("other.pem".into()), ..none.clone() };
     assert_eq!(host.complete(&own_cert, false).key, None);
     let token = ConnectionArgs { access_token_file: Some("token".into()), ..none };
@@ -76,13 +82,16 @@ fn options_override_the_users_file_which_overrides_the_servers() {
 
 #[test]
 fn a_servers_certificate_is_used_only_for_the_status_of_that_server() {
-    let (host, none) = (Host::new().with_server(), ConnectionArgs::default());
+    let host = Host::new().with_server();
+    let none = ConnectionArgs::default();
+
     assert_eq!(
         host.complete(&none, true).key.unwrap(),
         host.server_file.with_file_name("node.key")
     );
     assert_eq!(host.complete(&none, false).key, None);
     assert_eq!(host.complete(&at("keys1:7401"), true).key, None);
+
     let administrator = host.server_file.with_file_name("pki/administrator/operator-alice.pem");
     write(&administrator, "");
     assert_eq!(host.complete(&none, false).cert.unwrap(), administrator);
@@ -99,6 +108,7 @@ fn a_file_that_others_can_change_is_refused_and_no_other_takes_its_place() {
             }
             let open = if in_directory { parent(file) } else { file };
             std::fs::set_permissions(open, Permissions::from_mode(mode)).unwrap();
+
             assert_eq!(host.complete(&ConnectionArgs::default(), true).addr, None);
             let error = host.error();
             let expected = format!("another user can change {} ", open.display());
@@ -109,13 +119,17 @@ fn a_file_that_others_can_change_is_refused_and_no_other_takes_its_place() {
 
 #[test]
 fn the_current_directory_is_never_used() {
-    let from = |set: &[(&str, &str)]| {
-        user_file_from_env(|name| Some(set.iter().find(|(one, _)| *one == name)?.1.into()))
+    let file_for = |set: &[(&str, &str)]| {
+        user_file_from_env(|name| {
+            Some(set.iter().find(|(variable, _)| *variable == name)?.1.into())
+        })
     };
     let file = |dir: &str| Some(Path::new(dir).join("holdfast/client.toml"));
-    assert_eq!(from(&[("XDG_CONFIG_HOME", "/c"), ("HOME", "/h")]), file("/c"));
-    assert_eq!(from(&[("XDG_CONFIG_HOME", "."), ("HOME", "/h")]), file("/h/.config"));
-    assert_eq!(from(&[("HOME", "")]), None);
+
+    assert_eq!(file_for(&[("XDG_CONFIG_HOME", "/c"), ("HOME", "/h")]), file("/c"));
+    assert_eq!(file_for(&[("XDG_CONFIG_HOME", "."), ("HOME", "/h")]), file("/h/.config"));
+    assert_eq!(file_for(&[("HOME", "")]), None);
+
     let host = Host::new().with_server();
     let text = std::fs::read_to_string(&host.server_file).unwrap();
     write(&host.server_file, &text.replace("/nonexistent", "data"));
@@ -125,14 +139,15 @@ fn the_current_directory_is_never_used() {
 #[test]
 fn a_missing_connection_names_the_file_and_the_remedy() {
     let host = Host::new();
-    for (text, why) in
+    for (text, reason) in
         [(None, "there is no"), (Some("addr = 'a:1'"), "does not set"), (Some("adr = 1"), "adr")]
     {
         if let Some(text) = text {
             write(&host.user_file, text);
         }
+
         let error = host.error();
-        for part in [host.user_file.to_str().unwrap(), why, "`holdfast setup client`"] {
+        for part in [host.user_file.to_str().unwrap(), reason, "`holdfast setup client`"] {
             assert!(error.contains(part), "{error}");
         }
     }
@@ -144,21 +159,28 @@ fn saving_checks_the_options_and_keeps_those_that_are_not_given() {
     let pki = Pki::init(&host.dir.path().join("pki"), CLUSTER, now()).unwrap();
     let alice = Subject::Operator("alice".parse().unwrap());
     let alice = pki.issue(&alice, 1, host.dir.path(), now()).unwrap();
+
     let save =
         |connection| save_to(&Context { connection, printer: Printer::default() }, &host.user_file);
-    let (cert, key) = (Some(alice.certificate), Some(alice.private_key));
-    let all = ConnectionArgs { cacert: Some(pki.ca_path(CaKind::Node)), cert, key, ..at("a:1") };
+    let cert = Some(alice.certificate);
+    let key = Some(alice.private_key);
+    let complete =
+        ConnectionArgs { cacert: Some(pki.ca_path(CaKind::Node)), cert, key, ..at("a:1") };
+
     for bad in [
         at("a:1"),
-        ConnectionArgs { addr: Some("a".into()), ..all.clone() },
-        ConnectionArgs { cacert: Some("/nonexistent".into()), ..all.clone() },
-        ConnectionArgs { key: None, ..all.clone() },
-        ConnectionArgs { key: all.cacert.clone(), ..all.clone() },
+        ConnectionArgs { addr: Some("a".into()), ..complete.clone() },
+        ConnectionArgs { cacert: Some("/nonexistent".into()), ..complete.clone() },
+        ConnectionArgs { key: None, ..complete.clone() },
+        ConnectionArgs { key: complete.cacert.clone(), ..complete.clone() },
     ] {
         assert_eq!(save(bad).unwrap_err().exit(), Exit::Usage);
         assert!(!host.user_file.exists());
     }
-    assert!(save(all.clone()).unwrap() && save(at("b:2")).unwrap() && !save(at("b:2")).unwrap());
+
+    assert!(
+        save(complete.clone()).unwrap() && save(at("b:2")).unwrap() && !save(at("b:2")).unwrap()
+    );
     let saved = host.complete(&ConnectionArgs::default(), false);
-    assert_eq!((saved.addr.unwrap(), saved.cert), ("b:2".into(), all.cert));
+    assert_eq!((saved.addr.unwrap(), saved.cert), ("b:2".into(), complete.cert));
 }

@@ -33,7 +33,8 @@ pub(crate) fn has_tpm() -> bool {
 /// Encrypts the root key with the TPM and systemd's host key. Returns the credential only after it
 /// has been decrypted again.
 pub(crate) fn encrypt(root: &RootKey) -> Result<Vec<u8>, CliError> {
-    let (plain, name) = (root.expose_file_text(), format!("--name={NAME}"));
+    let plain = root.expose_file_text();
+    let name = format!("--name={NAME}");
     let round_trip = || {
         // Firmware does not extend PCR 16, so no update changes it. systemd 252 cannot decrypt a
         // credential that is bound to no PCR at all.
@@ -44,9 +45,11 @@ pub(crate) fn encrypt(root: &RootKey) -> Result<Vec<u8>, CliError> {
         }
         Ok(encrypted.to_vec())
     };
-    round_trip().map_err(|why: String| {
+
+    round_trip().map_err(|reason: String| {
         CliError::failed(format!(
-            "the TPM can't be used: {why}; it needs systemd 251 or later, and the libraries listed under \"Encrypt the root key with a TPM\" in the manual"
+            "the TPM can't be used: {reason}; it needs systemd 251 or later, and the libraries \
+             listed under \"Encrypt the root key with a TPM\" in the manual"
         ))
     })
 }
@@ -62,9 +65,11 @@ pub(super) fn load(name: &Path) -> Result<RootKey, CliError> {
         RootKey::parse(str::from_utf8(&plain).unwrap_or_default())
             .map_err(|fault| fault.to_string())
     };
-    load().map_err(|why: String| {
+
+    load().map_err(|reason: String| {
         CliError::failed(format!(
-            "{}: {why}; decrypting the root key needs root and this host's TPM (see \"Encrypt the root key with a TPM\" in the manual)",
+            "{}: {reason}; decrypting the root key needs root and this host's TPM (see \"Encrypt \
+             the root key with a TPM\" in the manual)",
             file.display()
         ))
     })
@@ -76,14 +81,17 @@ fn systemd_creds(args: &[&str], input: &[u8]) -> Result<Zeroizing<Vec<u8>>, Stri
     let mut command = Command::new("systemd-creds");
     command.args(args).args(["-", "-"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+
     let mut child = command.spawn().map_err(failed)?;
     let written = child.stdin.take().map(|mut stdin| stdin.write_all(input));
     let ended = child.wait_with_output().map_err(failed)?;
     let output = Zeroizing::new(ended.stdout);
+
     if !ended.status.success() {
-        let why = String::from_utf8_lossy(&ended.stderr);
-        return Err(format!("systemd-creds: {}", why.trim().replace('\n', " ")));
+        let reason = String::from_utf8_lossy(&ended.stderr);
+        return Err(format!("systemd-creds: {}", reason.trim().replace('\n', " ")));
     }
+
     written.transpose().map_err(failed)?;
     Ok(output)
 }

@@ -34,8 +34,8 @@ const HOST_DIRECTORIES: [&str; 12] = [
 /// Maximum size of `/etc/fstab`, in bytes.
 const MAX_FSTAB_BYTES: u64 = 1024 * 1024;
 
-fn unusable(path: &Path, why: impl std::fmt::Display) -> CliError {
-    CliError::usage(format!("{}: {why}", path.display()))
+fn unusable(path: &Path, reason: impl std::fmt::Display) -> CliError {
+    CliError::usage(format!("{}: {reason}", path.display()))
 }
 
 /// Returns true if the file at `path`, which need not exist, is in memory or on one of the host's
@@ -45,12 +45,15 @@ pub(crate) fn is_on_this_host(path: &Path) -> Result<bool, CliError> {
     let dir = &parent(&real).canonicalize().map_err(|error| unusable(parent(&real), error))?;
     let device = dir.metadata().map_err(|error| unusable(dir, error))?.dev();
     let in_memory = is_in_memory(dir).map_err(|error| unusable(dir, error))?;
-    let mut own = mounted_at_boot()?;
+
+    let mut host_dirs = mounted_at_boot()?;
     // Other mounts are not examined, because one of them may hang.
-    own.retain(|mount| dir.starts_with(mount));
-    own.extend(HOST_DIRECTORIES.map(PathBuf::from));
-    let shares_device = |own: &PathBuf| own.metadata().is_ok_and(|own| own.dev() == device);
-    Ok(in_memory || own.iter().any(shares_device))
+    host_dirs.retain(|mount| dir.starts_with(mount));
+    host_dirs.extend(HOST_DIRECTORIES.map(PathBuf::from));
+
+    let shares_device =
+        |host_dir: &PathBuf| host_dir.metadata().is_ok_and(|metadata| metadata.dev() == device);
+    Ok(in_memory || host_dirs.iter().any(shares_device))
 }
 
 /// Returns the mount points that `/etc/fstab` lists without the option `noauto`.
@@ -60,10 +63,12 @@ fn mounted_at_boot() -> Result<Vec<PathBuf>, CliError> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         read => read.map_err(|error| unusable(path, error))?,
     };
+
     let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
     let mounts = entries.filter_map(|line| {
         let mut fields = line.split_whitespace();
-        let (mount, options) = (fields.nth(1)?, fields.nth(1).unwrap_or_default());
+        let mount = fields.nth(1)?;
+        let options = fields.nth(1).unwrap_or_default();
         let at_boot = options.split(',').all(|option| option != "noauto");
         at_boot.then(|| mount.replace("\\040", " ").into())
     });
@@ -77,7 +82,8 @@ pub(crate) fn check_location(path: &Path) -> Result<(), CliError> {
     }
     Err(unusable(
         path,
-        "is in this host's memory or on a file system that it always mounts, so it is not an offline copy: use a removable medium",
+        "is in this host's memory or on a file system that it always mounts, so it is not an \
+         offline copy: use a removable medium",
     ))
 }
 
@@ -98,6 +104,7 @@ impl RootKeyCopy {
             }
             text::read_from(file, MAX_FILE_BYTES)
         };
+
         let text = read().map_err(|error: std::io::Error| unusable(path, error))?;
         Ok(Self { path: path.to_owned(), text })
     }

@@ -37,12 +37,14 @@ impl PinRecord {
             File::open(path).and_then(|dir| dir.lock().map(|()| dir)).map_err(failed(path))?;
         let unanswered = wrapped.with_added_extension("login-unanswered");
         let record = Self { dir, wrapped: wrapped.to_owned(), unanswered };
+
         for failure in [LoginFailure::PinRefused, LoginFailure::Unexplained] {
             let path = record.path_of(failure);
             if path.try_exists().map_err(failed(&path))? {
                 return Err(record.error_of(failure));
             }
         }
+
         Ok(record)
     }
 
@@ -83,15 +85,17 @@ impl PinRecord {
     }
 
     fn error_of(&self, failure: LoginFailure) -> CliError {
-        let (what, remedy) = match failure {
+        let (problem, remedy) = match failure {
             LoginFailure::PinRefused => ("the token has refused the PIN", "correct the PIN file"),
             LoginFailure::Unexplained => (
                 "a login has failed, and the PIN may be right or wrong",
                 "check the token and the PIN file",
             ),
         };
+
         CliError::failed(format!(
-            "{what}. To keep the token from locking, no login is attempted until you {remedy} and remove {}",
+            "{problem}. To keep the token from locking, no login is attempted until you {remedy} \
+             and remove {}",
             self.path_of(failure).display()
         ))
     }
@@ -112,6 +116,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let wrapped = dir.path().join("root-key.wrapped");
         let begin = |counts_failures| PinRecord::open(&wrapped)?.begin(counts_failures);
+
         // Failures of other programs do not prevent a login after an accepted one.
         begin(true).unwrap();
         PinRecord::open(&wrapped).unwrap().accept().unwrap();

@@ -102,7 +102,9 @@ impl Show for WrappedView {
 pub(crate) fn wrap(args: &TokenArgs, printer: Printer) -> CommandResult {
     StdFs.check_owner(&args.wrapped).map_err(|error| CliError::failed(error.to_string()))?;
     let root = offline_copy::read_stdin()?;
+
     let (hash, ciphertext) = with_token(args, |token| token.encrypt(&root))?;
+
     let line = format!("{PREFIX}{}:{}\n", hash.name, STANDARD.encode(ciphertext));
     // Only a server can tell whether this is the cluster's root key, so an existing file may be the
     // last copy of the right one.
@@ -113,6 +115,7 @@ pub(crate) fn wrap(args: &TokenArgs, printer: Printer) -> CommandResult {
         )),
         error => error.into(),
     })?;
+
     printer.print(&WrappedView { file: args.wrapped.display().to_string(), hash: hash.name })?;
     Ok(Exit::Ok)
 }
@@ -121,22 +124,26 @@ pub(crate) fn wrap(args: &TokenArgs, printer: Printer) -> CommandResult {
 pub(crate) fn unwrap(args: &TokenArgs, printer: Printer) -> CommandResult {
     if std::io::stdout().is_terminal() {
         return Err(CliError::usage(
-            "this command prints the root key, so its output must not be a terminal. To test the token, add >/dev/null",
+            "this command prints the root key, so its output must not be a terminal. To test the \
+             token, add >/dev/null",
         ));
     }
+
     let (hash, ciphertext) = read_wrapped(&args.wrapped)?;
     let root = with_token(args, |token| {
         token.decrypt(hash, &ciphertext).map_err(|error| {
             error.about(&format!("{} was not decrypted by this key", args.wrapped.display()))
         })
     })?;
+
     printer.raw(root.expose_file_text().as_bytes())?;
     Ok(Exit::Ok)
 }
 
 fn read_wrapped(path: &Path) -> Result<(&'static OaepHash, Vec<u8>), CliError> {
-    let unusable = |why: String| CliError::usage(format!("{}: {why}", path.display()));
+    let unusable = |reason: String| CliError::usage(format!("{}: {reason}", path.display()));
     let line = text::read(path, MAX_FILE_BYTES).map_err(|error| unusable(error.to_string()))?;
+
     let parse = || {
         let (name, ciphertext) = line.trim().strip_prefix(PREFIX)?.split_once(':')?;
         Some((HASHES.iter().find(|hash| hash.name == name)?, STANDARD.decode(ciphertext).ok()?))
@@ -147,11 +154,12 @@ fn read_wrapped(path: &Path) -> Result<(&'static OaepHash, Vec<u8>), CliError> {
 /// Reads the PIN. A group may read the file, because the ACL of a systemd credential appears as
 /// group permissions.
 fn read_pin(path: &Path) -> Result<AuthPin, CliError> {
-    let unusable = |why: String| CliError::usage(format!("{}: {why}", path.display()));
+    let unusable = |reason: String| CliError::usage(format!("{}: {reason}", path.display()));
     let file = File::open(path).map_err(|error| unusable(error.to_string()))?;
     if file.metadata().map_err(|error| unusable(error.to_string()))?.mode() & 0o007 != 0 {
         return Err(unusable("other users may access the PIN: run chmod o=".to_owned()));
     }
+
     let line =
         text::read_from(file, MAX_FILE_BYTES).map_err(|error| unusable(error.to_string()))?;
     match line.trim_end_matches(['\r', '\n']) {
@@ -198,17 +206,18 @@ const fn failure_of(error: &Error) -> LoginFailure {
     }
 }
 
-/// Returns the only element of `found`. With several matches, the order of the library would decide
-/// which token receives the PIN, or which key protects the root key.
-fn only<T>(found: Vec<T>, what: &str, label: &str) -> Result<T, CliError> {
-    match <[T; 1]>::try_from(found) {
-        Ok([one]) => Ok(one),
-        Err(found) if found.is_empty() => {
-            Err(CliError::failed(format!("no {what} with the label {label:?} is available")))
+/// Returns the only element of `matches`. With several, the order of the library would decide which
+/// token receives the PIN, or which key protects the root key.
+fn only<T>(matches: Vec<T>, kind: &str, label: &str) -> Result<T, CliError> {
+    match <[T; 1]>::try_from(matches) {
+        Ok([element]) => Ok(element),
+        Err(matches) if matches.is_empty() => {
+            Err(CliError::failed(format!("no {kind} with the label {label:?} is available")))
         }
-        Err(found) => Err(CliError::failed(format!(
-            "more than one {what} has the label {label:?} ({} were found): give each a label of its own",
-            found.len()
+        Err(matches) => Err(CliError::failed(format!(
+            "more than one {kind} has the label {label:?} ({} were found): give each a label of \
+             its own",
+            matches.len()
         ))),
     }
 }
@@ -220,12 +229,14 @@ fn with_token<T>(
 ) -> Result<T, CliError> {
     let record = PinRecord::open(&args.wrapped)?;
     let pin = read_pin(&args.pin_file)?;
+
     let library = Pkcs11::new(&args.module).map_err(failed)?;
     library.initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK)).map_err(failed)?;
-    let done = Token::log_in(&library, args, &pin, &record).and_then(|token| work(&token));
+
+    let result = Token::log_in(&library, args, &pin, &record).and_then(|token| work(&token));
     // Some libraries release the resources of the device only here.
     let finalized = library.finalize().map_err(failed);
-    done.and_then(|done| finalized.map(|()| done))
+    result.and_then(|result| finalized.map(|()| result))
 }
 
 /// A token to which this process is logged in.
@@ -249,6 +260,7 @@ impl<'a> Token<'a> {
         if info.user_pin_locked() {
             return Err(locked());
         }
+
         let session = library.open_ro_session(slot).map_err(failed)?;
         record.begin(info.user_pin_count_low() || info.user_pin_final_try())?;
         match session.login(UserType::User, Some(pin)) {
@@ -261,13 +273,14 @@ impl<'a> Token<'a> {
                 return Err(record.block(failure_of(&error)).about(&failed(error).to_string()));
             }
         }
+
         Ok(Self { library, slot, session, key_label: &args.key_label })
     }
 
-    fn find_key(&self, class: ObjectClass, what: &str) -> Result<ObjectHandle, CliError> {
+    fn find_key(&self, class: ObjectClass, kind: &str) -> Result<ObjectHandle, CliError> {
         let label = Attribute::Label(self.key_label.into());
         let template = [Attribute::Class(class), Attribute::KeyType(KeyType::RSA), label];
-        only(self.session.find_objects(&template).map_err(failed)?, what, self.key_label)
+        only(self.session.find_objects(&template).map_err(failed)?, kind, self.key_label)
     }
 
     fn private_key(&self) -> Result<ObjectHandle, CliError> {
@@ -281,6 +294,7 @@ impl<'a> Token<'a> {
         let [Attribute::Modulus(n), Attribute::PublicExponent(e)] = parts.as_slice() else {
             return Err(CliError::failed("the token does not reveal the public key"));
         };
+
         // Tokens may pad the numbers with zeros, which the library rejects.
         let [n, e] = [n, e]
             .map(|number| number.iter().copied().skip_while(|byte| *byte == 0).collect::<Vec<_>>());
@@ -292,7 +306,9 @@ impl<'a> Token<'a> {
     /// Tokens do not list their hash functions, so each one is tried.
     fn encrypt(&self, root: &RootKey) -> Result<(&'static OaepHash, Vec<u8>), CliError> {
         self.private_key()?;
-        let (key, plain) = (self.public_key()?, root.expose_file_text());
+        let key = self.public_key()?;
+        let plain = root.expose_file_text();
+
         let mut failures = Vec::new();
         for hash in &HASHES {
             let mut buffer = vec![0; key.ciphertext_size()];
@@ -306,8 +322,10 @@ impl<'a> Token<'a> {
                 Err(error) => failures.push(format!("{}: {error}", hash.name)),
             }
         }
+
         Err(CliError::failed(format!(
-            "the token does not decrypt RSA-OAEP with this key ({}): the key must permit decryption",
+            "the token does not decrypt RSA-OAEP with this key ({}): the key must permit \
+             decryption",
             failures.join("; ")
         )))
     }
@@ -316,26 +334,29 @@ impl<'a> Token<'a> {
         let (digest, mask) = hash.token;
         let oaep =
             Mechanism::RsaPkcsOaep(PkcsOaepParams::new(digest, mask, PkcsOaepSource::empty()));
+
         // A failed decryption leaves a session of tpm2-pkcs11 unusable, so each has its own.
         let session = self.library.open_ro_session(self.slot).map_err(failed)?;
         let plain = session.decrypt(&oaep, self.private_key()?, ciphertext).map_err(failed)?;
         let plain = Zeroizing::new(plain);
+
         let root = RootKey::parse(str::from_utf8(&plain).unwrap_or_default());
         root.map_err(|_| CliError::failed("the plaintext is not a root key"))
     }
 }
 
 fn find_token(library: &Pkcs11, label: &str) -> Result<(Slot, TokenInfo), CliError> {
-    let mut found = Vec::new();
+    let mut tokens = Vec::new();
     for slot in library.get_slots_with_token().map_err(failed)? {
         match library.get_token_info(slot) {
             Ok(info) if info.token_initialized() && info.label() == label => {
-                found.push((slot, info))
+                tokens.push((slot, info))
             }
             Ok(_)
             | Err(Error::Pkcs11(RvError::TokenNotPresent | RvError::TokenNotRecognized, _)) => {}
             Err(error) => return Err(failed(error)),
         }
     }
-    only(found, "token", label)
+
+    only(tokens, "token", label)
 }

@@ -43,14 +43,14 @@ impl LostBindings {
             }
             (AuditAction::BindingRevoke, _, Some((device, id))) => {
                 self.unanswered.remove(&(device, id));
-                self.list(state, device, |one| one.key.id == id)?
+                self.list(state, device, |binding| binding.key.id == id)?
             }
             // The expiry that the disclosure has set is lost, and no command sets one. An imported
             // key does not have the id that the agent gives its volume.
             (AuditAction::Disclose, Some(device), _) => {
                 let volume = record.volume.filter(|_| record.version != KeyVersion::IMPORTED);
-                let exposed = self.list(state, device, |one| {
-                    one.expires_at.is_none() && volume.is_none_or(|id| id == one.key.volume)
+                let exposed = self.list(state, device, |binding| {
+                    binding.expires_at.is_none() && volume.is_none_or(|id| id == binding.key.volume)
                 })?;
                 self.unanswered.extend(&exposed);
                 exposed
@@ -66,11 +66,12 @@ impl LostBindings {
         device: DeviceId,
         is_selected: impl Fn(&NetworkBinding) -> bool,
     ) -> Result<Vec<DeviceBinding>, StoreError> {
-        let all = query::bindings(state, device)?.into_iter();
-        let selected = all.filter(|one| one.revoked_at.is_none() && is_selected(one));
+        let bindings = query::bindings(state, device)?.into_iter();
+        let selected =
+            bindings.filter(|binding| binding.revoked_at.is_none() && is_selected(binding));
         Ok(selected
-            .map(|one| (device, one.key.id))
-            .filter(|one| self.listed.insert(*one))
+            .map(|binding| (device, binding.key.id))
+            .filter(|binding| self.listed.insert(*binding))
             .collect())
     }
 
@@ -83,8 +84,9 @@ impl LostBindings {
         for (device, id) in self.unanswered {
             by_device.entry(device).or_default().push(id.to_string());
         }
+
         let describe = |(device_id, bindings)| {
-            let name = query::device(state, device_id)?.map(|one| one.host_name.to_string());
+            let name = query::device(state, device_id)?.map(|device| device.host_name.to_string());
             Ok(AttendedBoot { device_id, host_name: name.unwrap_or_default(), bindings })
         };
         by_device.into_iter().map(describe).collect()

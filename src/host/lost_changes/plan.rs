@@ -42,7 +42,8 @@ impl LostChange {
     pub(super) fn omission_warning(&self) -> Option<String> {
         let omitted = self.details.number(Detail::Omitted)?;
         Some(format!(
-            "WARNING: record {} lacks {omitted} values, such as key ids, so its commands are incomplete.",
+            "WARNING: record {} lacks {omitted} values, such as key ids, so its commands are \
+             incomplete.",
             self.sequence
         ))
     }
@@ -111,12 +112,14 @@ impl<'a, S: Store> Plan<'a, S> {
         remedy: Remedy<'_>,
     ) -> Result<(), StoreError> {
         use AuditAction::{DeviceLost, DeviceRegister, DeviceRetire, Enrol, GroupAdd, HoldPlace};
+
         let has_certificate = record.details.has(Detail::Certificate);
         let registers = matches!(record.action, Enrol | DeviceRegister)
             || record.action == GroupAdd && has_certificate;
         if !registers && self.reversals.is_reversed(record) {
             return Ok(());
         }
+
         self.add_prerequisites(record)?;
         if matches!(record.action, DeviceLost | DeviceRetire | HoldPlace) {
             self.add_claims(record)?;
@@ -124,6 +127,7 @@ impl<'a, S: Store> Plan<'a, S> {
         if self.is_marked_already(record)? {
             return Ok(());
         }
+
         self.dual_control
             .extend(record.details.all(Detail::DualControl).iter().map(ToString::to_string));
 
@@ -134,6 +138,7 @@ impl<'a, S: Store> Plan<'a, S> {
                     self.push(record, Remedy::register_unplaced(record, id));
                     return Ok(());
                 }
+
                 if has_certificate && (!is_known || query::is_device_unplaced(self.state, id)?) {
                     self.unplaced.insert(id);
                 }
@@ -143,6 +148,7 @@ impl<'a, S: Store> Plan<'a, S> {
             Some(id) if record.action == GroupAdd => self.add_to_group(record, id),
             Some(_) | None => self.push(record, remedy),
         }
+
         Ok(())
     }
 
@@ -207,6 +213,7 @@ impl<'a, S: Store> Plan<'a, S> {
             record.action,
             AuditAction::Enrol | AuditAction::DeviceRegister | AuditAction::Escrow
         );
+
         for id in record.device.into_iter().chain(other) {
             let is_first_mention = self.devices.insert(id);
             let is_reserved =
@@ -219,6 +226,7 @@ impl<'a, S: Store> Plan<'a, S> {
                 self.push(record, Remedy::register(record, id));
             }
         }
+
         Ok(())
     }
 }

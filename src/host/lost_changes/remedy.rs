@@ -36,17 +36,19 @@ impl<'a> Remedy<'a> {
         {
             return None;
         }
-        let (details, run) = (&record.details, |subcommand| Self::new(record, subcommand));
+
+        let details = &record.details;
+        let run = |subcommand| Self::new(record, subcommand);
         Some(match record.action {
             // Later changes may need the new state version.
             ClusterChange if details.has(Detail::StateVersion) => run("cluster finish-upgrade"),
             // These change no control, are void after a restore, or have a record of their effect.
-            LoginLink | LoginUnlock | Find | AuditRead | DeviceEvidence | Login | Logout | ClusterChange | NodeAdmit
-            | Unseal | TokenRevoke | ApprovalRequest | ApprovalGrant | MassRecoveryPropose
-            | ChangePropose | ChangeApprove | ChangeCancel | ChangeDue | DeletionCancel
-            | OperatorRenew | GrantConfirm | UnlockChange | TpmOrder | ApprovalDeny
-            | MassRecoveryConfirm | MassRecoveryStart | MassRecoveryEnd | ServiceTokenRevoke
-            | BindingTest | NetworkUnlock
+            LoginLink | LoginUnlock | Find | AuditRead | DeviceEvidence | Login | Logout
+            | ClusterChange | NodeAdmit | Unseal | TokenRevoke | ApprovalRequest | ApprovalGrant
+            | MassRecoveryPropose | ChangePropose | ChangeApprove | ChangeCancel | ChangeDue
+            | DeletionCancel | OperatorRenew | GrantConfirm | UnlockChange | TpmOrder
+            | ApprovalDeny | MassRecoveryConfirm | MassRecoveryStart | MassRecoveryEnd
+            | ServiceTokenRevoke | BindingTest | NetworkUnlock
             // What these need depends on the restored state, so `LostBindings` decides it.
             | BindingCreate | BindingRevoke
             // These precede every backup, are refusals, or are consequences of another record.
@@ -150,7 +152,9 @@ impl<'a> Remedy<'a> {
                 Some(AuditCode::SyncForgotten) => {
                     run("key sync").options("--forget", details.get(Detail::Source))
                 }
-                Some(AuditCode::KeyReplaced) => run("key replaced").required("key", record.protector),
+                Some(AuditCode::KeyReplaced) => {
+                    run("key replaced").required("key", record.protector)
+                }
                 // A comparison changes nothing, and an amendment has one record for all its keys.
                 Some(_) if !details.has(Detail::Keys) => return None,
                 event => run("key import")
@@ -229,16 +233,19 @@ impl<'a> Remedy<'a> {
 
     /// Adds the setting that a `setting-change` record has changed.
     pub(super) fn setting(self, record: &AuditRecord) -> Self {
-        let [name, value] = [Detail::Setting, Detail::NewValue].map(|one| record.details.get(one));
+        let name = record.details.get(Detail::Setting);
+        let value = record.details.get(Detail::NewValue);
         let (Some(name), Some(value)) = (name, value) else {
             return self.required("setting", name).required("value", value);
         };
+
         let content = match SettingDefinition::of(name).map(|definition| definition.kind) {
             _ if value.is_empty() => return self.options("--unset", [name]),
             Some(SettingKind::Secret) => "the secret",
             Some(SettingKind::File) => value,
             _ => return self.argument(name).argument(value),
         };
+
         let placeholder = format!("{}_FILE", name.replace('.', "_").to_uppercase());
         self.argument(format!("{name}_file"))
             .lacks_argument(&placeholder, format!("a file with the value of {name} ({content})"))
@@ -278,19 +285,19 @@ impl<'a> Remedy<'a> {
 
     /// Returns a placeholder, and records what must replace it. The angle brackets are not quoted,
     /// so that a shell does not pass the placeholder on as a value.
-    fn placeholder(&mut self, name: &str, what: impl fmt::Display) -> String {
-        self.missing.push(format!("<{name}>: {what}"));
+    fn placeholder(&mut self, name: &str, description: impl fmt::Display) -> String {
+        self.missing.push(format!("<{name}>: {description}"));
         format!("<{name}>")
     }
 
-    fn lacks(mut self, option: &str, name: &str, what: impl fmt::Display) -> Self {
-        let placeholder = self.placeholder(name, what);
+    fn lacks(mut self, option: &str, name: &str, description: impl fmt::Display) -> Self {
+        let placeholder = self.placeholder(name, description);
         self.options.push(format!("{option} {placeholder}"));
         self
     }
 
-    fn lacks_argument(mut self, name: &str, what: impl fmt::Display) -> Self {
-        let placeholder = self.placeholder(name, what);
+    fn lacks_argument(mut self, name: &str, description: impl fmt::Display) -> Self {
+        let placeholder = self.placeholder(name, description);
         self.arguments.push(placeholder);
         self
     }
@@ -334,8 +341,9 @@ impl<'a> Remedy<'a> {
     }
 
     fn current_root_key(self) -> Self {
-        let what = "the file with the backup's root key; omit the option if that key is in shares";
-        self.lacks("--current-key-file", "CURRENT_FILE", what)
+        let description =
+            "the file with the backup's root key; omit the option if that key is in shares";
+        self.lacks("--current-key-file", "CURRENT_FILE", description)
     }
 
     /// Adds the grantee in a form that cannot be taken for the name of a login.
@@ -350,12 +358,14 @@ impl<'a> Remedy<'a> {
 
     fn appointment(self) -> Self {
         let link = self.record.details.all(Detail::Credentials);
-        let has_login = link.iter().any(|one| matches!(one.parse(), Ok(Actor::Oidc(_))));
-        let what = "the file with the root key; omit the option if that key is in shares";
+        let has_login =
+            link.iter().any(|credential| matches!(credential.parse(), Ok(Actor::Oidc(_))));
+        let description = "the file with the root key; omit the option if that key is in shares";
+
         self.grantee()
             .options("--link", link.iter().filter(|_| has_login || link.len() > 1))
             .flag("--no-login", !link.is_empty() && !has_login)
-            .lacks("--key-file", "FILE", what)
+            .lacks("--key-file", "FILE", description)
     }
 
     fn credentials(self) -> Self {
@@ -363,7 +373,9 @@ impl<'a> Remedy<'a> {
         if credentials.is_empty() {
             return self.detail(Detail::Credentials);
         }
-        let has_login = credentials.iter().any(|one| matches!(one.parse(), Ok(Actor::Oidc(_))));
+
+        let has_login =
+            credentials.iter().any(|credential| matches!(credential.parse(), Ok(Actor::Oidc(_))));
         credentials.iter().fold(self, Self::argument).flag("--no-login", !has_login)
     }
 
@@ -411,6 +423,7 @@ impl fmt::Display for Remedy<'_> {
             true => [&self.options, &separator, &self.arguments],
             false => [&self.arguments, &self.options, &[]],
         };
+
         write!(f, "holdfast {}", self.subcommand)?;
         words.into_iter().flatten().try_for_each(|word| write!(f, " {word}"))
     }

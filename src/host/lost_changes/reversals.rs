@@ -62,6 +62,7 @@ impl Reversals {
             DeletionSchedule => DeletionCancel,
             _ => return false,
         };
+
         let last = Event::of(reversal, record).and_then(|event| self.0.get(&event));
         last.is_some_and(|last| *last > (record.time, record.sequence))
     }

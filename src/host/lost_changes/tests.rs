@@ -33,13 +33,14 @@ fn find(state: &Rig, feeds: &[&[String]]) -> LostChanges {
     for (mut file, lines) in files.iter().zip(feeds) {
         std::io::Write::write_all(&mut file, lines.join("\n").as_bytes()).unwrap();
     }
+
     let paths: Vec<_> = files.iter().map(|file| file.path().to_owned()).collect();
     let cluster = state.machine.meta().cluster.unwrap();
     LostChanges::find(state.store(), cluster, &paths).unwrap().unwrap()
 }
 
-fn commands(found: &LostChanges) -> Vec<&str> {
-    found.to_repeat.iter().map(|change| change.command.as_str()).collect()
+fn commands(lost: &LostChanges) -> Vec<&str> {
+    lost.to_repeat.iter().map(|change| change.command.as_str()).collect()
 }
 
 fn busy_day(rig: &mut Rig) {
@@ -56,7 +57,8 @@ fn busy_day(rig: &mut Rig) {
 #[test]
 fn changes_are_listed_once_from_the_overlapping_feeds_of_several_servers() {
     let lines = feed(busy_day);
-    let found = find(&backup(), &[&lines[lines.len() - 5..], &lines[..lines.len() - 3]]);
+    let lost = find(&backup(), &[&lines[lines.len() - 5..], &lines[..lines.len() - 3]]);
+
     let enrolled = |fill| holdfast_core::domain::Fingerprint::of(&[fill; 10]);
     let expected = [
         "holdfast device group create berlin".to_owned(),
@@ -68,9 +70,9 @@ fn changes_are_listed_once_from_the_overlapping_feeds_of_several_servers() {
         format!("holdfast device group add vip {}", device(1)),
         format!("holdfast device group add berlin {}", device(2)),
     ];
-    assert_eq!(commands(&found), expected);
-    assert_eq!(found.records, 8);
-    assert!(!found.add_to(TextOutput::new()).as_str().contains("WARNING"), "{found:?}");
+    assert_eq!(commands(&lost), expected);
+    assert_eq!(lost.records, 8);
+    assert!(!lost.add_to(TextOutput::new()).as_str().contains("WARNING"), "{lost:?}");
 }
 
 #[test]
@@ -91,10 +93,11 @@ fn keys_that_a_lost_device_reported_after_the_backup_are_registered_before_its_m
             report(rig, key);
             rig.accept(operator(ROOT), change_state(1, Transition::MarkLost));
         });
-        let found = find(&state(), &[&lines]);
+
+        let lost = find(&state(), &[&lines]);
         let claim =
             format!("--host-name {} --key-id {}", report_of(1, vec![]).host_name, protector(key));
-        assert_eq!(commands(&found)[0].ends_with(&claim), key == 2);
+        assert_eq!(commands(&lost)[0].ends_with(&claim), key == 2);
     }
 }
 
@@ -119,16 +122,17 @@ fn gaps_altered_lines_and_other_histories_are_reported() {
     let mut lines = feed(busy_day);
     let last = lines.len();
     lines[last - 2] = lines[last - 2].replace("INC-7", "INC-8");
-    let found = find(&backup(), &[&lines]);
-    assert_eq!(found.gaps_before, [last as u64]);
-    assert!(found.damaged[0].ends_with(&format!("1 lines, first line {}", last - 1)));
-    assert!(!commands(&found).concat().contains("device rotate") && !found.several_histories);
+
+    let lost = find(&backup(), &[&lines]);
+    assert_eq!(lost.gaps_before, [last as u64]);
+    assert!(lost.damaged[0].ends_with(&format!("1 lines, first line {}", last - 1)));
+    assert!(!commands(&lost).concat().contains("device rotate") && !lost.several_histories);
 
     let other = feed(|rig| drop(rig.accept(operator(ROOT), seal("elsewhere"))));
-    let found = find(&backup(), &[&feed(busy_day), &other]);
+    let lost = find(&backup(), &[&feed(busy_day), &other]);
     assert!(
-        found.several_histories
-            && commands(&found).contains(&"holdfast root-key seal --reason elsewhere")
+        lost.several_histories
+            && commands(&lost).contains(&"holdfast root-key seal --reason elsewhere")
     );
 }
 
@@ -140,7 +144,9 @@ fn changes_that_an_earlier_restore_undid_are_listed_until_it_is_confirmed() {
     restored.now += 1000;
     let restore = CommandBody::Restore { details: note("backup"), state_time, devices: 0 };
     restored.accept(operator(ROOT), restore);
+
     assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 8);
+
     restored.accept(operator(ROOT), confirm_restore());
     assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 0);
 }
@@ -166,6 +172,7 @@ fn shell_words(remedy: &Remedy<'_>) -> Vec<String> {
         line =
             line.replacen(placeholder, if placeholder == "<IDENTITY>" { "node/1" } else { "x" }, 1);
     }
+
     let script = format!("printf '%s\\0' {line}");
     let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
     assert!(output.status.success(), "{line}");
@@ -183,20 +190,24 @@ fn lost_change_to_x_wing_is_repeated_with_its_suite() {
 fn repeated_enrolments_and_automatic_merges_give_no_more_access_than_the_originals() {
     let merge = CommandBody::MergeDevice { old: device(1), new: device(2), automatic: true };
     assert_eq!(command_of(&record_of(merge)), "holdfast device merge --imported --yes");
+
     let records = accepted_records();
     let enrol = records.into_iter().find(|record| record.action == AuditAction::Enrol).unwrap();
     let again = AuditRecord { action: AuditAction::EnrolAgain, ..enrol };
     let details = AuditDetails::of(Detail::PresentedCertificate, Fingerprint::of(b"reissued"));
     let renewal = AuditRecord { details, ..again.clone() };
     assert!(Remedy::of(&renewal).is_none());
+
     let again = command_of(&again);
     assert!(again.starts_with("holdfast cert deny sha256:"), "{again}");
+
     let mut with_keys = backup();
     with_keys.escrow(escrow_of(1, 1, 1, 0, 1));
     let lines = feed(|rig| {
         rig.now = with_keys.now;
         rig.accept(node(1), enrol_of(1, 1, 1, 1));
     });
+
     let certificate = Fingerprint::of(&[1; 10]);
     let expected = format!("holdfast device register {} --certificate {certificate}", device(1));
     assert_eq!(commands(&find(&with_keys, &[&lines])), [expected]);
@@ -207,11 +218,13 @@ const HOSTILE: &str = "-it's $(false) \"for\" `x`; of group \\";
 /// Returns records of every action that has a command, in every form that the command can take.
 fn repeatable_records() -> Vec<AuditRecord> {
     use CommandBody as Body;
-    let (reason, eve) = (|| name(HOSTILE), User::new("CORP", "o'eve").unwrap());
+    let reason = || name(HOSTILE);
+    let eve = User::new("CORP", "o'eve").unwrap();
     let fingerprint = Fingerprint::of(b"certificate");
     let assignment = UserChange { device: device(1), user: eve.clone(), key: None };
     let person = DataSubject { user: eve.clone(), logins: [operator("eve")].into() };
     let Body::Rekey(split) = rekey(1, 2, 1) else { unreachable!() };
+
     let mut bodies = vec![
         Body::Rekey(Rekey { shares: None, ..split }),
         grant_for("-bea", Role::HelpDesk, &["berlin", "munich"]),
@@ -250,6 +263,7 @@ fn repeatable_records() -> Vec<AuditRecord> {
         Body::DeleteDevice { device: device(1), reason: reason() },
         Body::EraseUser(EraseUser { person, reason: reason() }),
     ];
+
     for subject in [
         DenialSubject::Identity(operator(HUGO)),
         DenialSubject::Certificate(fingerprint),
@@ -258,21 +272,25 @@ fn repeatable_records() -> Vec<AuditRecord> {
         bodies.push(Body::Deny { subject: subject.clone(), reason: reason() });
         bodies.push(Body::Allow { subject });
     }
+
     for subject in
         [ExemptionSubject::User(eve), ExemptionSubject::Device, ExemptionSubject::Volume(volume(1))]
     {
         let device = subject.user().is_none().then(|| device(1));
         bodies.extend([(true, 30), (false, 0)].map(|(approve, days)| {
-            let (subject, reason) = (subject.clone(), reason());
+            let subject = subject.clone();
+            let reason = reason();
             let decision = DecideExemption { subject, device, approve, days, reason, seen: None };
             Body::DecideExemption(decision)
         }));
         bodies.push(Body::RequestExemption(RequestExemption { subject, device, reason: reason() }));
     }
+
     use Transition::{LiftHold, MarkFound, MarkLost, PlaceHold, Retire};
     bodies.extend([Retire, MarkLost, MarkFound, PlaceHold, LiftHold].map(|transition| {
         Body::ChangeDeviceState(StateChange { device: device(1), transition, reason: reason() })
     }));
+
     bodies.into_iter().map(record_of).chain(accepted_records()).collect()
 }
 
@@ -288,12 +306,15 @@ fn accepted_records() -> Vec<AuditRecord> {
     rig.accept(node(1), enrol_on(firmware(3), 2, 3, 3));
     rig.accept(operator("mia"), CommandBody::Escrow(escrow_of(4, 4, 4, 0, 1)));
     rig.accept(operator(ROOT), start_mass_recovery(60));
+
     let mut records = query::audit_records(rig.store(), 1, u64::MAX, 1000).unwrap();
     let details = AuditDetails::of(Detail::Keys, 3);
     records.push(AuditRecord { action: AuditAction::Import, details, ..rig.last_audit() });
+
     // Only 0.1.0 has written this action.
     let enrol = records.iter().find(|record| record.action == AuditAction::Enrol).unwrap().clone();
     records.push(AuditRecord { action: AuditAction::EnrolAgain, ..enrol });
+
     records.retain(|record| Remedy::of(record).is_some());
     records
 }
@@ -311,11 +332,13 @@ fn every_command_passes_through_a_shell_and_parses_even_after_an_erasure() {
         let has_command = Remedy::of(&bare).is_some();
         assert_eq!(records.iter().any(|record| record.action == action), has_command, "{action}");
     }
+
     for mut record in records {
         let complete = shell_words(&Remedy::of(&record).unwrap());
         if record.details.get(Detail::Reason) == Some(HOSTILE) {
             assert!(complete.contains(&format!("--reason={HOSTILE}")), "{complete:?}");
         }
+
         record.erase(PersonalPart::Subject, u64::MAX);
         for words in [complete, shell_words(&Remedy::of(&record).unwrap())] {
             let parsed = crate::Cli::try_parse_from(&words);
@@ -328,7 +351,8 @@ fn every_command_passes_through_a_shell_and_parses_even_after_an_erasure() {
 fn only_commands_that_need_a_file_or_an_unrecorded_group_are_incomplete() {
     use AuditAction::*;
     let records = repeatable_records();
-    let incomplete = records.iter().filter(|one| !Remedy::of(one).unwrap().missing.is_empty());
+    let incomplete =
+        records.iter().filter(|record| !Remedy::of(record).unwrap().missing.is_empty());
     // The grant is an appointment, which needs the root key.
     let expected =
         [Rekey, Rekey, SignerRenew, Grant, CompliancePolicy, SettingChange, Escrow, Import];
@@ -343,22 +367,24 @@ fn settings_of_one_change_are_repeated_together_and_a_secret_is_named_as_missing
         rig.accept(operator(ROOT), edit(&[("portal.notice", "-- call us")]));
         rig.accept(operator(ROOT), edit(&[("portal.notice", "")]));
     });
-    let found = find(&backup(), &[&lines]);
+
+    let lost = find(&backup(), &[&lines]);
     let expected = [
         "holdfast settings set mail.password_file <MAIL_PASSWORD_FILE> mail.server smtp://a",
         "holdfast settings set -- portal.notice '-- call us'",
         "holdfast settings set --unset portal.notice",
     ];
-    assert_eq!(commands(&found), expected);
+    assert_eq!(commands(&lost), expected);
+
     let missing = "needs <MAIL_PASSWORD_FILE>: a file with the value of mail.password (the secret)";
-    assert!(found.add_to(TextOutput::new()).as_str().contains(missing));
+    assert!(lost.add_to(TextOutput::new()).as_str().contains(missing));
 }
 
 #[test]
 fn settings_command_that_changed_nothing_is_not_listed() {
     let lines = feed(|rig| drop(rig.accept(operator(ROOT), edit(&[("portal.notice", "")]))));
-    let found = find(&backup(), &[&lines]);
-    assert_eq!((found.records, commands(&found)), (1, Vec::new()));
+    let lost = find(&backup(), &[&lines]);
+    assert_eq!((lost.records, commands(&lost)), (1, Vec::new()));
 }
 
 #[test]
@@ -366,22 +392,26 @@ fn deletion_is_listed_only_if_it_was_not_cancelled_afterwards() {
     let delete =
         |number| CommandBody::DeleteDevice { device: device(number), reason: name("sold") };
     let bodies = [delete(1), delete(2), CommandBody::CancelDeletion(device(1)), delete(3)];
-    let (state, mut lost) = (backup(), LostRecords::default());
+    let state = backup();
+    let mut lost = LostRecords::default();
     for (sequence, body) in (100..).zip(bodies) {
         let record = AuditRecord { sequence, ..record_of(body) };
         lost.add(state.store(), Timestamp::default(), record).unwrap();
     }
-    let mut found = LostChanges::default();
-    found.summarise(state.store(), &lost).unwrap();
+
+    let mut changes = LostChanges::default();
+    changes.summarise(state.store(), &lost).unwrap();
+
     let command = |number| format!("holdfast device delete {} --reason sold", device(number));
     let register = |number| format!("holdfast device register {}", device(number));
-    assert_eq!(commands(&found), [register(2), command(2), register(3), command(3)]);
+    assert_eq!(commands(&changes), [register(2), command(2), register(3), command(3)]);
 }
 
 #[test]
 fn change_that_could_be_approved_after_its_reversal_is_not_listed() {
     let lines = feed(|rig| {
         rig.accept(node(1), enrol_of(1, 1, 1, 1));
+
         let subject = DenialSubject::Identity(operator(HUGO));
         for body in [
             add_to_group(1, "berlin"),
@@ -394,6 +424,7 @@ fn change_that_could_be_approved_after_its_reversal_is_not_listed() {
         ] {
             rig.accept(operator(ROOT), body);
         }
+
         use Transition::{LiftHold, MarkFound, MarkLost, PlaceHold};
         for transition in [MarkLost, MarkFound, MarkLost, PlaceHold, LiftHold, PlaceHold] {
             rig.accept(operator(ROOT), change_state(1, transition));
@@ -418,6 +449,7 @@ fn device_that_its_registration_does_not_restrict_gets_its_group_at_once() {
         rig.accept(operator(ROOT), register(1, "vip"));
         rig.accept(operator(ROOT), change_state(1, Transition::PlaceHold));
     });
+
     let expected =
         ["register", "group add vip"].map(|verb| format!("holdfast device {verb} {}", device(1)));
     assert_eq!(commands(&find(&backup(), &[&lines]))[..2], expected);
@@ -431,6 +463,7 @@ fn group_with_dual_control_places_a_device_before_its_other_groups() {
         rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
         rig.enact(set_policy(0, |policy| policy.dual_control.extend([group_name("board")])));
     });
+
     let listed = commands(&find(&backup(), &[&lines])).join("\n");
     let expected =
         ["board", "vip"].map(|group| format!("holdfast device group add {group} {}", device(1)));
@@ -448,7 +481,9 @@ const fn binding_id(number: u8) -> BindingId {
 
 /// Creates and tests a binding of the device `d`, which revokes its older ones.
 fn bind(rig: &mut Rig, d: u8, number: u8) {
-    let (device, id, status) = (device(d), binding_id(number), BindingStatus::Ready);
+    let device = device(d);
+    let id = binding_id(number);
+    let status = BindingStatus::Ready;
     let key = BindingKey { id, volume: volume(d), epoch: Epoch::new(1), nonce: [number; 16] };
     let report = NetworkUnlock::Report { device, binding: id, status, cause: Text::default() };
     for step in [NetworkUnlock::Create { device, key }, report] {
@@ -460,6 +495,7 @@ fn bind(rig: &mut Rig, d: u8, number: u8) {
 fn backup_with_bindings() -> Rig {
     let mut rig = backup();
     enable_network_unlock(&mut rig);
+
     for d in 1..=3 {
         rig.escrow(escrow_of(d, d, d, 0, d));
         let report = report_of(d, vec![verified(d, (d, 1), rig.now)]);
@@ -474,8 +510,8 @@ fn revocation(d: u8) -> String {
     format!("holdfast device revoke-binding {} --binding {}", device(d), binding_id(d))
 }
 
-fn attended(found: &LostChanges) -> Vec<(DeviceId, String)> {
-    found.attended_boots.iter().map(|one| (one.device_id, one.bindings.join(" "))).collect()
+fn attended(lost: &LostChanges) -> Vec<(DeviceId, String)> {
+    lost.attended_boots.iter().map(|boot| (boot.device_id, boot.bindings.join(" "))).collect()
 }
 
 #[test]
@@ -490,11 +526,13 @@ fn restored_bindings_are_revoked_again_and_later_ones_need_an_attended_boot() {
         rig.accept(operator(ROOT), change_state(3, Transition::MarkLost));
         rig.accept(operator(ROOT), change_state(3, Transition::MarkFound));
     });
-    let found = find(&backup_with_bindings(), &[&lines]);
-    assert_eq!(commands(&found)[..3], [1, 2, 3].map(revocation));
-    assert!(!commands(&found)[3..].concat().contains("binding"), "{found:?}");
-    assert_eq!(attended(&found), [(device(1), binding_id(12).to_string())]);
-    let output = found.add_to(TextOutput::new());
+
+    let lost = find(&backup_with_bindings(), &[&lines]);
+    assert_eq!(commands(&lost)[..3], [1, 2, 3].map(revocation));
+    assert!(!commands(&lost)[3..].concat().contains("binding"), "{lost:?}");
+    assert_eq!(attended(&lost), [(device(1), binding_id(12).to_string())]);
+
+    let output = lost.add_to(TextOutput::new());
     assert!(output.as_str().contains("attended boot") && output.as_str().contains("pc-1"));
 }
 
@@ -509,12 +547,14 @@ fn binding_whose_expiry_is_lost_with_a_disclosure_is_revoked_once() {
         (1..=3).for_each(|d| drop(rig.disclose(d, 0)));
         bind(rig, 2, 12);
     });
-    let found = find(&state(), &[&lines]);
+
+    let lost = find(&state(), &[&lines]);
     let rotation = |d| format!("holdfast device rotate {} --volume {}", device(d), volume(d));
     let expected = [revocation(1), rotation(1), revocation(2), rotation(2), rotation(3)];
-    assert_eq!(commands(&found), expected);
+    assert_eq!(commands(&lost), expected);
+
     let expected = [(1, 1), (2, 12)].map(|(d, id)| (device(d), binding_id(id).to_string()));
-    assert_eq!(attended(&found), expected);
+    assert_eq!(attended(&lost), expected);
 }
 
 #[test]
@@ -522,6 +562,7 @@ fn upgrade_is_finished_once_before_the_settings_that_need_it() {
     let mut old = Rig::empty();
     old.accept(operator(ROOT), bootstrap());
     old.accept(operator(ROOT), CommandBody::CreateGroup(group_name("vip")));
+
     let lines = feed_after(old.fork(), |rig| {
         let upgraded = Machine::open(rig.machine.store().clone()).unwrap();
         rig.machine = upgraded.with_supported_version(StateVersion::TEST);
@@ -533,6 +574,7 @@ fn upgrade_is_finished_once_before_the_settings_that_need_it() {
         let announce = NetworkUnlock::Announce(name("192.0.2.1:7406"));
         rig.accept(node(1), CommandBody::NetworkUnlock(announce));
     });
+
     let expected = [
         "holdfast cluster finish-upgrade",
         "holdfast settings set network_unlock.groups vip network_unlock.networks 192.0.2.0/24",

@@ -54,9 +54,11 @@ impl Show for ValidView {
         let output =
             TextOutput::new().line(format!("the configuration of node {} is valid", self.node_id));
         let Some(known_at) = &self.known_at else { return output };
+
         output.line(format!(
-            "the other servers know it at {known_at}, and its peer_address is {}: when it starts there it tells them. If most servers move \
-             at once, see \"Move a majority at once\" in the manual",
+            "the other servers know it at {known_at}, and its peer_address is {}: when it starts \
+             there it tells them. If most servers move at once, see \"Move a majority at once\" in \
+             the manual",
             self.peer_address
         ))
     }
@@ -68,24 +70,30 @@ pub(crate) fn run(command: ConfigCommand, printer: Printer) -> CommandResult {
             let config = load(*sources)?;
             // Load the credentials exactly as the server does at startup.
             Credentials::load(&config).map_err(|error| CliError::usage(with_causes(&error)))?;
+
             for address in config.privileged_addresses() {
                 printer.progress(format!(
-                    "note: to listen on {address}, the server needs CAP_NET_BIND_SERVICE, which the shipped unit does not grant (see \"Set up the portal\" in the manual)"
+                    "note: to listen on {address}, the server needs CAP_NET_BIND_SERVICE, which \
+                     the shipped unit does not grant (see \"Set up the portal\" in the manual)"
                 ));
             }
             if let Some(name) = config.inaccessible_credential() {
                 printer.progress(format!(
-                    "note: the root key was not checked, because systemd passes the credential {} only to the service",
+                    "note: the root key was not checked, because systemd passes the credential {} \
+                     only to the service",
                     name.display()
                 ));
             }
+
             DataDir::check_version(&StdFs.into(), &config.data_dir)
                 .map_err(|error| CliError::failed(error.to_string()))?;
-            let known_at = differing_recorded_address(&config)?;
-            let (node_id, peer_address) = (config.node_id.get(), config.peer_address);
-            let valid = true;
-            let view = ValidView { valid, node_id, known_at, peer_address };
-            printer.print(&view)?;
+
+            printer.print(&ValidView {
+                valid: true,
+                node_id: config.node_id.get(),
+                known_at: differing_recorded_address(&config)?,
+                peer_address: config.peer_address,
+            })?;
         }
         ConfigCommand::TestLogin(args) => return test_login::run(*args, printer),
         ConfigCommand::ShowConfig(sources) => {
@@ -108,9 +116,10 @@ fn differing_recorded_address(config: &Config) -> Result<Option<String>, CliErro
     let addresses = Addresses::read(&StdFs.into(), &config.data_dir);
     let addresses = addresses.map_err(|error| CliError::failed(error.to_string()))?;
     let addresses = addresses.unwrap_or_default();
-    let own = addresses.recorded().find(|(id, _)| *id == config.node_id);
-    let own = own.map(|(_, address)| address.to_owned());
-    Ok(own.filter(|address| *address != config.peer_address))
+
+    let recorded = addresses.recorded().find(|(id, _)| *id == config.node_id);
+    let recorded = recorded.map(|(_, address)| address.to_owned());
+    Ok(recorded.filter(|address| *address != config.peer_address))
 }
 
 fn load(sources: ConfigSources) -> Result<Config, CliError> {

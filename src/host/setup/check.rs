@@ -39,12 +39,14 @@ pub(crate) struct CheckArgs {
 pub(super) async fn run(context: &Context, args: &CheckArgs) -> CommandResult {
     let connection = host::administrator(&context.connection, &args.pki, host::address());
     let pki = Pki::open(&args.pki)?.unlock(&[CaKind::Agent], &mut args.passphrase.unlocker())?;
+
     let dir = tempfile::tempdir().map_err(|error| CliError::failed(error.to_string()))?;
     let device = DeviceId::SETUP_CHECK;
     // The certificate is valid for one day only.
     let identity = pki.issue(&Subject::Agent(device), 1, dir.path(), SystemClock.now())?;
     let mut agent = connection.clone();
-    (agent.cert, agent.key) = (Some(identity.certificate), Some(identity.private_key));
+    agent.cert = Some(identity.certificate);
+    agent.key = Some(identity.private_key);
 
     let mut escrow = NewEscrow {
         device,
@@ -57,15 +59,17 @@ pub(super) async fn run(context: &Context, args: &CheckArgs) -> CommandResult {
     };
     let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
     let agent = agent.client()?;
+
     let receipt = match agent.escrow(&escrow, &key, None).await {
         // An earlier run has stored a key.
         Err(ClientError::Refused(refusal)) if refusal.current_version.is_some() => {
             escrow.expected_version = refusal.current_version.unwrap_or_default();
             agent.escrow(&escrow, &key, None).await?
         }
-        first => first?,
+        result => result?,
     };
     context.printer.progress("escrowed: a majority of the servers has the key on disk");
+
     let request = DisclosureRequest {
         protector: escrow.protector,
         version: KeyVersion::NONE,
@@ -79,6 +83,7 @@ pub(super) async fn run(context: &Context, args: &CheckArgs) -> CommandResult {
     if disclosed.recovery_key.expose_secret() != key.expose_secret() {
         return Err(CliError::failed("the disclosed key differs from the escrowed key"));
     }
+
     context
         .printer
         .print(&CheckView { device: device.to_string(), log_index: receipt.fields.index })?;
@@ -94,7 +99,8 @@ struct CheckView {
 impl Show for CheckView {
     fn text_output(&self) -> TextOutput {
         TextOutput::new().line(format!(
-            "it works: a key was escrowed and disclosed again. The audit log records both, under the name {DEVICE} ({}), which no list or report counts as a device",
+            "it works: a key was escrowed and disclosed again. The audit log records both, under \
+             the name {DEVICE} ({}), which no list or report counts as a device",
             self.device
         ))
     }

@@ -23,9 +23,11 @@ use crate::custody::offline_copy::{self, RootKeyCopy};
 /// Path of the root key on a host that does not encrypt it.
 pub(super) const PLAIN_FILE: &str = "/etc/holdfast/root.key";
 /// The consequence of a root key that is not encrypted.
-pub(super) const EXPOSURE: &str = "Anyone who obtains this host's disk, a snapshot of it or a backup with that file can read every recovery key, and the audit log will not show it";
+pub(super) const EXPOSURE: &str = "Anyone who obtains this host's disk, a snapshot of it or a \
+     backup with that file can read every recovery key, and the audit log will not show it";
 /// The remedies on a host without a TPM.
-pub(super) const ALTERNATIVES: &str = "A virtual TPM, a hardware module, Vault or key shares prevent this (see \"Choose where servers keep the root key\" in the manual)";
+pub(super) const ALTERNATIVES: &str = "A virtual TPM, a hardware module, Vault or key shares \
+     prevent this (see \"Choose where servers keep the root key\" in the manual)";
 
 /// The options of `holdfast setup server` that concern the root key.
 #[derive(Debug, clap::Args)]
@@ -49,22 +51,25 @@ impl CustodyArgs {
 
     /// Checks the medium and the TPM before anything is changed or an invitation is used up.
     pub(super) fn check(&self) -> Result<(), CliError> {
-        let left = credential::path(credential::NAME);
-        if left.exists() {
+        let leftover = credential::path(credential::NAME);
+        if leftover.exists() {
             return Err(CliError::usage(format!(
                 "{} holds the root key of an earlier server: move it away",
-                left.display()
+                leftover.display()
             )));
         }
+
         if let Some(copy) = &self.root_key_copy {
             offline_copy::check_location(copy).map_err(|error| error.about("--root-key-copy"))?;
         }
+
         if self.uses_tpm()
             && let Err(mut error) = credential::encrypt(&RootKey::generate(&mut system_rng()))
         {
             error.add_advice("to store the root key unencrypted, pass --no-tpm".to_owned());
             return Err(error);
         }
+
         Ok(())
     }
 
@@ -93,10 +98,12 @@ impl CustodyArgs {
             }
             (None, None) => return Ok(String::new()),
         };
+
         if read_back.expose_secret() != root.expose_secret() {
-            let what = "the medium returns another key than was written: use another medium";
-            return Err(CliError::failed(what).about(&path.display().to_string()));
+            let message = "the medium returns another key than was written: use another medium";
+            return Err(CliError::failed(message).about(&path.display().to_string()));
         }
+
         verification_line(root, pki.cluster())
     }
 
@@ -111,12 +118,15 @@ impl CustodyArgs {
         let shared: Layer = toml::from_str(configuration).map_err(|error| {
             CliError::failed(format!("the configuration that came with the admission: {error}"))
         })?;
+
         let check = offline_copy::check_value(root, cluster_of(&shared)?)?;
         if !self.uses_tpm() || shared.root_key_copy_check != Some(check) {
             host::secret(steps, "root.key", root.expose_file_text().as_bytes(), 0o400)?;
             return Ok(PLAIN_FILE);
         }
-        let (encrypted, path) = (credential::encrypt(root)?, credential::path(credential::NAME));
+
+        let encrypted = credential::encrypt(root)?;
+        let path = credential::path(credential::NAME);
         steps.directory(Path::new(credential::STORE), 0o700)?;
         steps.file(&path, &encrypted, 0o600)?;
         sync_parent(&path)?;
@@ -132,20 +142,31 @@ impl CustodyArgs {
                 copy.display()
             ));
         }
+
         let encrypted = Pki::open(&host::etc("pki")).ok().map(|pki| pki.root_key_copy());
         if let Some(copy) = encrypted.filter(|copy| copy.exists()) {
             printer.progress(format!(
-                "copy {} to another machine now, and put its passphrase into a safe: if the servers or their TPMs are lost, no key can be decrypted without both",
+                "copy {} to another machine now, and put its passphrase into a safe: if the \
+                 servers or their TPMs are lost, no key can be decrypted without both",
                 copy.display()
             ));
         }
+
         if config.inaccessible_credential().is_some() {
-            printer.progress("the root key is encrypted with this host's TPM: a copy of the disk does not reveal it, but a thief who takes the whole host can decrypt it");
+            printer.progress(
+                "the root key is encrypted with this host's TPM: a copy of the disk \
+                 does not reveal it, but a thief who takes the whole host can decrypt it",
+            );
         } else if config.auto_unseal_key_file.is_none() {
-            printer.progress("this server has no root key, and stays sealed until it gets key shares or an auto_unseal_command (see \"Choose where servers keep the root key\" in the manual)");
+            printer.progress(
+                "this server has no root key, and stays sealed until it gets key \
+                 shares or an auto_unseal_command (see \"Choose where servers keep the root key\" \
+                 in the manual)",
+            );
         } else {
             let remedy = if self.uses_tpm() {
-                "This host has a TPM, which is not used before an offline copy is verified: copy the file to a removable medium, and run `holdfast root-key protect --copy FILE`"
+                "This host has a TPM, which is not used before an offline copy is verified: copy \
+                 the file to a removable medium, and run `holdfast root-key protect --copy FILE`"
             } else {
                 ALTERNATIVES
             };
@@ -153,6 +174,7 @@ impl CustodyArgs {
                 "warning: the root key is unencrypted in {PLAIN_FILE}. {EXPOSURE}. {remedy}"
             ));
         }
+
         Ok(())
     }
 }

@@ -67,14 +67,16 @@ pub(super) fn has_joined() -> bool {
     Path::new(DATA).join("data/JOINED").exists()
 }
 
-/// Stops the server of an unfinished join, unless a cluster has already added it. Returns true if the
-/// server is a member, whose data must be kept because the cluster may count on its vote.
+/// Stops the server of an unfinished join, unless a cluster has already added it. Returns true if
+/// the server is a member, whose data must be kept because the cluster may count on its vote.
 pub(super) fn stop_unless_joined() -> Result<bool, CliError> {
     if has_joined() {
         return Ok(true);
     }
+
     // The unit may not exist yet. If a running server cannot be stopped, the undo reports that.
     drop(run("systemctl", &["stop", USER]));
+
     // The cluster may have added the server just before it stopped.
     let is_member = has_joined();
     if is_member {
@@ -90,41 +92,51 @@ pub(super) fn check() -> Result<(), CliError> {
             "run it as root: it creates a user, files in /etc and a service",
         ));
     }
+
     let data = Path::new(DATA).join("data");
     DataDir::check_version(&StdFs.into(), &data)
         .map_err(|error| CliError::usage(error.to_string()))?;
     if data.exists() {
         return Err(CliError::usage(format!(
-            "{} has the data of a server: `holdfast backup restore` or a new start uses it; else move it away",
+            "{} has the data of a server: `holdfast backup restore` or a new start uses it; else \
+             move it away",
             data.display()
         )));
     }
+
     for port in PORTS {
         if let Err(error) = net::listen(all_addresses(port)) {
             return Err(CliError::usage(format!("can't listen on port {port}: {error}")));
         }
     }
+
     run("systemctl", &["--version"])
 }
 
 /// Checks that a connection to `host` arrives at this host, as the setup of a first server needs. A
 /// comparison with the host's own addresses would reject a host behind NAT.
 pub(super) async fn check_reaches_itself(host: &str) -> Result<(), CliError> {
-    let wrong = |why: &dyn std::fmt::Display| {
+    let misses_host = |reason: &dyn std::fmt::Display| {
         CliError::usage(format!(
-            "--host: {host} does not lead to this host: {why}. Give a name or an address of this host, and permit port {CLIENT_PORT} in its firewall; nothing was changed"
+            "--host: {host} does not lead to this host: {reason}. Give a name or an address of \
+             this host, and permit port {CLIENT_PORT} in its firewall; nothing was changed"
         ))
     };
+
     let listener = net::listen(all_addresses(CLIENT_PORT))
         .map_err(|error| CliError::usage(format!("can't listen on port {CLIENT_PORT}: {error}")))?;
-    net::resolve(host).await.map_err(|error| wrong(&error))?;
+    net::resolve(host).await.map_err(|error| misses_host(&error))?;
+
     let deadline = tokio::time::Instant::now() + SELF_CONNECT_TIMEOUT;
     let connected = tokio::time::timeout_at(deadline, net::connect(host, CLIENT_PORT)).await;
-    let connected = connected.map_err(|_| wrong(&"the TCP connection has had no response"))?;
-    let _connection = connected.map_err(|error| wrong(&error))?;
+    let connected =
+        connected.map_err(|_| misses_host(&"the TCP connection has had no response"))?;
+    let _connection = connected.map_err(|error| misses_host(&error))?;
+
     let accepted = tokio::time::timeout_at(deadline, listener.accept()).await;
-    let accepted = accepted.map_err(|_| wrong(&"another host has accepted the connection"))?;
-    accepted.map(drop).map_err(|error| wrong(&error))
+    let accepted =
+        accepted.map_err(|_| misses_host(&"another host has accepted the connection"))?;
+    accepted.map(drop).map_err(|error| misses_host(&error))
 }
 
 /// Creates the server's system user and its directories.
@@ -138,6 +150,7 @@ pub(super) fn user(steps: &mut Steps) -> Result<(), CliError> {
         )?;
         steps.on_undo(format!("userdel {USER}"), || run("userdel", &[USER]));
     }
+
     steps.directory(Path::new(ETC), 0o750)?;
     run("chown", &["root:holdfast", ETC])
 }
@@ -163,28 +176,33 @@ pub(super) fn public(steps: &mut Steps, name: &str, text: &[u8]) -> Result<(), C
 pub(super) async fn install_service(steps: &mut Steps) -> Result<(), CliError> {
     // A Ctrl-C during an earlier step takes effect here, before the server can accept a key.
     tokio::task::yield_now().await;
+
     steps.announce("service");
     if !Path::new(PROGRAM).exists() {
-        let own = std::env::current_exe().map_err(failed(Path::new(PROGRAM)))?;
-        let program = std::fs::read(&own).map_err(failed(&own))?;
+        let executable = std::env::current_exe().map_err(failed(Path::new(PROGRAM)))?;
+        let program = std::fs::read(&executable).map_err(failed(&executable))?;
         steps.file(Path::new(PROGRAM), &program, 0o755)?;
     }
+
     if !UNITS.iter().any(|dir| Path::new(dir).join("holdfast.service").exists()) {
-        let [own, ..] = UNITS;
-        steps.file(&Path::new(own).join("holdfast.service"), UNIT.as_bytes(), 0o644)?;
+        let [local_units, ..] = UNITS;
+        steps.file(&Path::new(local_units).join("holdfast.service"), UNIT.as_bytes(), 0o644)?;
     }
+
     let additions = Path::new("/etc/systemd/system/holdfast.service.d");
     let addition = additions.join("port-443.conf");
     if !config()?.privileged_addresses().is_empty() && !addition.exists() {
         steps.directory(additions, 0o755)?;
         steps.file(&addition, PRIVILEGED_PORTS.as_bytes(), 0o644)?;
     }
+
     run("systemctl", &["daemon-reload"])
 }
 
 /// Installs and starts the service of a server without data. An undo deletes what it has stored.
 pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
     install_service(steps).await?;
+
     // An existing directory may be a mount point, so an undo removes only the data inside it.
     let data = if Path::new(DATA).exists() { "/var/lib/holdfast/data" } else { DATA };
     steps.on_undo(format!("systemctl disable --now {USER}; rm -rf {data}"), move || {
@@ -195,6 +213,7 @@ pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
             removed => removed.map_err(failed(Path::new(data))),
         }
     });
+
     start(steps.printer()).await
 }
 
@@ -215,7 +234,7 @@ pub(super) async fn is_listening(address: &str) -> bool {
 pub(super) async fn wait_until_live(address: &str, printer: Printer) -> Result<(), CliError> {
     let mut closed_for = Duration::ZERO;
     loop {
-        let why = match http_get(address, "/livez").await {
+        let reason = match http_get(address, "/livez").await {
             Ok((200, _)) => return Ok(()),
             Err(error) if error.kind() == ErrorKind::TimedOut => {
                 printer.progress("the server is opening its state");
@@ -224,10 +243,13 @@ pub(super) async fn wait_until_live(address: &str, printer: Printer) -> Result<(
             Ok((_, text)) => text,
             Err(error) => error.to_string(),
         };
+
         if closed_for >= START_TIMEOUT {
-            let what = format!("the server does not start: see journalctl -u holdfast: {why}");
-            return Err(CliError::failed(what));
+            let message =
+                format!("the server does not start: see journalctl -u holdfast: {reason}");
+            return Err(CliError::failed(message));
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
         closed_for += POLL_INTERVAL;
     }
@@ -242,7 +264,7 @@ async fn wait_for_health(
     address: &str,
     page: &str,
     within: Duration,
-    why: &str,
+    failure: &str,
 ) -> Result<(), CliError> {
     let answer = wait_for(page, within, || async {
         match http_get(address, page).await {
@@ -251,14 +273,14 @@ async fn wait_for_health(
             Err(error) => Err(error.to_string()),
         }
     });
-    answer.await.map_err(|error| CliError::failed(format!("{why}: {error}")))
+    answer.await.map_err(|error| CliError::failed(format!("{failure}: {error}")))
 }
 
 /// Installs freeze hooks for the disk snapshot tools on this host.
 pub(super) fn backup_writer(steps: &mut Steps) -> Result<(), CliError> {
-    let mut found = false;
+    let mut has_tool = false;
     for (dir, tool) in HOOKS.into_iter().filter(|(dir, _)| Path::new(dir).is_dir()) {
-        found = true;
+        has_tool = true;
         steps.announce(format!("backup writer, for {tool}"));
         let hook = Path::new(dir).join("holdfast");
         if !hook.exists() {
@@ -266,13 +288,18 @@ pub(super) fn backup_writer(steps: &mut Steps) -> Result<(), CliError> {
         }
         if tool == "qemu-guest-agent" && !calls_hooks() {
             steps.announce(
-                "note: qemu-guest-agent runs no hooks here, so that snapshots are taken of a running server. Put fsfreeze-hook=/etc/qemu/fsfreeze-hook \
-                 into the section [general] of /etc/qemu/qemu-ga.conf, and restart it",
+                "note: qemu-guest-agent runs no hooks here, so that snapshots are taken of a \
+                 running server. Put fsfreeze-hook=/etc/qemu/fsfreeze-hook into the section \
+                 [general] of /etc/qemu/qemu-ga.conf, and restart it",
             );
         }
     }
-    if !found {
-        steps.announce("backup writer: no tool that copies this host's disk was found (see \"Copy a server with other backup tools\" in the manual)");
+
+    if !has_tool {
+        steps.announce(
+            "backup writer: no tool that copies this host's disk was found (see \"Copy \
+             a server with other backup tools\" in the manual)",
+        );
     }
     Ok(())
 }
@@ -312,15 +339,19 @@ pub(super) fn administrator(
     if let Ok(config) = config() {
         SavedAddresses::load(StdFs, &config.data_dir);
     }
-    let mut all = given.clone();
-    all.addr = all.addr.or(address);
-    all.cacert.get_or_insert_with(|| pki.join("node-ca.pem"));
-    if all.cert.is_none() && all.key.is_none() && all.access_token_file.is_none() {
+
+    let mut connection = given.clone();
+    connection.addr = connection.addr.or(address);
+    connection.cacert.get_or_insert_with(|| pki.join("node-ca.pem"));
+    if connection.cert.is_none()
+        && connection.key.is_none()
+        && connection.access_token_file.is_none()
+    {
         // Without that certificate, the client reports which options are missing.
-        all.cert = certificate_in(pki);
-        all.key = all.cert.as_ref().map(|cert| cert.with_extension("key"));
+        connection.cert = certificate_in(pki);
+        connection.key = connection.cert.as_ref().map(|cert| cert.with_extension("key"));
     }
-    all
+    connection
 }
 
 /// Returns the client address of this host's server, or `None` without a usable configuration.

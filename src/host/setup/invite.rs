@@ -103,8 +103,8 @@ pub(crate) struct InviteArgs {
     passphrase: PassphraseArgs,
     /// A server's configuration file, or a copy, as the model for the new servers
     ///
-    /// Unless you give --addr, the command calls that server. If the portal has its own certificate,
-    /// put portal.pem and portal.key beside the copy.
+    /// Unless you give --addr, the command calls that server. If the portal has its own
+    /// certificate, put portal.pem and portal.key beside the copy.
     #[arg(long, value_name = "FILE", default_value = "/etc/holdfast/server.toml")]
     config: PathBuf,
     /// File with the root key for the new servers, such as the offline copy
@@ -164,6 +164,7 @@ pub(crate) async fn invite(context: &Context, args: InviteArgs) -> CommandResult
     if args.replace.is_some() && args.hosts.len() > 1 {
         return Err(CliError::usage("--replace: give at most one --host"));
     }
+
     let handover = Handover::load(&args).await?;
     let mut given = context.connection.clone();
     if args.restore {
@@ -173,14 +174,18 @@ pub(crate) async fn invite(context: &Context, args: InviteArgs) -> CommandResult
     let connection = host::administrator(&given, &args.pki, address);
     let context = &Context { connection, printer: context.printer.streaming() };
     let mut restorer =
-        args.restore.then(|| rebuild::administrator(context, &handover.pki)).transpose()?;
+        if args.restore { Some(rebuild::administrator(context, &handover.pki)?) } else { None };
     let client = &context.connection.client()?;
-    let (mut hosts, mut replaced) = (args.hosts.clone(), None);
+
+    let mut hosts = args.hosts.clone();
+    let mut replaced = None;
     if let Some(old) = &args.replace {
         let new = args.hosts.first().map(String::as_str);
         let (host, old) = survey::resolve_replacement(client, old, new).await?;
-        (hosts, replaced) = (vec![host], Some(old));
+        hosts = vec![host];
+        replaced = Some(old);
     }
+
     for host in &hosts {
         let inviter = Inviter {
             printer: context.printer,
@@ -198,12 +203,14 @@ pub(crate) async fn invite(context: &Context, args: InviteArgs) -> CommandResult
             inviter.join(replaced.as_ref()).await?;
         }
     }
+
     if args.restore { rebuild::report(context, client).await } else { Ok(Exit::Ok) }
 }
 
 impl Handover {
     async fn load(args: &InviteArgs) -> Result<Self, CliError> {
-        let (pki, mut template) = (Pki::open(&args.pki)?, Template::load(&args.config)?);
+        let pki = Pki::open(&args.pki)?;
+        let mut template = Template::load(&args.config)?;
         let cluster = cluster_of(&template.layer)?;
         if pki.cluster() != cluster {
             return Err(CliError::usage(format!(
@@ -211,15 +218,19 @@ impl Handover {
                 pki.cluster()
             )));
         }
-        let (mut root, mut file) = (None, args.root_key.clone());
+
+        let mut root = None;
+        let mut file = args.root_key.clone();
         if file.is_none() && template.layer.auto_unseal_key_file.is_some() {
             root = local_root_key(cluster).await?;
             if root.is_none() {
-                let missing = "--root-key: is missing. The servers keep the root key, so give its offline copy";
+                let missing = "--root-key: is missing. The servers keep the root key, so give its \
+                     offline copy";
                 let copy = Some(pki.root_key_copy()).filter(|copy| copy.exists());
                 file = Some(copy.ok_or_else(|| CliError::usage(missing))?);
             }
         }
+
         // The passphrase is asked for now, so that no prompt appears while a host is waiting.
         let mut unlocker = args.passphrase.unlocker();
         let pki = pki.unlock(&CaKind::FOR_SERVERS, &mut unlocker)?;
@@ -231,6 +242,7 @@ impl Handover {
                 template.shared.insert("root_key_copy_check".to_owned(), check.into());
             }
         }
+
         let node_ca = Authority::from_pem_file("node", &args.pki.join("node-ca.pem"));
         Ok(Self { pki, node_ca: node_ca.map_err(failed)?, template, root, root_file: file })
     }
@@ -238,24 +250,28 @@ impl Handover {
     /// Fails if the root key is not the one that the running cluster uses.
     async fn check_root_key(&self, client: &Client) -> Result<(), CliError> {
         let Some(root) = &self.root else { return Ok(()) };
+
         let given = RootKeyId::of(&root.check_value(self.pki.cluster()).map_err(failed)?);
         let current = client.seal_status(true).await?.root_key_id;
         if given.to_string() == current {
             return Ok(());
         }
+
         Err(CliError::usage(format!(
-            "--root-key: the cluster's root key is {current}, and the copy holds {given}: give a copy of the current root key"
+            "--root-key: the cluster's root key is {current}, and the copy holds {given}: give a \
+             copy of the current root key"
         )))
     }
 }
 
 /// Returns the root key of this host's server, if there is one whose key may be handed over.
 async fn local_root_key(cluster: ClusterId) -> Result<Option<RootKey>, CliError> {
-    let own = if host::is_set_up() { Some(host::config()?) } else { None };
+    let config = if host::is_set_up() { Some(host::config()?) } else { None };
     // A root key that a module protects here must not end up on the new host's disk.
-    let own = own.filter(|own| own.cluster_id == cluster && own.auto_unseal_command.is_empty());
-    match own {
-        Some(own) => configured_root_key(&own).await,
+    let config = config
+        .filter(|config| config.cluster_id == cluster && config.auto_unseal_command.is_empty());
+    match config {
+        Some(config) => configured_root_key(&config).await,
         None => Ok(None),
     }
 }
@@ -269,7 +285,8 @@ async fn refuse_sealed(client: &Client) -> Result<(), CliError> {
     Err(CliError::new(
         Exit::Conflict,
         format!(
-            "the cluster was sealed by {} ({}): no server can join before it is unsealed (`holdfast root-key unseal`)",
+            "the cluster was sealed by {} ({}): no server can join before it is unsealed \
+             (`holdfast root-key unseal`)",
             status.sealed_by, status.reason
         ),
     )
@@ -296,6 +313,7 @@ impl Inviter<'_> {
                 return rebuild::await_confirmation(context, self.client, node, root_file).await;
             }
         }
+
         rebuild::resume(context, self.client, root_file).await
     }
 
@@ -305,6 +323,7 @@ impl Inviter<'_> {
         let Self { client, host, .. } = *self;
         let replaces_host = matches!(replaced, Some(Replaced::SameHost));
         let survey = Survey { client, node_ca: &self.handover.node_ca, host, replaces_host };
+
         let (running, is_confirmed) = match survey.state().await? {
             HostState::Running(running) => (running, false),
             HostState::Empty(node) => match self.invite(node, survey.until_running()).await? {
@@ -312,13 +331,15 @@ impl Inviter<'_> {
                 Invited::Resumed(running) => (running, false),
             },
         };
+
         let (node, is_voter, denied) = match running {
             Running::Admitted { node, certificate } => {
                 // The administrator may have ended the earlier run because an attacker had the
                 // code.
                 if !is_confirmed {
                     self.printer.progress(format!(
-                        "{host} runs as server {node} of an earlier invitation, with certificate {certificate}"
+                        "{host} runs as server {node} of an earlier invitation, with certificate \
+                         {certificate}"
                     ));
                     self.confirm("certificate").await?;
                 }
@@ -328,10 +349,12 @@ impl Inviter<'_> {
             }
             Running::Member { node, is_voter, denied } => (node, is_voter, denied),
         };
+
         let removes_other = matches!(replaced, Some(Replaced::Other(_)));
         if is_voter && removes_other {
             self.check_interrupted_replacement().await?;
         }
+
         let finished = self.finish(node, denied, replaced).await;
         finished.map_err(advise(format!("server {node} is a member: run this command again")))?;
         self.printer.print(&Event::Joined {
@@ -341,18 +364,21 @@ impl Inviter<'_> {
         })
     }
 
-    /// Checks that a new host that already votes stems from an interrupted replacement, which leaves
-    /// a surplus voter. Otherwise a mistyped `--host` would remove a server without replacing it.
+    /// Checks that a new host that already votes stems from an interrupted replacement, which
+    /// leaves a surplus voter. Otherwise a mistyped `--host` would remove a server without
+    /// replacing it.
     async fn check_interrupted_replacement(&self) -> Result<(), CliError> {
         let status = self.client.status(false).await?;
         if status.members.iter().filter(|member| member.voter).count() > MIN_REDUNDANT_VOTERS {
             return Ok(());
         }
-        let what = format!(
-            "--host: {} is already a voter, so nothing would replace the old server: name a new host, or use `holdfast cluster remove-node`",
+
+        let message = format!(
+            "--host: {} is already a voter, so nothing would replace the old server: name a new \
+             host, or use `holdfast cluster remove-node`",
             self.host
         );
-        Err(CliError::new(Exit::Conflict, what))
+        Err(CliError::new(Exit::Conflict, message))
     }
 
     /// Takes the steps after the addition of a member. Each of them can be repeated.
@@ -365,6 +391,7 @@ impl Inviter<'_> {
         if let Some(certificate) = denied {
             self.client.allow(&DenialSubject::Certificate(certificate)).await?;
         }
+
         // A server whose address the new one has taken cannot return. A server elsewhere keeps its
         // vote until the new one has one.
         let status = self.client.status(false).await?;
@@ -373,12 +400,14 @@ impl Inviter<'_> {
                 self.remove(old).await?;
             }
         }
+
         if member(&status, node).is_none_or(|member| !member.voter) {
             self.printer.progress(format!(
                 "server {node} is catching up. If this command is interrupted, run it again"
             ));
         }
         promote_when_caught_up(self.printer, self.client, node).await?;
+
         match replaced {
             Some(Replaced::Other(old)) => self.remove(*old).await,
             Some(Replaced::SameHost) | None => Ok(()),
@@ -399,7 +428,8 @@ impl Inviter<'_> {
         node: NodeId,
         resumed: impl Future<Output = Result<T, CliError>>,
     ) -> Result<Invited<T>, CliError> {
-        let (host, dialer) = (self.host, Dialer::new()?);
+        let host = self.host;
+        let dialer = Dialer::new()?;
         let invitation = Invitation(pb::Invitation {
             restore: self.restorer.is_some(),
             token: protocol::random_bytes(),
@@ -414,6 +444,7 @@ impl Inviter<'_> {
             invitation: invitation.text(),
         })?;
         self.printer.progress("waiting for it; Ctrl-C cancels the invitation");
+
         let deadline = tokio::time::Instant::now() + INVITATION_LIFETIME;
         let dialled = tokio::select! {
             dialled = timeout_at(deadline, dialer.dial(host, self.printer)) => dialled,
@@ -423,10 +454,12 @@ impl Inviter<'_> {
                 return Ok(Invited::Resumed(resumed));
             }
         };
+
         let (connection, address) = dialled.map_err(|_| expired())?;
         let uri = Actor::Node(node).spiffe_uri(self.handover.pki.cluster());
         let (listener, candidate) = JoinListener::new(invitation, uri);
         let serving = tokio::spawn(transport::serve(connection, listener));
+
         let admitted = self.answer(node, candidate, address, deadline).await;
         // The outcome is decided. A caller that keeps its connection open must not delay the exit.
         drop(tokio::time::timeout(SHUTDOWN_TIMEOUT, serving).await);
@@ -446,6 +479,7 @@ impl Inviter<'_> {
         let closed = || CliError::failed(format!("{host} has closed the connection"));
         let candidate = timeout_at(deadline, candidate).await.map_err(|_| expired())?;
         let candidate = candidate.map_err(|_| closed())?;
+
         let admitted = async {
             self.printer.progress(format!("a machine at {address} has presented the invitation"));
             self.printer.progress(format!("confirmation code: {}", candidate.code));
@@ -462,6 +496,7 @@ impl Inviter<'_> {
                 return Err(error);
             }
         };
+
         candidate.reply.send(Ok(answer)).map_err(|_| closed())?;
         Ok(certificate)
     }
@@ -471,10 +506,13 @@ impl Inviter<'_> {
         if self.skip_confirmation {
             return Ok(());
         }
+
         self.printer.progress(format!(
-            "Does {} show the same {evidence}? Type yes to make that machine a server, with access to all keys:",
+            "Does {} show the same {evidence}? Type yes to make that machine a server, with \
+             access to all keys:",
             self.host
         ));
+
         // The runtime waits for its own blocking tasks when it ends, and this read may never
         // return.
         let (sender, answer) = oneshot::channel();
@@ -482,10 +520,12 @@ impl Inviter<'_> {
         match answer.await.map_err(failed)?.transpose().map_err(failed)? {
             Some(line) if line.trim().eq_ignore_ascii_case("yes") => Ok(()),
             Some(_) => Err(CliError::failed(format!(
-                "the {evidence} was not confirmed: nothing was handed over, and the invitation is void"
+                "the {evidence} was not confirmed: nothing was handed over, and the invitation is \
+                 void"
             ))),
             None => Err(CliError::usage(format!(
-                "standard input is closed, so the {evidence} can't be confirmed: nothing was handed over. For automation, use --skip-confirmation"
+                "standard input is closed, so the {evidence} can't be confirmed: nothing was \
+                 handed over. For automation, use --skip-confirmation"
             ))),
         }
     }
@@ -499,11 +539,13 @@ impl Inviter<'_> {
         node: NodeId,
         candidate: &Candidate,
     ) -> Result<(pb::JoinResponse, Fingerprint), CliError> {
-        let (Handover { pki, template, root, .. }, host) = (self.handover, self.host);
+        let Handover { pki, template, root, .. } = self.handover;
+        let host = self.host;
         let hosts = template.public_hosts.iter().filter(|public| *public != host).cloned();
         let hosts = std::iter::once(host.to_owned()).chain(hosts).collect();
         let (certificate, renewals) =
             pki.certify_node(node, hosts, &candidate.key, SystemClock.now())?;
+
         let mut answer = pb::JoinResponse {
             node_id: node.get(),
             administrator: self.restorer.clone().unwrap_or_default(),
@@ -513,6 +555,7 @@ impl Inviter<'_> {
             configuration: toml::to_string(&template.shared).map_err(failed)?,
             ..Default::default()
         };
+
         if let Some(PortalFiles { certificate, key }) = &template.portal {
             answer.portal_certificate.clone_from(certificate);
             answer.portal_key.clone_from(key);
@@ -525,6 +568,7 @@ impl Inviter<'_> {
             answer.encapsulated_key = sealed.encapsulated_key;
             answer.root_key = sealed.ciphertext;
         }
+
         let fingerprint = Fingerprint::of(&certificate);
         if self.restorer.is_none() {
             self.client.admit_node(node, host, fingerprint).await?;
@@ -542,26 +586,30 @@ impl Inviter<'_> {
             client_address: host_and_port(host, 7401),
             peer_address: host_and_port(host, 7402),
         };
-        let (begun, mut reported) = (Instant::now(), String::new());
+
+        let begun = Instant::now();
+        let mut reported = String::new();
         loop {
             let attempt = async {
                 refuse_sealed(self.client).await?;
                 Ok::<_, CliError>(self.client.add_learner(spec.clone()).await?)
             };
-            let why = match attempt.await {
+            let failure = match attempt.await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.reason() == Rejection::Sealed.reason() => return Err(error),
                 Err(error) if error.has_reason(ErrorReason::NodeIdRemoved) => return Err(error),
                 Err(error) => error.to_string(),
             };
+
             if begun.elapsed() > START_TIMEOUT {
-                return Err(CliError::failed(format!("server {node} did not start: {why}")));
+                return Err(CliError::failed(format!("server {node} did not start: {failure}")));
             }
             // Early failures are expected while the server starts.
-            if begun.elapsed() > FAILURE_REPORT_DELAY && why != reported {
-                self.printer.progress(format!("server {node} can't be added yet: {why}"));
-                reported = why;
+            if begun.elapsed() > FAILURE_REPORT_DELAY && failure != reported {
+                self.printer.progress(format!("server {node} can't be added yet: {failure}"));
+                reported = failure;
             }
+
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

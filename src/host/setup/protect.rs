@@ -44,6 +44,7 @@ pub(crate) async fn protect(args: &ProtectArgs, printer: Printer) -> CommandResu
     if !rustix::process::geteuid().is_root() {
         return Err(CliError::usage("run it as root: it changes files in /etc and a service"));
     }
+
     let path = host::etc("server.toml");
     // The settings are not validated, because the root key that they name may be unusable.
     let layer: Layer = read_file(&path).map_err(|error| CliError::usage(error.to_string()))?;
@@ -52,29 +53,38 @@ pub(crate) async fn protect(args: &ProtectArgs, printer: Printer) -> CommandResu
             "this server gets the root key from auto_unseal_command: remove that setting first",
         ));
     }
-    let monitoring = layer.http_listen.map_or_else(|| host::HEALTH.to_owned(), |at| at.to_string());
+
+    let monitoring =
+        layer.http_listen.map_or_else(|| host::HEALTH.to_owned(), |address| address.to_string());
     let root = read_copy(args)?;
     let check = offline_copy::check_value(&root, cluster_of(&layer)?)?;
     verify(&check, &monitoring, &layer).await?;
     printer.progress("the copy holds the cluster's root key");
     set_key(&path, "root_key_copy_check", &check)?;
+
     if !credential::has_tpm() {
         printer.progress(format!(
-            "warning: this host has no TPM, so the root key was not encrypted, and a root key file stays as it is. {EXPOSURE}. {ALTERNATIVES}"
+            "warning: this host has no TPM, so the root key was not encrypted, and a root key \
+             file stays as it is. {EXPOSURE}. {ALTERNATIVES}"
         ));
         return Ok(Exit::Partial);
     }
+
     install(&credential::encrypt(&root)?, &path, &monitoring, printer).await?;
-    let left = remove_plaintext(&root, &layer)?;
-    for file in &left {
+    let leftovers = remove_plaintext(&root, &layer)?;
+    for file in &leftovers {
         printer.progress(format!(
-            "warning: {} was left, and the server no longer reads it. Destroy it, unless it is the only copy of a key that backups need",
+            "warning: {} was left, and the server no longer reads it. Destroy it, unless it is \
+             the only copy of a key that backups need",
             file.display()
         ));
     }
-    let what = "the root key is encrypted with this host's TPM. Wait until `holdfast cluster status --safe-to-stop` succeeds before you continue with the next host. After a rekey, wait only until `holdfast root-key status` shows all servers unsealed";
+
+    let what = "the root key is encrypted with this host's TPM. Wait until `holdfast cluster \
+         status --safe-to-stop` succeeds before you continue with the next host. After a rekey, \
+         wait only until `holdfast root-key status` shows all servers unsealed";
     printer.print(&ChangedView { what: what.to_owned(), changed: true })?;
-    Ok(if left.is_empty() { Exit::Ok } else { Exit::Partial })
+    Ok(if leftovers.is_empty() { Exit::Ok } else { Exit::Partial })
 }
 
 fn read_copy(args: &ProtectArgs) -> Result<RootKey, CliError> {
@@ -84,12 +94,14 @@ fn read_copy(args: &ProtectArgs) -> Result<RootKey, CliError> {
         true => (Path::new("/dev/stdin"), RootKeyCopy::read_stdin()),
         false => (args.copy.as_path(), RootKeyCopy::read(&args.copy)),
     };
+
     if !copy.as_ref().is_ok_and(RootKeyCopy::is_encrypted) && (!is_stdin || path.is_file()) {
         offline_copy::check_location(path).map_err(|mut error| {
             error.add_advice("or send the copy from another machine with --copy -".to_owned());
             error
         })?;
     }
+
     copy?.open(&mut args.passphrase.unlocker())
 }
 
@@ -100,15 +112,17 @@ async fn verify(check: &str, monitoring: &str, layer: &Layer) -> Result<(), CliE
     let replicated = page.lines().find_map(|line| {
         Some(line.strip_prefix("holdfast_root_key_info{check=\"")?.split_once('"')?.0)
     });
-    let what = match (replicated, layer.root_key_copy_check.as_deref()) {
+
+    let problem = match (replicated, layer.root_key_copy_check.as_deref()) {
         (Some(known), _) | (None, Some(known)) if known == check => return Ok(()),
         (Some(_), _) => "the copy is not this cluster's current root key",
         (None, Some(_)) => {
-            "the server does not report its root key, and the copy is not the one that was last verified on this host (root_key_copy_check)"
+            "the server does not report its root key, and the copy is not the one that was last \
+             verified on this host (root_key_copy_check)"
         }
         (None, None) => "the copy can't be verified before the server runs and is in a cluster",
     };
-    Err(CliError::failed(format!("{what}; nothing was changed")))
+    Err(CliError::failed(format!("{problem}; nothing was changed")))
 }
 
 /// Stores the credential, and restarts the server with it. If the server does not start, restores
@@ -125,14 +139,18 @@ async fn install(
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         read => Some(read.map_err(failed(&path))?),
     };
+
     let store = |bytes: &[u8]| {
         let stored = create_private_dir(parent(&path)).and_then(|()| replace_private(&path, bytes));
         stored.map_err(|error| CliError::failed(error.to_string()))
     };
+
     store(encrypted)?;
     set_key(config, "auto_unseal_key_file", credential::SETTING)?;
+
     printer.progress("restarting the server");
     let Err(mut error) = restart(monitoring, printer).await else { return Ok(()) };
+
     let undone = async {
         replace_config(config, &old_config).map_err(failed(config))?;
         match old_credential {
@@ -168,11 +186,14 @@ fn set_key(path: &Path, key: &str, value: &str) -> Result<(), CliError> {
 /// Replaces a file atomically, and keeps its owner and mode.
 fn replace_config(path: &Path, text: &str) -> io::Result<()> {
     let path = path.canonicalize()?;
-    let (old, mut new) = (path.metadata()?, tempfile::NamedTempFile::new_in(parent(&path))?);
+    let old = path.metadata()?;
+
+    let mut new = tempfile::NamedTempFile::new_in(parent(&path))?;
     new.write_all(text.as_bytes())?;
     fchown(&new, Some(old.uid()), Some(old.gid()))?;
     new.as_file().set_permissions(old.permissions())?;
     new.as_file().sync_all()?;
+
     new.persist(&path)?;
     File::open(parent(&path))?.sync_all()
 }
@@ -182,10 +203,12 @@ fn replace_config(path: &Path, text: &str) -> io::Result<()> {
 /// another key may be the last copy of that key.
 fn remove_plaintext(root: &RootKey, previous: &Layer) -> Result<Vec<PathBuf>, CliError> {
     let path = Path::new(PLAIN_FILE);
-    let own = path.symlink_metadata().ok().filter(|file| file.is_file() && file.nlink() == 1);
+    let plain_file =
+        path.symlink_metadata().ok().filter(|file| file.is_file() && file.nlink() == 1);
     let is_verified =
         offline_copy::read(path).is_ok_and(|key| key.expose_secret() == root.expose_secret());
-    if let Some(metadata) = own.filter(|_| is_verified) {
+
+    if let Some(metadata) = plain_file.filter(|_| is_verified) {
         let destroy = || {
             let mut file = OpenOptions::new().write(true).open(path)?;
             io::copy(&mut io::Read::take(io::repeat(0), metadata.len()), &mut file)?;
@@ -195,6 +218,7 @@ fn remove_plaintext(root: &RootKey, previous: &Layer) -> Result<Vec<PathBuf>, Cl
         };
         destroy().map_err(failed(path))?;
     }
+
     let other = previous.auto_unseal_key_file.clone().filter(|file| file != path);
     Ok(other.into_iter().chain([path.to_owned()]).filter(|file| file.exists()).collect())
 }

@@ -79,8 +79,10 @@ enum Origin {
 
 /// Timeout in seconds of each call to the server that has just been started.
 const CALL_TIMEOUT_SECS: u64 = 30;
-const ALREADY_A_SERVER: &str = "this host is a server already. If that server is decommissioned and its data is not needed: `systemctl disable --now holdfast`, and move /etc/holdfast and \
-                     /var/lib/holdfast away. To continue an interrupted restore, see \"Restore a cluster\" in the manual";
+const ALREADY_A_SERVER: &str = "this host is a server already. If that server is decommissioned \
+    and its data is not needed: `systemctl disable --now holdfast`, and move /etc/holdfast and \
+    /var/lib/holdfast away. To continue an interrupted restore, see \"Restore a cluster\" in the \
+    manual";
 
 pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
     let is_join = args.join.is_some() && args.restored.restore.is_none();
@@ -92,6 +94,7 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
         Steps::discard_journal();
         return Ok(Exit::Ok);
     }
+
     if host::has_joined() {
         Steps::discard_journal();
     }
@@ -103,12 +106,14 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
         context.printer.progress("this host is a server already; nothing was changed");
         return Ok(Exit::Ok);
     }
+
     host::check()?;
     args.custody.check()?;
     // A joining host compares its name with the invitation, and the inviter connects to that name.
     if args.join.is_none() {
         host::check_reaches_itself(&args.host).await?;
     }
+
     let printer = context.printer;
     // Nothing is changed while the host waits, so Ctrl-C leaves nothing to undo.
     let origin = match &args.join {
@@ -119,29 +124,34 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
         }
         None => Origin::NewCluster(args.passphrase.choose()?),
     };
+
     let mut signal = ShutdownSignal::new()?;
     // A separate task responds at once, although some steps block and cannot be cancelled.
     let interrupted = tokio::spawn(async move {
         signal.wait().await;
         printer.progress("interrupted; the setup stops after the current step");
     });
+
     let mut steps = Steps::begin(printer)?;
-    let done = tokio::select! {
+    let result = tokio::select! {
         biased;
         _ = interrupted => Err(CliError::failed("the setup was interrupted")),
-        done = install(&mut steps, context, &args, origin) => done,
+        result = install(&mut steps, context, &args, origin) => result,
     };
-    let Err(mut error) = done else {
+
+    let Err(mut error) = result else {
         steps.complete()?;
         if args.restored.restore.is_some() {
             start_restored(printer).await?;
         }
         return args.custody.report(printer).map(|()| Exit::Ok);
     };
+
     printer.progress(format!("failed: {error}"));
     if is_join && host::stop_unless_joined()? {
         steps.complete()?;
-        let advice = "the cluster has already added this server, so it keeps running: run this command again to wait for its vote, and `holdfast cluster invite` if that has ended";
+        let advice = "the cluster has already added this server, so it keeps running: run this \
+             command again to wait for its vote, and `holdfast cluster invite` if that has ended";
         error.add_advice(advice.to_owned());
     } else {
         steps.undo_all();
@@ -190,17 +200,21 @@ async fn restored(
 ) -> Result<RestoredView, CliError> {
     host::user(steps)?;
     server_files(steps, args, &admission)?;
+
     let backup = choose_backup(context, backup, host::config()?.cluster_id).await?;
     steps.announce(format!("restoring the state from {backup}"));
     host::data(steps)?;
+
     let config = host::etc("server.toml");
     let RestoredArgs { share_files, audit_files, .. } = &args.restored;
     let restore =
         RestoreArgs::for_new_host(&backup, share_files.clone(), audit_files.clone(), config);
     let mut view = restore_here(context, restore, admission.administrator).await?;
+
     host::own_data()?;
     host::backup_writer(steps)?;
     host::install_service(steps).await?;
+
     view.starts = true;
     Ok(view)
 }
@@ -211,14 +225,18 @@ async fn first(
     passphrase: Option<&SecretString>,
 ) -> Result<SetupView, CliError> {
     host::user(steps)?;
+
     steps.announce("certificates and the root key");
-    let (dir, now) = (host::etc("pki"), SystemClock.now());
+    let dir = host::etc("pki");
+    let now = SystemClock.now();
     steps.directory(&dir, 0o700)?;
     let pki = Pki::create(&dir, ClusterId::new(uuid::Uuid::new_v4()), passphrase, now)?;
+
     let node = Subject::Node { id: NodeId::new(1), hosts: vec![args.host.clone()] };
     let issued = pki.issue_in_memory(&node, Term::Default, now)?;
     let administrator = Subject::Operator(args.admin.clone());
     pki.issue(&administrator, Term::Default, &dir.join("administrator"), now)?;
+
     let root = RootKey::generate(&mut system_rng());
     let copy = args.custody.write_copy(steps, &root, &pki, passphrase)?;
     let admission = Admission {
@@ -231,13 +249,16 @@ async fn first(
         portal: None,
         administrator: Vec::new(),
     };
+
     server_files(steps, args, &admission)?;
     host::service(steps).await?;
     host::backup_writer(steps)?;
+
     steps.announce("cluster");
     // The environment may name another cluster.
     let local = ConnectionArgs { timeout: CALL_TIMEOUT_SECS, ..ConnectionArgs::default() };
     let client = host::administrator(&local, &dir, host::address()).client()?;
+
     let spec = v1::NodeSpec {
         node_id: 1,
         client_address: host_and_port(&args.host, 7401),
@@ -245,10 +266,12 @@ async fn first(
     };
     client.init_cluster(vec![spec], &args.admin, &pki.signer(now)?).await?;
     host::wait_until_ready().await?;
+
     grant(&client, &args.admin).await?;
     client.create_agent_ca(1).await?;
     // Every token needs a group.
     client.create_group(&"laptops".parse()?).await?;
+
     let portal = format!("https://{}", host_and_port(&args.host, host::PORTAL_PORT));
     let first = Some(FirstServerView { portal });
     Ok(SetupView { node_id: 1, cluster_id: pki.cluster().to_string(), first })
@@ -277,7 +300,8 @@ async fn join_cluster(
 async fn joined(printer: Printer) -> Result<SetupView, CliError> {
     vote::wait(printer).await?;
     let config = host::config()?;
-    let (node_id, cluster_id) = (config.node_id.get(), config.cluster_id.to_string());
+    let node_id = config.node_id.get();
+    let cluster_id = config.cluster_id.to_string();
     Ok(SetupView { node_id, cluster_id, first: None })
 }
 
@@ -292,12 +316,14 @@ fn server_files(
     for (kind, ca) in CaKind::ALL.iter().zip(&admission.cas) {
         host::public(steps, &format!("{}-ca.pem", kind.as_str()), ca.as_bytes())?;
     }
+
     host::public(steps, "node.pem", admission.certificate.as_bytes())?;
     host::secret(steps, "node.key", admission.key_file.as_bytes(), 0o600)?;
     if let Some(PortalFiles { certificate, key }) = &admission.portal {
         host::public(steps, PortalFiles::CERTIFICATE, certificate.as_bytes())?;
         host::secret(steps, PortalFiles::KEY, key.as_bytes(), 0o600)?;
     }
+
     let store = |root| args.custody.store(steps, root, &admission.configuration);
     let key_file = admission.root.as_ref().map(store).transpose()?;
     let text = configuration(&args.host, admission, key_file)?;
@@ -315,6 +341,7 @@ fn configuration(
         CliError::failed(format!("the configuration that came with the admission: {error}"))
     })?;
     table.entry("portal_listen").or_insert(all_addresses(host::PORTAL_PORT).to_string().into());
+
     let data = Path::new("/var/lib/holdfast/data");
     let mut set = |key: &str, value: toml::Value| drop(table.insert(key.to_owned(), value));
     let text = |value: &str| toml::Value::String(value.to_owned());
@@ -328,6 +355,7 @@ fn configuration(
     if let Some(key_file) = key_file {
         set("auto_unseal_key_file", text(key_file));
     }
+
     let server_files = [
         ("node_ca", "node-ca.pem"),
         ("agent_ca", "agent-ca.pem"),
@@ -338,9 +366,11 @@ fn configuration(
     let server_files = server_files
         .map(|(key, name)| (key.to_owned(), text(&host::etc(name).display().to_string())));
     set("tls", toml::Value::Table(server_files.into_iter().collect()));
+
     let table = toml::to_string(&table).map_err(|error| CliError::failed(error.to_string()))?;
     Ok(format!(
-        "# Written by `holdfast setup server`. All keys: \"Server configuration\" in the manual. After a change:\n\
+        "# Written by `holdfast setup server`. All keys: \"Server configuration\" in the manual. \
+         After a change:\n\
          # runuser -u holdfast -- holdfast server check-config --config /etc/holdfast/server.toml &&
          # systemctl restart holdfast\n{table}"
     ))
@@ -365,13 +395,26 @@ impl Show for SetupView {
         let output = TextOutput::new()
             .line(format!("this host is server {} of cluster {}", self.node_id, self.cluster_id));
         let Some(FirstServerView { portal }) = &self.first else { return output };
+
         output
             .line(format!("portal: {portal}"))
             .line("To log in there, run `holdfast user login-link` on this host.")
             .line("Next:")
-            .line("  1. `holdfast cluster invite --host NAME --host NAME`: admits the other two hosts.")
-            .line("  2. `holdfast token create --group laptops --count N`: creates the set-up file for your devices.")
-            .line("  3. Keep a copy of the root key in a safe: without it no key can ever be opened again.")
-            .line("  4. Move /etc/holdfast/pki to a machine that is not a server, with a copy of server.toml: its keys can be used to impersonate any user or device.")
+            .line(
+                "  1. `holdfast cluster invite --host NAME --host NAME`: admits the other two \
+                 hosts.",
+            )
+            .line(
+                "  2. `holdfast token create --group laptops --count N`: creates the set-up \
+                 file for your devices.",
+            )
+            .line(
+                "  3. Keep a copy of the root key in a safe: without it no key can ever be \
+                 opened again.",
+            )
+            .line(
+                "  4. Move /etc/holdfast/pki to a machine that is not a server, with a copy of \
+                 server.toml: its keys can be used to impersonate any user or device.",
+            )
     }
 }

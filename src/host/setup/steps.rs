@@ -16,10 +16,17 @@ type Undo = Box<dyn FnOnce() -> Result<(), CliError> + Send>;
 const JOURNAL: &str = "/etc/holdfast.setup";
 const MAX_JOURNAL_BYTES: u64 = 64 * 1024;
 
+/// The action that undoes one completed step.
+struct UndoStep {
+    /// The equivalent shell command.
+    command: String,
+    undo: Undo,
+}
+
 /// The steps of `holdfast setup server` completed so far, with their undo actions.
 pub(super) struct Steps {
     printer: Printer,
-    undo: Vec<(String, Undo)>,
+    undo: Vec<UndoStep>,
     journal: File,
 }
 
@@ -31,14 +38,16 @@ impl Steps {
 
     /// Fails if another setup is running, or was interrupted and left its journal.
     pub(super) fn check() -> Result<(), CliError> {
-        let left = match text::read(Path::new(JOURNAL), MAX_JOURNAL_BYTES) {
-            Ok(left) => left,
+        let journal = match text::read(Path::new(JOURNAL), MAX_JOURNAL_BYTES) {
+            Ok(journal) => journal,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(failed(Path::new(JOURNAL))(error)),
         };
-        let commands: String = left.lines().rev().flat_map(|line| [line, "; "]).collect();
+
+        let commands: String = journal.lines().rev().flat_map(|line| [line, "; "]).collect();
         Err(CliError::usage(format!(
-            "another `holdfast setup server` runs here, or was killed. If none runs, undo its steps with these commands, and then run it again: {commands}rm {JOURNAL}"
+            "another `holdfast setup server` runs here, or was killed. If none runs, undo its \
+             steps with these commands, and then run it again: {commands}rm {JOURNAL}"
         )))
     }
 
@@ -63,24 +72,25 @@ impl Steps {
     }
 
     /// Prints a progress message about the current setup step.
-    pub(super) fn announce(&self, what: impl AsRef<str>) {
-        self.printer.progress(what);
+    pub(super) fn announce(&self, message: impl AsRef<str>) {
+        self.printer.progress(message);
     }
 
     /// Registers the undo action of a completed setup step, and writes the equivalent shell command
-    /// `what` to the journal.
+    /// to the journal.
     pub(super) fn on_undo(
         &mut self,
-        what: impl Into<String>,
+        command: impl Into<String>,
         undo: impl FnOnce() -> Result<(), CliError> + Send + 'static,
     ) {
-        let what = what.into();
+        let command = command.into();
         // The journal is only needed after an interruption, so a write error is not fatal.
-        let noted = writeln!(self.journal, "{what}").and_then(|()| self.journal.sync_data());
+        let noted = writeln!(self.journal, "{command}").and_then(|()| self.journal.sync_data());
         if let Err(error) = noted {
             self.announce(format!("note: {JOURNAL}: {error}"));
         }
-        self.undo.push((what, Box::new(undo)));
+
+        self.undo.push(UndoStep { command, undo: Box::new(undo) });
     }
 
     /// Sets a directory's mode, regardless of the umask. A missing directory is created along with
@@ -90,12 +100,14 @@ impl Steps {
             if let Some(parent) = path.parent().filter(|parent| !parent.is_dir()) {
                 self.directory(parent, 0o755)?;
             }
+
             DirBuilder::new().mode(mode).create(path).map_err(failed(path))?;
-            let own = path.to_owned();
+            let created = path.to_owned();
             self.on_undo(format!("rm -r {}", shell_quoted(path)), move || {
-                std::fs::remove_dir_all(&own).map_err(failed(&own))
+                std::fs::remove_dir_all(&created).map_err(failed(&created))
             });
         }
+
         std::fs::set_permissions(path, Permissions::from_mode(mode)).map_err(failed(path))
     }
 
@@ -104,10 +116,12 @@ impl Steps {
         let mut options = std::fs::OpenOptions::new();
         let opened = options.write(true).create_new(true).mode(mode).open(path);
         let mut file = opened.map_err(failed(path))?;
-        let own = path.to_owned();
+
+        let created = path.to_owned();
         self.on_undo(format!("rm {}", shell_quoted(path)), move || {
-            std::fs::remove_file(&own).map_err(failed(&own))
+            std::fs::remove_file(&created).map_err(failed(&created))
         });
+
         file.set_permissions(Permissions::from_mode(mode)).map_err(failed(path))?;
         file.write_all(text).and_then(|()| file.sync_all()).map_err(failed(path))
     }
@@ -116,14 +130,15 @@ impl Steps {
     /// are still undone.
     pub(super) fn undo_all(mut self) {
         let printer = self.printer;
-        for (what, undo) in std::mem::take(&mut self.undo).into_iter().rev() {
+        for UndoStep { command, undo } in std::mem::take(&mut self.undo).into_iter().rev() {
             match undo() {
-                Ok(()) => printer.progress(format!("undone: {what}")),
+                Ok(()) => printer.progress(format!("undone: {command}")),
                 Err(error) => {
-                    printer.progress(format!("NOT undone, do it by hand: {what}: {error}"));
+                    printer.progress(format!("NOT undone, do it by hand: {command}: {error}"));
                 }
             }
         }
+
         if let Err(error) = self.complete() {
             printer.progress(error.to_string());
         }
@@ -144,6 +159,7 @@ pub(super) fn run(program: &str, args: &[&str]) -> Result<(), CliError> {
     if ended.status.success() {
         return Ok(());
     }
-    let why = String::from_utf8_lossy(&ended.stderr).trim().to_owned();
-    Err(CliError::failed(format!("{line}: {} {why}", ended.status)))
+
+    let stderr = String::from_utf8_lossy(&ended.stderr).trim().to_owned();
+    Err(CliError::failed(format!("{line}: {} {stderr}", ended.status)))
 }

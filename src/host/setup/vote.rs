@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns a client with which this host's server reads its own status.
 fn own_client(config: &Config) -> Result<Client, CliError> {
-    let own = ConnectionArgs {
+    let connection = ConnectionArgs {
         addr: Some(config.client_address.clone()),
         cacert: Some(config.tls.node_ca.clone()),
         cert: Some(config.tls.current_cert(&config.data_dir)),
@@ -26,7 +26,7 @@ fn own_client(config: &Config) -> Result<Client, CliError> {
         timeout: CALL_TIMEOUT_SECS,
         ..ConnectionArgs::default()
     };
-    own.client()
+    connection.client()
 }
 
 /// Returns true if this host's server is running, and an interrupted setup has not seen it become
@@ -40,8 +40,10 @@ pub(super) async fn is_awaited(has_journal: bool) -> Result<bool, CliError> {
     if has_journal {
         return Ok(true);
     }
+
     Ok(own_client(&config)?.status(false).await.is_ok_and(|status| {
-        member(&status, config.node_id).is_none_or(|own| !own.voter) && host::has_joined()
+        member(&status, config.node_id).is_none_or(|this_server| !this_server.voter)
+            && host::has_joined()
     }))
 }
 
@@ -51,27 +53,34 @@ pub(super) async fn is_awaited(has_journal: bool) -> Result<bool, CliError> {
 /// Fails if the server makes no progress for ten minutes.
 pub(super) async fn wait(printer: Printer) -> Result<(), CliError> {
     let config = host::config()?;
-    let chain = read_pem_chain(&config.tls.cert).map_err(|e| CliError::failed(e.to_string()))?;
+    let chain =
+        read_pem_chain(&config.tls.cert).map_err(|error| CliError::failed(error.to_string()))?;
     if let Some(certificate) = chain.first() {
         printer.progress(format!("this server's certificate: {}", Fingerprint::of(certificate)));
     }
+
     printer.progress(
-        "waiting until this server has the state and a vote. If `holdfast cluster invite` has ended, run it again",
+        "waiting until this server has the state and a vote. If `holdfast cluster invite` has \
+         ended, run it again",
     );
-    let (client, mut catch_up) = (own_client(&config)?, CatchUp::new(printer, config.node_id));
-    let (mut has_state, mut promoted_by) = (false, None);
+
+    let client = own_client(&config)?;
+    let mut catch_up = CatchUp::new(printer, config.node_id);
+    let mut has_state = false;
+    let mut promoted_by = None;
     loop {
         let status = client.status(true).await;
-        let own = status.as_ref().ok().and_then(|status| member(status, config.node_id));
+        let this_server = status.as_ref().ok().and_then(|status| member(status, config.node_id));
         // A membership takes effect before it is committed, and a new leader may discard it.
-        if let Some(own) = own.filter(|own| own.voter)
-            && own.applied_index >= *promoted_by.get_or_insert(own.last_log_index)
+        if let Some(this_server) = this_server.filter(|this_server| this_server.voter)
+            && this_server.applied_index >= *promoted_by.get_or_insert(this_server.last_log_index)
         {
             return host::wait_until_ready().await;
         }
-        if status.is_ok() && own.is_none_or(|own| !own.voter) {
+        if status.is_ok() && this_server.is_none_or(|this_server| !this_server.voter) {
             promoted_by = None;
         }
+
         if has_state {
             catch_up.report(
                 "has the state, and waits for `holdfast cluster invite` to give it a vote",
@@ -79,6 +88,7 @@ pub(super) async fn wait(printer: Printer) -> Result<(), CliError> {
         } else {
             has_state = catch_up.observe(status.as_ref())?;
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

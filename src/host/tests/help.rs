@@ -34,11 +34,13 @@ fn description(command: &Command) -> String {
 fn every_visible_command_is_in_exactly_one_group() {
     let mut program = Cli::command();
     let help = program.render_help().to_string();
+
     let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
     let mut visible: Vec<_> = visible_subcommands(&program).map(Command::get_name).collect();
     grouped.sort_unstable();
     visible.sort_unstable();
     assert_eq!(grouped, visible);
+
     for command in visible_subcommands(&program) {
         let start = format!("  {} ", command.get_name());
         let summary = command.get_about().unwrap().to_string();
@@ -64,13 +66,15 @@ fn only_the_programs_help_lists_the_connection_options() {
     let [mut program, _] = programs();
     let full = program.render_long_help().to_string();
     let connection = crate::ConnectionArgs::augment_args(Command::new("connection"));
+
     for arg in connection.get_arguments() {
-        let (flag, help) = (arg.get_long().unwrap(), arg.get_help().unwrap().to_string());
+        let flag = arg.get_long().unwrap();
+        let help = arg.get_help().unwrap().to_string();
         assert!(full.contains(&help) && CONNECTION_SUMMARY.contains(flag), "{flag}: {full}");
         for command in tree(&program).into_iter().skip(1) {
-            let own = command.clone().render_long_help().to_string();
-            assert!(own.ends_with(&format!("\n{CONNECTION_SUMMARY}\n")), "{own}");
-            assert!(!own.contains(&help), "{own}");
+            let command_help = command.clone().render_long_help().to_string();
+            assert!(command_help.ends_with(&format!("\n{CONNECTION_SUMMARY}\n")), "{command_help}");
+            assert!(!command_help.contains(&help), "{command_help}");
         }
     }
 }
@@ -96,6 +100,7 @@ fn long_help_fits_in_100_columns() {
         let lines = help.lines().filter(|line| !line.trim_start().starts_with("[env: "));
         too_wide.extend(lines.filter(|line| line.chars().count() > 100).map(str::to_owned));
     }
+
     assert!(too_wide.is_empty(), "{too_wide:#?}");
 }
 
@@ -113,6 +118,7 @@ fn every_example_in_the_help_parses() {
             }
         }
     }
+
     assert!(examples >= 30, "only {examples} examples");
 }
 
@@ -121,6 +127,7 @@ fn argument_row(arg: &Arg) -> String {
     if let Some(help) = arg.get_long_help().or(arg.get_help()) {
         sentences.extend(help.to_string().split("\n\n").map(str::to_owned));
     }
+
     if arg.get_action().takes_values() {
         let possible = arg.get_possible_values();
         let possible = possible.iter().filter(|value| !value.is_hide_set());
@@ -132,6 +139,7 @@ fn argument_row(arg: &Arg) -> String {
         sentences.extend(defaults.map(|value| format!("Default: `{}`", value.display())));
     }
     sentences.extend(arg.get_env().map(|name| format!("Environment: `{}`", name.display())));
+
     let text: String =
         sentences.iter().map(|text| format!("{}. ", text.trim_end_matches('.'))).collect();
     let short = arg.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
@@ -147,19 +155,21 @@ fn sections(command: &Command, inherited: &BTreeSet<&str>, settings: &Command) -
     let usage = usage.trim_start_matches("Usage: ").replace("\n       ", "\n");
     let about = escape(&description(command));
     let mut text = format!("\n{level} `{name}`\n\n{about}\n\n```text\n{usage}\n```\n");
-    let (configuration, own): (Vec<&Arg>, Vec<&Arg>) = command
+
+    let (configuration, arguments): (Vec<&Arg>, Vec<&Arg>) = command
         .get_arguments()
         .filter(|arg| !arg.is_hide_set() && !inherited.contains(arg.get_id().as_str()))
         .filter(|arg| !matches!(arg.get_long(), Some("help" | "version")))
         .partition(|arg| settings.get_arguments().any(|other| other.get_env() == arg.get_env()));
-    if !own.is_empty() {
+    if !arguments.is_empty() {
         text += &format!("\n{}", header(&["Argument", "Description"]));
-        text.extend(own.into_iter().map(argument_row));
+        text.extend(arguments.into_iter().map(argument_row));
     }
     if !configuration.is_empty() {
         text +=
             "\nThe command also accepts the flags of the [server settings](configuration.md).\n";
     }
+
     let globals = command.get_arguments().filter(|arg| arg.is_global_set());
     let globals = globals.map(|arg| arg.get_id().as_str()).collect();
     text.extend(visible_subcommands(command).map(|sub| sections(sub, &globals, settings)));
@@ -170,9 +180,11 @@ fn sections(command: &Command, inherited: &BTreeSet<&str>, settings: &Command) -
 fn command_reference_is_current() {
     let settings = holdfast_server::config::Layer::augment_args(Command::new("settings"));
     let mut page = "# Commands\n\n\
-        This page lists every command of `holdfast` and `holdfast-agent`. The options of a program\n\
+        This page lists every command of `holdfast` and `holdfast-agent`. The options of a \
+        program\n\
         apply to all of its commands. `--help` prints the same descriptions.\n"
         .to_owned();
+
     page.extend(programs().iter().map(|program| sections(program, &BTreeSet::new(), &settings)));
     assert_current("commands.md", &page);
 }

@@ -23,6 +23,7 @@ fn programs() -> [Command; 2] {
         agent = agent.subcommand(Command::new("service").subcommands(actions));
         agent = agent.subcommand(Command::new("msi"));
     }
+
     [Cli::command(), agent].map(|mut program| {
         program.build();
         program
@@ -32,21 +33,23 @@ fn programs() -> [Command; 2] {
 /// Returns the files below `dir`, except for the decision records, which describe the past, and for
 /// test code.
 fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
+    let mut paths = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if ["decisions", "tests", "tests.rs", "fuzzing.rs"].iter().any(|name| path.ends_with(name))
         {
             continue;
         }
-        found.extend(if path.is_dir() { files(&path) } else { vec![path] });
+        paths.extend(if path.is_dir() { files(&path) } else { vec![path] });
     }
-    found
+
+    paths
 }
 
 /// Returns the code spans of a page and the lines of its code blocks, with continuations joined.
 fn snippets(page: &str) -> Vec<String> {
-    let (mut prose, mut code) = (String::new(), String::new());
+    let mut prose = String::new();
+    let mut code = String::new();
     let mut in_block = false;
     for line in page.split_inclusive('\n') {
         if line.trim_start().starts_with("```") {
@@ -57,6 +60,7 @@ fn snippets(page: &str) -> Vec<String> {
             prose += line;
         }
     }
+
     let spans = prose.split("\n\n").flat_map(|paragraph| paragraph.split('`').skip(1).step_by(2));
     code.lines().chain(spans).map(str::to_owned).collect()
 }
@@ -66,6 +70,7 @@ fn commands(snippet: &str) -> Vec<Vec<String>> {
     let spaced = snippet.replace("$(", " ; ").replace([')', ';'], " ; ");
     let words: Vec<_> =
         spaced.split_whitespace().take_while(|word| !word.starts_with('#')).collect();
+
     let is_prefix = |word: &&&str| PREFIXES.contains(word) || word.contains('=');
     words
         .split(|word| SEPARATORS.contains(word))
@@ -102,6 +107,7 @@ fn unknown_word<'a>(program: &Command, arguments: &'a [String]) -> Option<&'a st
             return is_name.then_some(word);
         }
     }
+
     None
 }
 
@@ -111,7 +117,8 @@ fn mentions(file: &str) -> Vec<String> {
     let lines = file.lines().take_while(|line| *line != "mod tests {");
     let lines: Vec<_> = lines.map(|line| line.trim_start_matches([' ', '/', '!', '#'])).collect();
     let text = lines.join("\n").replace("\\\n", "");
-    let mut found = Vec::new();
+
+    let mut mentions = Vec::new();
     for (offset, _) in text.match_indices("holdfast") {
         let (before, rest) = text.split_at(offset);
         let mention = if before.ends_with('`') {
@@ -124,39 +131,48 @@ fn mentions(file: &str) -> Vec<String> {
         } else {
             None
         };
-        found.extend(mention.map(|text| text.trim_end_matches('.').to_owned()));
+        mentions.extend(mention.map(|text| text.trim_end_matches('.').to_owned()));
     }
-    found
+
+    mentions
 }
 
 /// Returns the number of Holdfast commands in the snippets, and their unknown words.
 fn check(programs: &[Command], snippets: &[String]) -> (usize, Vec<String>) {
-    let (mut count, mut unknown) = (0, Vec::new());
+    let mut count = 0;
+    let mut unknown = Vec::new();
     for words in snippets.iter().flat_map(|snippet| commands(snippet)) {
         let Some((path, arguments)) = words.split_first() else { continue };
         let name = path.rsplit('/').next().unwrap().trim_end_matches(".exe");
-        let Some(program) = programs.iter().find(|one| one.get_name() == name) else { continue };
+        let Some(program) = programs.iter().find(|program| program.get_name() == name) else {
+            continue;
+        };
+
         // Domain separation strings, such as `holdfast receipt v1`, are not commands.
         if arguments.iter().any(|word| word == "v1") {
             continue;
         }
+
         count += 1;
         let word = unknown_word(program, arguments);
         unknown.extend(word.map(|word| format!("{word} in {}", words.join(" "))));
     }
+
     (count, unknown)
 }
 
 /// Checks the commands that `extract` finds in the files, and returns their number.
 fn assert_commands_exist(paths: &[PathBuf], extract: fn(&str) -> Vec<String>) -> usize {
     let programs = programs();
-    let (mut total, mut problems) = (0, Vec::new());
+    let mut total = 0;
+    let mut problems = Vec::new();
     for path in paths {
         let bytes = std::fs::read(path).unwrap();
         let (count, unknown) = check(&programs, &extract(&String::from_utf8_lossy(&bytes)));
         total += count;
         problems.extend(unknown.iter().map(|word| format!("{}: unknown {word}", path.display())));
     }
+
     assert!(problems.is_empty(), "{problems:#?}");
     total
 }
@@ -166,6 +182,7 @@ fn commands_in_the_manual_exist() {
     let mut pages = files(&repository().join("docs"));
     pages.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
     pages.extend(["README.md", "CHANGELOG.md"].map(|name| repository().join(name)));
+
     let total = assert_commands_exist(&pages, snippets);
     assert!(total >= 300, "only {total} commands were found");
 }
@@ -189,8 +206,8 @@ fn unknown_commands_in_messages_are_detected() {
         ("runuser -u holdfast -- holdfast server check-config", None),
     ] {
         let (count, unknown) = check(&programs, &mentions(file));
-        let found = unknown.first().and_then(|problem| problem.split(' ').next());
-        assert_eq!((count, found), (1, word), "{file}");
+        let first_unknown = unknown.first().and_then(|problem| problem.split(' ').next());
+        assert_eq!((count, first_unknown), (1, word), "{file}");
     }
 }
 
@@ -207,7 +224,7 @@ fn unknown_subcommands_and_flags_are_detected() {
         ("`holdfast COMMAND --help`", None),
     ] {
         let (count, unknown) = check(&programs, &snippets(page));
-        let found = unknown.first().and_then(|problem| problem.split(' ').next());
-        assert_eq!((count, found), (1, word), "{page}");
+        let first_unknown = unknown.first().and_then(|problem| problem.split(' ').next());
+        assert_eq!((count, first_unknown), (1, word), "{page}");
     }
 }

@@ -49,15 +49,22 @@ impl LoginView {
     fn describe(&mut self, caller: &Caller) {
         self.actor = caller.actor().to_string();
         self.display_name = caller.claims().display_name.to_string();
+
         self.groups = caller.claims().groups.iter().map(ToString::to_string).collect();
         if let Some(error) = caller.no_role_error().filter(|_| self.groups.is_empty()) {
             self.warnings.push(format!(
                 "without groups, the person needs a grant of their own, or is told: {error}"
             ));
         }
+
         self.accounts = caller.accounts().iter().map(ToString::to_string).collect();
         if caller.claims().lacks_second_factor {
-            self.warnings.push("this login may not disclose keys, approve or change anything: neither acr nor amr has a value of oidc.second_factor_acr or oidc.second_factor_amr".to_owned());
+            self.warnings.push(
+                "this login may not disclose keys, approve or change anything: \
+                 neither acr nor amr has a value of oidc.second_factor_acr or \
+                 oidc.second_factor_amr"
+                    .to_owned(),
+            );
         }
     }
 }
@@ -87,6 +94,7 @@ pub(super) fn run(args: TestLoginArgs, printer: Printer) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =
         runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))?;
+
     match (&config.directory, args.account) {
         (Some(directory), Some(account)) => {
             runtime.block_on(with_directory(directory, &account, printer))
@@ -99,7 +107,8 @@ pub(super) fn run(args: TestLoginArgs, printer: Printer) -> CommandResult {
 
 /// Reads and validates the settings in a file as a server would, without a cluster.
 fn read(path: &Path) -> Result<(LoginConfig, PortalConfig), CliError> {
-    let (mut edits, mut secrets) = (Vec::new(), SettingSecrets::new());
+    let mut edits = Vec::new();
+    let mut secrets = SettingSecrets::new();
     for (key, value) in read_assignments(path)? {
         match SettingDefinition::of(&key) {
             Some(secret) if secret.kind == SettingKind::Secret && !value.is_empty() => {
@@ -111,6 +120,7 @@ fn read(path: &Path) -> Result<(LoginConfig, PortalConfig), CliError> {
             None => {}
         }
     }
+
     let settings = Settings::default().with(&edits);
     let reader = SettingsReader { settings: &settings, secrets: &secrets };
     Ok((LoginConfig::read(reader).map_err(usage)?, PortalConfig::read(reader).map_err(usage)?))
@@ -127,6 +137,7 @@ async fn with_provider(
         )
     };
     let ((tokens, client), url) = config.tokens.zip(config.client).zip(url).ok_or_else(missing)?;
+
     let issuer = &tokens.rules().issuer;
     let metadata = Metadata::discover(tokens.fetcher(), issuer).await.map_err(unavailable)?;
     let login = Login {
@@ -136,19 +147,25 @@ async fn with_provider(
         redirect_uri: format!("{url}{CALLBACK_PATH}"),
         secret: LoginSecret::generate_for_test(),
     };
+
     let code = login.code(&ask_for_callback(&login, printer)?).map_err(login_failed)?;
     let now = SystemClock.now();
-    let found = login.redeem(tokens.fetcher(), &code, now).await.map_err(login_failed)?;
-    printer.progress(format!("the ID token is valid, and signed with {}", found.algorithm));
-    let mut view =
-        LoginView { claims: found.claims().clone().into_iter().collect(), ..LoginView::default() };
-    view.warnings.extend(login.warnings(&found));
-    let caller = login.caller(&found, now);
+    let provider_login = login.redeem(tokens.fetcher(), &code, now).await.map_err(login_failed)?;
+    printer
+        .progress(format!("the ID token is valid, and signed with {}", provider_login.algorithm));
+
+    let mut view = LoginView {
+        claims: provider_login.claims().clone().into_iter().collect(),
+        ..LoginView::default()
+    };
+    view.warnings.extend(login.warnings(&provider_login));
+    let caller = login.caller(&provider_login, now);
     if let Ok(caller) = &caller {
         view.describe(caller);
     }
     printer.print(&view)?;
-    login.check_age(&found, LoginKind::New, now).map_err(login_failed)?;
+
+    login.check_age(&provider_login, LoginKind::New, now).map_err(login_failed)?;
     caller.map_err(|rejection| denied(rejection.error))?;
     Ok(Exit::Ok)
 }
@@ -163,16 +180,20 @@ fn ask_for_callback(login: &Login<'_>, printer: Printer) -> Result<String, CliEr
     }
     let callback = &login.redirect_uri;
     printer.progress(format!(
-        "the browser ends at {callback}, whether or not that page loads. Paste its whole address here:"
+        "the browser ends at {callback}, whether or not that page loads. Paste its whole address \
+         here:"
     ));
+
     let address = read_line()?;
     let mut parts = address.trim().split(['?', '#']);
     if !parts.next().is_some_and(|page| page.ends_with(CALLBACK_PATH)) {
         let fault = format!(
-            "the browser did not reach {callback}. Check that this redirect URI is registered at the provider"
+            "the browser did not reach {callback}. Check that this redirect URI is registered at \
+             the provider"
         );
         return Err(CliError::failed([vec![fault], advice].concat().join(". ")));
     }
+
     Ok(parts.next().unwrap_or_default().to_owned())
 }
 
@@ -181,6 +202,7 @@ async fn with_directory(directory: &Directory, name: &str, printer: Printer) -> 
         true => rpassword::prompt_password(format!("Password of {name}: ")).map_err(usage)?,
         false => read_line()?,
     });
+
     let mut view = LoginView::default();
     for (controller, fault) in directory.check_controllers().await {
         match fault {
@@ -188,11 +210,13 @@ async fn with_directory(directory: &Directory, name: &str, printer: Printer) -> 
             None => printer.progress(format!("{controller} accepts the service account")),
         }
     }
+
     let found =
         directory.find(AccountQuery::Name(name), SystemClock.now()).await.map_err(unavailable)?;
     let mut found =
         found.ok_or_else(|| denied(format!("the domain has no person named {name:?}")))?;
     let account = found.account.clone();
+
     let lockout = account.lockout;
     view.describe(&account.caller);
     view.claims = [
@@ -204,17 +228,24 @@ async fn with_directory(directory: &Directory, name: &str, printer: Printer) -> 
     .map(|(name, value)| (name.to_owned(), value))
     .into();
     if lockout.threshold.is_none() {
-        view.warnings.push("directory.user may not read this account's fine-grained password policy, so the portal may lock the account".to_owned());
+        view.warnings.push(
+            "directory.user may not read this account's fine-grained password \
+             policy, so the portal may lock the account"
+                .to_owned(),
+        );
     }
     printer.print(&view)?;
+
     if !account.is_enabled {
         return Err(denied("the account is disabled or has expired"));
     }
     if lockout.is_exhausted {
         return Err(denied(
-            "the password was not tried: the account is locked, or one more wrong password would lock it",
+            "the password was not tried: the account is locked, or one more wrong password would \
+             lock it",
         ));
     }
+
     match found.check_password(password.expose_secret()).await.map_err(unavailable)? {
         PasswordCheck::Accepted => Ok(Exit::Ok),
         PasswordCheck::MustChange => Err(denied("the password must be changed first")),

@@ -45,8 +45,8 @@ pub(in crate::setup) async fn request_admission(
     let pb::Invitation { token, ca, .. } = invitation.0.clone();
     let mut inviter = JoinServiceClient::new(transport::accept_inviter(&ca, printer).await?);
 
-    let (seal_to, nonce) =
-        (PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng()), random_bytes());
+    let seal_to = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng());
+    let nonce = random_bytes();
     let introduction = pb::IntroduceRequest {
         token,
         csr: key.csr(None).map_err(failed)?.into(),
@@ -55,8 +55,10 @@ pub(in crate::setup) async fn request_admission(
         commitment: commitment(&nonce),
     };
     let answer = inviter.introduce(introduction.clone()).await.map_err(refused)?.into_inner();
+
     let code = confirmation_code(invitation, &introduction, &answer.nonce, &nonce);
     printer.progress(format!("confirmation code: {code}"));
+
     let answer = inviter.join(pb::JoinRequest { nonce }).await.map_err(refused)?;
     open(answer.into_inner(), &key, &seal_to)
 }
@@ -67,8 +69,10 @@ fn refused(status: Status) -> CliError {
     if std::error::Error::source(&status).is_none() {
         return CliError::failed(status.message());
     }
+
     CliError::failed(format!(
-        "the connection to `holdfast cluster invite` was lost ({}), and nothing was changed here. Run that command again for a new invitation",
+        "the connection to `holdfast cluster invite` was lost ({}), and nothing was changed here. \
+         Run that command again for a new invitation",
         status.message()
     ))
 }
@@ -90,12 +94,14 @@ fn open(
         encapsulated_key,
         renewals,
     } = answer;
+
     let common: toml::Table = configuration
         .parse()
         .map_err(|error| CliError::failed(format!("the answer's configuration: {error}")))?;
     let cluster = common.get("cluster_id").and_then(toml::Value::as_str).unwrap_or_default();
     let cluster: ClusterId = cluster.parse()?;
     let node = NodeId::new(node_id);
+
     let root = if root_key.is_empty() {
         None
     } else {
@@ -103,10 +109,12 @@ fn open(
         let handover = RootKeyTransfer { cluster, from: INVITER, to: node, seals: 0 };
         Some(handover.open(seal_to, &sealed).map_err(failed)?)
     };
+
     let portal = PortalFiles { certificate: portal_certificate, key: Zeroizing::new(portal_key) };
     let portal = Some(portal).filter(|portal| !portal.certificate.is_empty());
     let administrator = administrator.iter().map(|der| der.to_vec()).collect();
     let renewals = Zeroizing::new(renewals);
     let key_file = Zeroizing::new([key.expose_pem().as_str(), renewals.as_str()].concat());
+
     Ok(Admission { node, certificate, key_file, cas, configuration, root, portal, administrator })
 }

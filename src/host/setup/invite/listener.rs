@@ -14,8 +14,8 @@ use tonic::{Request, Response, Status};
 
 use super::protocol::{Invitation, commitment, confirmation_code, random_bytes};
 
-const USED: &str = "the invitation was used already. If that was not you, the invitation has leaked: \
-                    do not confirm the code at `holdfast cluster invite`. Create a new invitation";
+const USED: &str = "the invitation was used already. If that was not you, the invitation has \
+    leaked: do not confirm the code at `holdfast cluster invite`. Create a new invitation";
 
 /// A machine that has presented the invitation and waits for the administrator's decision.
 pub(super) struct Candidate {
@@ -55,7 +55,8 @@ impl JoinListener {
     /// Creates the join service for an invitation, and the channel on which the candidate arrives.
     pub(super) fn new(invitation: Invitation, uri: String) -> (Self, oneshot::Receiver<Candidate>) {
         let (sender, receiver) = oneshot::channel();
-        let (unused, introduced) = (Mutex::new(Some(sender)), Mutex::default());
+        let unused = Mutex::new(Some(sender));
+        let introduced = Mutex::default();
         (Self { invitation, uri, unused, introduced }, receiver)
     }
 }
@@ -72,12 +73,14 @@ impl JoinService for JoinListener {
                 "the token does not match the pending invitation",
             ));
         }
+
         check_protocol(request.protocol_version)
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let key = read_csr(&request.csr, &self.uri)
             .map_err(|error| Status::invalid_argument(format!("csr: {error}")))?;
         let seal_to = KemPublicKey::new("seal_to", RootKeyTransfer::SUITE, &request.seal_to)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
+
         let candidate = self.unused.lock().take().ok_or_else(|| Status::permission_denied(USED))?;
         let nonce = random_bytes();
         let introduced =
@@ -98,6 +101,7 @@ impl JoinService for JoinListener {
         else {
             return Err(Status::permission_denied("nonce: no introduction has committed to it"));
         };
+
         let code = confirmation_code(&self.invitation, &request, &inviter_nonce, &nonce);
         let (reply, answer) = oneshot::channel();
         let ended = || Status::aborted("`holdfast cluster invite` has ended");
@@ -136,18 +140,21 @@ mod tests {
 
     #[test]
     fn the_code_depends_on_the_invitation_both_keys_and_both_nonces() {
-        let (own, other) = (introduction(b"b"), introduction(b"b"));
+        let original = introduction(b"b");
+        let other = introduction(b"b");
         let elsewhere = Invitation(pb::Invitation { host: "keys3".to_owned(), ..invitation().0 });
-        let other_csr = pb::IntroduceRequest { csr: other.csr, ..own.clone() };
-        let other_seal = pb::IntroduceRequest { seal_to: other.seal_to, ..own.clone() };
+        let other_csr = pb::IntroduceRequest { csr: other.csr, ..original.clone() };
+        let other_seal = pb::IntroduceRequest { seal_to: other.seal_to, ..original.clone() };
+
         let codes = BTreeSet::from([
-            confirmation_code(&invitation(), &own, b"a", b"b"),
-            confirmation_code(&elsewhere, &own, b"a", b"b"),
+            confirmation_code(&invitation(), &original, b"a", b"b"),
+            confirmation_code(&elsewhere, &original, b"a", b"b"),
             confirmation_code(&invitation(), &other_csr, b"a", b"b"),
             confirmation_code(&invitation(), &other_seal, b"a", b"b"),
-            confirmation_code(&invitation(), &own, b"c", b"b"),
-            confirmation_code(&invitation(), &own, b"a", b"c"),
+            confirmation_code(&invitation(), &original, b"c", b"b"),
+            confirmation_code(&invitation(), &original, b"a", b"c"),
         ]);
+
         assert_eq!(codes.len(), 6);
         assert!(codes.iter().all(|code| code.len() == 9), "{codes:?}");
     }
@@ -159,6 +166,7 @@ mod tests {
         let join = |nonce: &'static [u8]| {
             listener.join(Request::new(pb::JoinRequest { nonce: Bytes::from_static(nonce) }))
         };
+
         let old = pb::IntroduceRequest { protocol_version: 0, ..introduction(b"own") };
         assert!(introduce(old).await.unwrap_err().message().contains("Upgrade from a preview"));
         let stranger = pb::IntroduceRequest { token: random_bytes(), ..introduction(b"own") };
@@ -170,6 +178,7 @@ mod tests {
         for again in [first.clone(), introduction(b"other")] {
             assert_eq!(introduce(again).await.unwrap_err().message(), USED);
         }
+
         assert_eq!(join(b"other").await.unwrap_err().code(), Code::PermissionDenied);
         let (answer, code) = tokio::join!(join(b"own"), async { candidate.await.unwrap().code });
         assert_eq!(code, confirmation_code(&invitation(), &first, &nonce, b"own"));

@@ -35,10 +35,11 @@ impl Invitation {
             text::read(file, MAX_INVITATION_BYTES)
         };
         let text = text.map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
+
         let bytes = text.trim().strip_prefix(PREFIX);
         let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
-        let read = bytes.and_then(|bytes| pb::Invitation::decode(bytes.as_slice()).ok());
-        read.filter(|invitation| !invitation.host.is_empty()).map(Self).ok_or_else(|| {
+        let decoded = bytes.and_then(|bytes| pb::Invitation::decode(bytes.as_slice()).ok());
+        decoded.filter(|invitation| !invitation.host.is_empty()).map(Self).ok_or_else(|| {
             CliError::usage("this is not a complete invitation from `holdfast cluster invite`")
         })
     }
@@ -49,18 +50,23 @@ impl Invitation {
         check_protocol(self.0.protocol_version).map_err(|error| {
             CliError::usage(format!("the invitation is from a preview: {error}"))
         })?;
+
         let invited = &self.0.host;
         if !invited.eq_ignore_ascii_case(host) {
             return Err(CliError::usage(format!(
-                "--host: the invitation is for {invited}, not for {host}. Correct the name, or run `holdfast cluster invite --host {host}`"
+                "--host: the invitation is for {invited}, not for {host}. Correct the name, or \
+                 run `holdfast cluster invite --host {host}`"
             )));
         }
+
         match (self.0.restore, restores) {
             (true, false) => Err(CliError::usage(
-                "the invitation is for the first server of a restored cluster: add --restore BACKUP",
+                "the invitation is for the first server of a restored cluster: add --restore \
+                 BACKUP",
             )),
             (false, true) => Err(CliError::usage(
-                "--restore: the invitation is for joining a running cluster. Only the first host of `holdfast cluster invite --restore` restores a backup",
+                "--restore: the invitation is for joining a running cluster. Only the first host \
+                 of `holdfast cluster invite --restore` restores a backup",
             )),
             (true, true) | (false, false) => Ok(()),
         }
@@ -94,11 +100,13 @@ pub(super) fn confirmation_code(
     inviter_nonce: &[u8],
     joiner_nonce: &[u8],
 ) -> String {
-    let (invitation, introduction) = (invitation.0.encode_to_vec(), introduction.encode_to_vec());
+    let invitation = invitation.0.encode_to_vec();
+    let introduction = introduction.encode_to_vec();
     let mut hash = Sha256::new_with_prefix(b"holdfast join code v1\0");
     for part in [invitation.as_slice(), introduction.as_slice(), inviter_nonce, joiner_nonce] {
         hash.update(Sha256::digest(part));
     }
+
     let digest = hash.finalize();
     let number = digest.iter().fold(0, |rest, byte| (rest * 256 + u64::from(*byte)) % 100_000_000);
     format!("{:04}-{:04}", number / 10_000, number % 10_000)

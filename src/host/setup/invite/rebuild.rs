@@ -37,6 +37,7 @@ pub(super) fn administrator(context: &Context, pki: &Pki) -> Result<Vec<Bytes>, 
             context.printer.progress(format!("the new password of {}: {password}", file.display()));
         }
     }
+
     Ok(own_identity(context)?.chain().iter().map(|der| Bytes::copy_from_slice(der)).collect())
 }
 
@@ -47,15 +48,19 @@ pub(super) async fn resume(
     root_file: Option<&Path>,
 ) -> Result<(), CliError> {
     let status = client.status(false).await?;
-    let (node, is_alone) = (status.node_id, status.members.len() == 1);
+    let node = status.node_id;
+    let is_alone = status.members.len() == 1;
     let Some(restored) = status.restored.filter(|_| is_alone || status.leader_id != 0) else {
-        let what = format!("the old server {node} runs on the first host: stop all old servers");
-        return Err(CliError::new(Exit::Conflict, what));
+        let message = format!("the old server {node} runs on the first host: stop all old servers");
+        return Err(CliError::new(Exit::Conflict, message));
     };
+
     context.printer.progress(format!(
-        "server {node} already runs with the restored state of {}, so no backup is restored now. To restore another backup, first stop all servers",
+        "server {node} already runs with the restored state of {}, so no backup is restored now. \
+         To restore another backup, first stop all servers",
         time(restored.state_time_ms)
     ));
+
     // A cluster that has grown was unsealed before, so it can only have been sealed deliberately.
     if is_alone {
         await_confirmation(context, client, NodeId::new(node), root_file).await
@@ -83,8 +88,10 @@ pub(super) async fn await_confirmation(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     printer.progress(format!(
-        "server {node} has the restored state, and is sealed. In another terminal, repeat the changes since the backup (see \"After a restore\" in the manual), and then run:"
+        "server {node} has the restored state, and is sealed. In another terminal, repeat the \
+         changes since the backup (see \"After a restore\" in the manual), and then run:"
     ));
     let key_flag = root_file.map(|path| format!(" --key-file {}", shell_quoted(path)));
     printer.progress(format!(
@@ -95,9 +102,11 @@ pub(super) async fn await_confirmation(
     printer.progress(
         "waiting for that; this command then unseals the cluster and invites the other hosts",
     );
+
     while is_confirmed(client, node).await? != Some(true) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     if client.seal_status(true).await?.share_set.is_none() {
         client.unseal_cluster().await?;
     } else {
@@ -108,6 +117,7 @@ pub(super) async fn await_confirmation(
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+
     printer.progress("the restore is confirmed, and the cluster is unsealed");
     Ok(())
 }
@@ -143,24 +153,28 @@ pub(super) async fn report(context: &Context, client: &Client) -> CommandResult 
     let voters = client.status(false).await?.members.iter().filter(|member| member.voter).count();
     if voters < FULL_CLUSTER_VOTERS {
         context.printer.progress(format!(
-            "the cluster has {voters} of {FULL_CLUSTER_VOTERS} servers: add the others with `holdfast cluster invite --host`"
+            "the cluster has {voters} of {FULL_CLUSTER_VOTERS} servers: add the others with \
+             `holdfast cluster invite --host`"
         ));
         return Ok(Exit::Ok);
     }
+
     let needs_shares = client.seal_status(true).await?.share_set.is_some();
     let begun = Instant::now();
     while begun.elapsed() < SETTLE_TIMEOUT {
         let members = client.status(true).await?.members;
         let revision = members.iter().map(|member| member.settings_revision).max();
-        if members.iter().all(|member| {
+        let is_settled = members.iter().all(|member| {
             (member.unsealed || needs_shares)
                 && !member.lagging
                 && member.settings_error.is_empty()
                 && Some(member.settings_revision) == revision
-        }) {
+        });
+        if is_settled {
             break;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     cluster::run(context, ClusterCommand::Status { safe_to_stop: false }).await
 }

@@ -53,6 +53,7 @@ impl Survey<'_> {
         let mut joining = self.client.denials().await?;
         joining.retain(|denial| denial.joining_node_id != 0);
         let status = self.client.status_with_leader(true).await?;
+
         let presented =
             if joining.is_empty() { None } else { server_certificate(host, self.node_ca).await };
         let admitted = presented.and_then(|certificate| {
@@ -60,13 +61,16 @@ impl Survey<'_> {
             let denial = joining.iter().find(|denial| denial.subject == subject)?;
             Some((NodeId::new(denial.joining_node_id), certificate))
         });
+
         let here = members_at(&status, host);
         if let Some((node, member)) = here.iter().copied().find(|(_, member)| member.reachable) {
             if member.voter && self.replaces_host {
                 return Err(conflict(format!(
-                    "server {node} ({host}) is running and has a vote, so nothing was changed. If it is the old server, stop it first"
+                    "server {node} ({host}) is running and has a vote, so nothing was changed. If \
+                     it is the old server, stop it first"
                 )));
             }
+
             let denied = admitted.filter(|(id, _)| *id == node).map(|(_, denied)| denied);
             let is_denied = joining.iter().any(|denial| denial.joining_node_id == node.get());
             if member.voter || denied.is_some() || !is_denied {
@@ -74,17 +78,21 @@ impl Survey<'_> {
                 return Ok(HostState::Running(Running::Member { node, is_voter, denied }));
             }
         }
+
         if let Some((node, member)) = here.iter().find(|(_, member)| member.voter)
             && !self.replaces_host
         {
             return Err(conflict(format!(
-                "server {node} ({host}) has a vote and does not respond ({}). If it is lost, run `holdfast cluster invite --replace {host}`",
+                "server {node} ({host}) has a vote and does not respond ({}). If it is lost, run \
+                 `holdfast cluster invite --replace {host}`",
                 member.error
             )));
         }
+
         if let Some((node, certificate)) = admitted {
             return Ok(HostState::Running(Running::Admitted { node, certificate }));
         }
+
         // The id of an unfinished join is not reused either, so that one id has one certificate.
         let members = status.members.iter().filter_map(|member| member.node.as_ref());
         let used = members.map(|spec| spec.node_id);
@@ -106,13 +114,14 @@ impl Survey<'_> {
     }
 }
 
-fn conflict(what: String) -> CliError {
-    CliError::new(Exit::Conflict, what)
+fn conflict(message: String) -> CliError {
+    CliError::new(Exit::Conflict, message)
 }
 
 fn is_at(address: &str, host: &str) -> bool {
-    let is_own = |at: Address| at.host().eq_ignore_ascii_case(host) && at.port() == CLIENT_PORT;
-    address.parse().is_ok_and(is_own)
+    let matches_host =
+        |parsed: Address| parsed.host().eq_ignore_ascii_case(host) && parsed.port() == CLIENT_PORT;
+    address.parse().is_ok_and(matches_host)
 }
 
 /// Returns the members that have the address of an invited host.
@@ -150,6 +159,7 @@ pub(super) async fn resolve_replacement(
         error.add_advice("if --config is from the lost server, give the --addr of another".into());
         error
     })?;
+
     let specs = status.members.into_iter().filter_map(|member| member.node);
     let mut addresses: Vec<_> =
         specs.map(|spec| (NodeId::new(spec.node_id), spec.client_address)).collect();
@@ -158,6 +168,7 @@ pub(super) async fn resolve_replacement(
         let mut seen = std::collections::BTreeSet::new();
         addresses.retain(|(_, address)| seen.insert(address.to_ascii_lowercase()));
     }
+
     let node = old.id_among(&addresses).map_err(|mut error| {
         error.add_advice("if the server was removed already, use --host without --replace".into());
         error
@@ -165,6 +176,7 @@ pub(super) async fn resolve_replacement(
     let (_, address) = addresses.iter().find(|(id, _)| *id == node).ok_or_else(|| {
         CliError::new(Exit::NotFound, format!("--replace: server {node} is not a member"))
     })?;
+
     let host = match host {
         Some(host) => host.to_owned(),
         None => address.parse::<Address>()?.host().to_owned(),

@@ -61,22 +61,27 @@ impl Template {
     /// Reads a configuration file, and the portal's certificate and key if it names any.
     pub(super) fn load(path: &Path) -> Result<Self, CliError> {
         let invalid =
-            |what: String| CliError::usage(format!("--config: {}: {what}", path.display()));
+            |problem: String| CliError::usage(format!("--config: {}: {problem}", path.display()));
         let text = text::read(path, MAX_FILE_BYTES).map_err(|error| {
             invalid(format!("{error}. Give a copy of a server's /etc/holdfast/server.toml"))
         })?;
         let layer: Layer = toml::from_str(&text).map_err(|error| invalid(error.to_string()))?;
+
         if let Some(key) = host_specific_key(&layer) {
             return Err(invalid(format!(
-                "{key} applies only to that host. Give a copy of the file without it, and set it on each new server afterwards"
+                "{key} applies only to that host. Give a copy of the file without it, and set it \
+                 on each new server afterwards"
             )));
         }
+
         let mut shared: toml::Table =
             toml::from_str(&text).map_err(|error| invalid(error.to_string()))?;
         shared.retain(|key, _| SHARED_KEYS.contains(&key));
+
         let addresses = layer.public_addresses.iter().flatten();
         let public_hosts = addresses.map(|text| Ok(text.parse::<Address>()?.host().to_owned()));
         let public_hosts = public_hosts.collect::<Result<_, CliError>>()?;
+
         let mut portal = None;
         if let Some(toml::Value::Table(table)) = shared.get_mut("portal") {
             table.retain(|key, _| key == "proxies");
@@ -93,6 +98,7 @@ impl Template {
                 }
             }
         }
+
         Ok(Self { layer, shared, public_hosts, portal })
     }
 }
@@ -100,11 +106,12 @@ impl Template {
 /// Returns a shared key whose value would be wrong on another host.
 fn host_specific_key(layer: &Layer) -> Option<&'static str> {
     let is_own_address = |address: Option<std::net::SocketAddr>| {
-        address.is_some_and(|own| !own.ip().is_unspecified() && !own.ip().is_loopback())
+        address.is_some_and(|address| !address.ip().is_unspecified() && !address.ip().is_loopback())
     };
     let is_own_path = |path: &Option<PathBuf>| {
-        path.as_ref().is_some_and(|own| !OWN_DIRECTORIES.iter().any(|dir| own.starts_with(dir)))
+        path.as_ref().is_some_and(|path| !OWN_DIRECTORIES.iter().any(|dir| path.starts_with(dir)))
     };
+
     let keys = [
         ("portal_listen", is_own_address(layer.portal_listen)),
         ("portal_self_service_listen", is_own_address(layer.portal_self_service_listen)),
@@ -128,6 +135,7 @@ fn read_beside(config: &Path, file: &Path) -> Result<Zeroizing<String>, String> 
             PortalFiles::KEY
         ));
     }
+
     let path = if is_local { file.to_owned() } else { config.with_file_name(name) };
     text::read(&path, MAX_FILE_BYTES)
         .map_err(|error| format!("new servers need the portal's file {}: {error}", path.display()))
@@ -156,13 +164,16 @@ mod tests {
                       audit.checkpoint_file = '/var/log/holdfast/c'\n\
                       portal = { cert = '/x/portal.pem', key = '/x/portal.key' }";
         let files = [("server.toml", config), ("portal.pem", "chain"), ("portal.key", "key")];
+
         let Template { shared, public_hosts, portal, .. } = load(&files).unwrap();
+
         let mut keys: Vec<_> = shared.keys().collect();
         keys.sort();
         assert_eq!(keys, ["audit", "portal", "portal_listen", "public_addresses"]);
         assert_eq!(shared["portal"]["key"].as_str(), Some("/etc/holdfast/portal.key"));
         assert_eq!(public_hosts, ["a.example"]);
         assert_eq!(portal.unwrap().key.as_str(), "key");
+
         assert!(load(&files[..2]).err().unwrap().contains("need the portal's file"));
     }
 
@@ -173,8 +184,8 @@ mod tests {
             ("audit.checkpoint_file = '/mnt/keys1'", "audit.checkpoint_file applies only"),
             ("portal = { cert = '/etc/passwd', key = 'node-ca.key' }", "name the portal's files"),
         ] {
-            let found = load(&[("server.toml", config)]).err().unwrap();
-            assert!(found.contains(error), "{found}");
+            let message = load(&[("server.toml", config)]).err().unwrap();
+            assert!(message.contains(error), "{message}");
         }
     }
 }

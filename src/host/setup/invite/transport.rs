@@ -69,18 +69,21 @@ impl Dialer {
                     Ok((self.tls.accept(tcp).await?, address))
                 })
             };
-            let why = match net::connect_with(host, CLIENT_PORT, progress, handshake).await {
+            let failure = match net::connect_with(host, CLIENT_PORT, progress, handshake).await {
                 Ok(connected) => return connected,
                 // The port is closed until the invitation is pasted.
                 Err(error) if error.kind() == ErrorKind::ConnectionRefused => String::new(),
                 Err(error) => error.context(host_and_port(host, CLIENT_PORT)).to_string(),
             };
-            if !why.is_empty() && why != reported {
+
+            if !failure.is_empty() && failure != reported {
                 printer.progress(format!(
-                    "{why}. Check the name, the firewall and the clock, that no server runs there, and that it has this invitation; retrying"
+                    "{failure}. Check the name, the firewall and the clock, that no server runs \
+                     there, and that it has this invitation; retrying"
                 ));
-                reported = why;
+                reported = failure;
             }
+
             tokio::time::sleep(DIAL_INTERVAL).await;
         }
     }
@@ -91,6 +94,7 @@ impl Dialer {
 pub(super) async fn server_certificate(host: &str, node_ca: &Authority) -> Option<Fingerprint> {
     let tls = TlsConnector::from(client_config(node_ca, None).ok()?);
     let name = ServerName::try_from(host.to_owned()).ok()?;
+
     let progress = &Progress::default();
     let handshake = |tcp: TcpStream| progress.run(Step::Tls, tls.connect(name.clone(), tcp));
     let connection = net::connect_with(host, CLIENT_PORT, progress, handshake).await.ok()?;
@@ -115,10 +119,12 @@ pub(super) async fn accept_inviter(ca: &[u8], printer: Printer) -> Result<Channe
     let ca = Authority::from_der("invitation", vec![ca.to_vec().into()]).map_err(failed)?;
     let tls = TlsConnector::from(client_config(&ca, None).map_err(failed)?);
     let name = ServerName::try_from(INVITER_NAME).map_err(failed)?;
+
     let socket = net::listen(all_addresses(CLIENT_PORT)).map_err(failed)?;
     printer.progress(format!(
         "waiting until `holdfast cluster invite` connects to port {CLIENT_PORT}"
     ));
+
     let handshakes = stream::repeat(()).then(|()| socket.accept()).map(|accepted| async {
         let handshake = tls.connect(name.clone(), accepted.ok()?.0);
         timeout(Step::Tls.timeout(), handshake).await.ok()?.ok()
@@ -127,6 +133,7 @@ pub(super) async fn accept_inviter(ca: &[u8], printer: Printer) -> Result<Channe
     let Ok(Some(connection)) = timeout(INVITATION_LIFETIME, Box::pin(verified).next()).await else {
         return Err(CliError::failed("`holdfast cluster invite` has not connected within an hour"));
     };
+
     let mut connection = Some(TokioIo::new(connection));
     let once = tower::service_fn(move |_| {
         std::future::ready(connection.take().ok_or(io::Error::from(ErrorKind::NotConnected)))
