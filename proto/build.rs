@@ -104,7 +104,8 @@ fn mirror_macro(descriptors: &FileDescriptorSet) -> String {
         let module = file.package().trim_start_matches("holdfast.").replace('.', "::");
         for enumeration in &file.enum_type {
             let path = format!("{module}::{}", enumeration.name());
-            let (mut encode, mut decode) = (String::new(), String::new());
+            let mut encode = String::new();
+            let mut decode = String::new();
             for value in &enumeration.value {
                 let name = upper_camel_case(value.name());
                 let variant = name.strip_prefix(enumeration.name()).unwrap_or(&name);
@@ -143,15 +144,18 @@ fn upper_camel_case(name: &str) -> String {
 /// Returns the source code of the module `store::schema`, with a static for each stored message and
 /// enum. A nested declaration, such as a map, has none and fails to compile.
 fn store_schema(descriptors: &FileDescriptorSet) -> String {
-    let (mut code, mut all) = (String::new(), String::new());
+    let mut code = String::new();
+    let mut all = String::new();
     for file in descriptors.file.iter().filter(|file| file.package() == "holdfast.store.v1") {
         for declared in &file.enum_type {
             let values = Vec::from_iter(declared.value.iter().map(|v| (v.number(), v.name())));
-            let (id, count) = (static_name(declared.name()), values.len());
+            let id = static_name(declared.name());
+            let count = values.len();
             code += &format!("pub static {id}: [(i32, &str); {count}] = {values:?};\n");
         }
         for message in &file.message_type {
-            let (name, id) = (message.name(), static_name(message.name()));
+            let name = message.name();
+            let id = static_name(message.name());
             all += &format!("&{id}, ");
             code += &format!("pub static {id}: Message = Message {{ name: {name:?}, fields: &[\n");
             for field in &message.field {

@@ -60,6 +60,7 @@ pub fn check_dir(dir: &Path) -> Verdict {
         Ok(read) => read,
         Err(error) => (Vec::new(), Some(format!("{error:#}"))),
     };
+
     check_with(&events, problem)
 }
 
@@ -71,6 +72,7 @@ pub fn check_events(events: &[Event]) -> Verdict {
 fn check_with(events: &[Event], problem: Option<String>) -> Verdict {
     let mut history = History::new(events);
     history.problems.extend(problem);
+
     let checkers = [
         valid::check,
         lost::check,
@@ -91,6 +93,7 @@ fn check_with(events: &[Event], problem: Option<String>) -> Verdict {
         findings::check,
         leak::check,
     ];
+
     let results = checkers.iter().map(|check| check(&history)).collect();
     Verdict::new(history.begin, results, stats::figures(&history))
 }
@@ -99,6 +102,7 @@ fn check_with(events: &[Event], problem: Option<String>) -> Verdict {
 /// any.
 fn read(path: &Path) -> anyhow::Result<(Vec<Event>, Option<String>)> {
     let file = File::open(path).with_context(|| format!("opening {}", path.display()))?;
+
     let mut events = Vec::new();
     for (number, line) in (1_u64..).zip(BufReader::new(file).lines()) {
         let line = line.with_context(|| format!("reading {}", path.display()))?;
@@ -107,5 +111,6 @@ fn read(path: &Path) -> anyhow::Result<(Vec<Event>, Option<String>)> {
             Err(error) => return Ok((events, Some(format!("line {number}: {error}")))),
         }
     }
+
     Ok((events, None))
 }

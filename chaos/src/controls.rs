@@ -19,7 +19,7 @@ use crate::check::{self, Judgement};
 use crate::env::BUG_ENV;
 
 pub use build::Programs;
-pub use table::{CONTROLS, Control, Harness};
+pub use table::{CONTROLS, Control, Harness, SeedRange};
 
 /// The result of a run with one seed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -78,9 +78,9 @@ pub struct Options {
 
 /// Returns the injected bug with the given name.
 pub fn parse_bug(name: &str) -> Result<InjectedBug, String> {
-    let found = InjectedBug::ALL.iter().copied().find(|bug| bug.name() == name);
+    let bug = InjectedBug::ALL.iter().copied().find(|bug| bug.name() == name);
     let names = || InjectedBug::ALL.iter().map(|bug| bug.name()).collect::<Vec<_>>().join(", ");
-    found.ok_or_else(|| format!("there is no injected bug {name:?}; there are {}", names()))
+    bug.ok_or_else(|| format!("there is no injected bug {name:?}; there are {}", names()))
 }
 
 /// Runs all controls and passes each outcome to `on_outcome` as soon as it is known.
@@ -90,10 +90,11 @@ pub fn run(
 ) -> anyhow::Result<Vec<ControlOutcome>> {
     let chosen = |control: &&Control| options.only.is_none_or(|only| only == control.bug);
     let simulated = |control: &&&Control| matches!(control.harness, Harness::Simulation { .. });
-    let all: Vec<&Control> = CONTROLS.iter().filter(chosen).collect();
+    let selected: Vec<&Control> = CONTROLS.iter().filter(chosen).collect();
     let controls =
         Controls { options, without: Mutex::default(), done: Mutex::default(), on_outcome };
-    let todo = Mutex::new(all.iter().filter(simulated));
+
+    let todo = Mutex::new(selected.iter().filter(simulated));
     let failed = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..options.jobs.max(1) {
@@ -111,10 +112,12 @@ pub fn run(
     if let Some(error) = locked(&failed).pop() {
         return Err(error);
     }
+
     // Runs with real servers need the whole machine, so they run one at a time.
-    for control in all.iter().filter(|control| !simulated(control)) {
+    for control in selected.iter().filter(|control| !simulated(control)) {
         controls.run_control(control)?;
     }
+
     let Controls { done, .. } = controls;
     let mut outcomes = done.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
     outcomes
@@ -137,14 +140,15 @@ struct Controls<'a> {
 impl Controls<'_> {
     fn run_control(&self, control: &Control) -> anyhow::Result<()> {
         let bug = control.bug.name();
-        let (first, most) = control.harness.seeds();
+        let SeedRange { first, count } = control.harness.seeds();
         let mut seed = first;
-        let mut seen = self.run_seed(control, Some(bug), seed)?;
+        let mut result = self.run_seed(control, Some(bug), seed)?;
         // A bug has several symptoms, and an unexpected one may appear first.
-        while !seen.detected_by(control.expected) && seed + 1 < first + most {
+        while !result.detected_by(control.expected) && seed + 1 < first + count {
             seed += 1;
-            seen = self.run_seed(control, Some(bug), seed)?;
+            result = self.run_seed(control, Some(bug), seed)?;
         }
+
         let without = self.without(control, seed)?;
         let outcome = ControlOutcome {
             bug,
@@ -153,10 +157,11 @@ impl Controls<'_> {
             expected: control.expected,
             seeds: seed - first + 1,
             seed,
-            fault: fault(control.expected, &seen, &without),
-            seen,
+            fault: fault(control.expected, &result, &without),
+            seen: result,
             without,
         };
+
         (self.on_outcome)(&outcome);
         locked(&self.done).push(outcome);
         Ok(())
@@ -167,9 +172,10 @@ impl Controls<'_> {
         if let Some(known) = locked(&self.without).get(&key) {
             return Ok(known.clone());
         }
-        let seen = self.run_seed(control, None, seed)?;
-        locked(&self.without).insert(key, seen.clone());
-        Ok(seen)
+
+        let result = self.run_seed(control, None, seed)?;
+        locked(&self.without).insert(key, result.clone());
+        Ok(result)
     }
 
     fn run_seed(
@@ -180,6 +186,7 @@ impl Controls<'_> {
     ) -> anyhow::Result<SeedResult> {
         let name = format!("{}-{}-{seed}", bug.unwrap_or("none"), control.harness.short());
         let out = self.options.out.join(name);
+
         match &control.harness {
             Harness::Simulation { faults, .. } => {
                 let program = &self.options.programs.simulation;
@@ -193,7 +200,7 @@ impl Controls<'_> {
 }
 
 /// Returns the reason why a control failed, or `None` if it passed.
-fn fault(expected: &[&str], seen: &SeedResult, without: &SeedResult) -> Option<String> {
+fn fault(expected: &[&str], result: &SeedResult, without: &SeedResult) -> Option<String> {
     if !without.checkers.is_empty() {
         return Some(format!(
             "without the bug as well: {}: {}",
@@ -201,11 +208,13 @@ fn fault(expected: &[&str], seen: &SeedResult, without: &SeedResult) -> Option<S
             without.what
         ));
     }
-    if seen.checkers.is_empty() {
+
+    if result.checkers.is_empty() {
         return Some("not caught".to_owned());
     }
-    (!seen.detected_by(expected)).then(|| {
-        format!("caught by {} instead of {}", seen.checkers.join(", "), expected.join(" or "))
+
+    (!result.detected_by(expected)).then(|| {
+        format!("caught by {} instead of {}", result.checkers.join(", "), expected.join(" or "))
     })
 }
 
@@ -220,6 +229,7 @@ fn chaos(
 ) -> anyhow::Result<SeedResult> {
     std::fs::create_dir_all(out).with_context(|| out.display().to_string())?;
     let output_file = std::fs::File::create(out.join("said.txt"))?;
+
     let status = Command::new(std::env::current_exe()?)
         .args(["run", "--duration", &format!("{seconds}s"), "--seed", &seed.to_string()])
         .args(["--faults", &faults.join(","), "--server"])
@@ -231,19 +241,22 @@ fn chaos(
         .stderr(output_file)
         .status()
         .context("running holdfast-chaos")?;
+
     let verdict = check::check_dir(out);
     anyhow::ensure!(verdict.begin.is_some(), "no run ({status}): {}", out.display());
     let log = std::fs::read_to_string(out.join("host-1").join("log.txt"))?;
-    let awake = format!("\"bug\":\"{}\"", bug.unwrap_or("none"));
-    anyhow::ensure!(log.contains(&awake), "the servers did not run with {awake}");
+    let marker = format!("\"bug\":\"{}\"", bug.unwrap_or("none"));
+    anyhow::ensure!(log.contains(&marker), "the servers did not run with {marker}");
+
     let mut checkers: Vec<String> = verdict.violated().into_iter().map(str::to_owned).collect();
     // Insufficient load on a slow machine does not indicate a bug in the servers.
     checkers.retain(|name| name != "valid");
     if checkers.is_empty() && verdict.judgement == Judgement::Red {
         checkers.push("unknown".to_owned());
     }
-    let what = verdict.reasons.first().cloned().unwrap_or_default();
-    Ok(SeedResult { checkers, what, operations: verdict.figures.outcomes.iter().sum() })
+
+    let anomaly = verdict.reasons.first().cloned().unwrap_or_default();
+    Ok(SeedResult { checkers, what: anomaly, operations: verdict.figures.outcomes.iter().sum() })
 }
 
 #[cfg(test)]

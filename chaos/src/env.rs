@@ -27,6 +27,6 @@ pub(crate) use members::MAX_PROMOTION_TIME;
 pub use pki::{ADMINISTRATOR, AUDITOR, HELP_DESK, READER, TestPki};
 pub use registry::{Registry, began};
 pub(crate) use server::BUG_ENV;
-pub use server::{Addresses, Server};
+pub use server::{Addresses, Server, Usage};
 pub(crate) use world::find_server_binary;
 pub use world::{World, WorldConfig};

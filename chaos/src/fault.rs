@@ -34,7 +34,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
 pub use catalogue::{
-    CATALOGUE, Kind, find_kind, isolation_unsupported_reason, plain_unsupported_reason,
+    CATALOGUE, HoldRange, Kind, find_kind, isolation_unsupported_reason, plain_unsupported_reason,
     select_kinds, unsupported_reason,
 };
 pub use link::delay_packets;
@@ -67,13 +67,17 @@ impl Injection {
         Self { target: target.into(), nodes: ids(servers), effect }
     }
 
-    fn unobserved(servers: &[&Server], target: impl Into<String>, why: impl Into<String>) -> Self {
-        let effect = Effect::Indeterminate { why: why.into() };
+    fn unobserved(
+        servers: &[&Server],
+        target: impl Into<String>,
+        reason: impl Into<String>,
+    ) -> Self {
+        let effect = Effect::Indeterminate { why: reason.into() };
         Self { target: target.into(), nodes: ids(servers), effect }
     }
 
-    fn skipped(servers: &[&Server], target: impl Into<String>, why: impl Into<String>) -> Self {
-        let effect = Effect::Skipped { why: why.into() };
+    fn skipped(servers: &[&Server], target: impl Into<String>, reason: impl Into<String>) -> Self {
+        let effect = Effect::Skipped { why: reason.into() };
         Self { target: target.into(), nodes: ids(servers), effect }
     }
 }
@@ -114,19 +118,22 @@ async fn targets<'a>(
     let leader = world.leader(LEADER_TIMEOUT).await?;
     let others: Vec<&Server> =
         world.servers().iter().filter(|server| server.host != leader.host).collect();
+
     let hit: Vec<&Server> = match selector {
         TargetSelector::Leader => vec![leader],
         TargetSelector::Follower => others.choose(rng).into_iter().copied().collect(),
         TargetSelector::Any => world.servers().choose(rng).into_iter().collect(),
         TargetSelector::WithSnapshot => {
-            let all: Vec<&Server> = world.servers().iter().collect();
-            let with: Vec<&Server> =
-                all.iter().copied().filter(|server| damage::has_snapshot(server)).collect();
-            (if with.is_empty() { all } else { with }).choose(rng).into_iter().copied().collect()
+            let servers: Vec<&Server> = world.servers().iter().collect();
+            let with_snapshot: Vec<&Server> =
+                servers.iter().copied().filter(|server| damage::has_snapshot(server)).collect();
+            let candidates = if with_snapshot.is_empty() { servers } else { with_snapshot };
+            candidates.choose(rng).into_iter().copied().collect()
         }
         TargetSelector::Two => others.choose(rng).into_iter().copied().chain([leader]).collect(),
         TargetSelector::All => world.servers().iter().collect(),
     };
+
     let name = hit
         .iter()
         .map(|server| {
@@ -146,8 +153,8 @@ where
 {
     let deadline = Instant::now() + limit;
     loop {
-        if let Some(found) = probe().await {
-            return Some(found);
+        if let Some(value) = probe().await {
+            return Some(value);
         }
         if Instant::now() >= deadline {
             return None;
@@ -174,10 +181,12 @@ pub(crate) async fn restart_stopped(world: &World) -> anyhow::Result<String> {
             started.push(server.id());
         }
     }
+
     for server in world.servers() {
         world.start(server).await?;
         server.set_at_risk(false);
     }
+
     Ok(match started.as_slice() {
         [] => "all run".to_owned(),
         started => format!("started: {started:?}"),

@@ -62,7 +62,8 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 struct RunArgs {
-    /// Minimum duration of the fault phase: 90s, 10m, 1h. It lasts until each fault has been injected
+    /// Minimum duration of the fault phase: 90s, 10m, 1h. It lasts until each fault has been
+    /// injected
     #[arg(long, default_value = "120s", value_parser = duration)]
     duration: Duration,
     /// Inject each fault exactly once; the duration is only the time that the faults share
@@ -128,12 +129,14 @@ fn duration(text: &str) -> Result<Duration, String> {
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (digits, unit) = text.split_at(end);
     let number: u64 = digits.parse().map_err(|_| "a number with s, m or h".to_owned())?;
+
     let seconds = match unit {
         "" | "s" => 1,
         "m" => 60,
         "h" => 3600,
         _ => return Err(format!("{unit:?} is none of s, m, h")),
     };
+
     Ok(Duration::from_secs(number.saturating_mul(seconds)))
 }
 
@@ -142,33 +145,43 @@ fn print_line(line: &str) -> anyhow::Result<()> {
 }
 
 fn list() -> anyhow::Result<()> {
-    let plain = isolation_unsupported_reason();
-    if let Some(lack) = &plain {
+    let isolation_lack = isolation_unsupported_reason();
+    if let Some(lack) = &isolation_lack {
         print_line(&format!("Plain processes on loopback behind a proxy: {lack}"))?;
     }
+
     print_line(
-        "The seconds are the longest allowed outage of escrow and disclosure on the healthy servers.",
+        "The seconds are the longest allowed outage of escrow and disclosure on the healthy \
+         servers.",
     )?;
+
     for kind in CATALOGUE {
-        let lack =
-            if plain.is_none() { unsupported_reason(kind) } else { plain_unsupported_reason(kind) };
-        let can = lack.map_or_else(|| "yes".to_owned(), |lack| format!("no: {lack}"));
+        let lack = if isolation_lack.is_none() {
+            unsupported_reason(kind)
+        } else {
+            plain_unsupported_reason(kind)
+        };
+        let support = lack.map_or_else(|| "yes".to_owned(), |lack| format!("no: {lack}"));
         let bound = kind.bound.map_or_else(|| "any".to_owned(), |bound| format!("{bound} s"));
+
         print_line(&format!(
-            "{:10} {:25} {bound:>5}  {can:4} {}",
+            "{:10} {:25} {bound:>5}  {support:4} {}",
             kind.group, kind.name, kind.does
         ))?;
     }
+
     Ok(())
 }
 
 fn start(args: RunArgs) -> anyhow::Result<ExitCode> {
     let kinds = select_kinds(&args.faults).map_err(anyhow::Error::msg)?;
+
     let lack = isolation_unsupported_reason();
     let isolated = !args.plain && lack.is_none();
     if let Some(lack) = lack.filter(|_| !args.plain) {
         print_line(&format!("plain processes on loopback behind a proxy: {lack}"))?;
     }
+
     if !isolated {
         let left_out =
             kinds.iter().filter_map(|kind| Some((kind.name, plain_unsupported_reason(kind)?)));
@@ -176,15 +189,18 @@ fn start(args: RunArgs) -> anyhow::Result<ExitCode> {
             print_line(&format!("left out: {name}: {lack}"))?;
         }
     }
+
     if f64::from(args.rate) < check::MIN_OPS_PER_SECOND {
         print_line(&format!(
             "warning: the run will be invalid, because --rate is below {}",
             check::MIN_OPS_PER_SECOND
         ))?;
     }
+
     let command = std::env::args().collect::<Vec<_>>().join(" ");
     let out = args.out.map_or_else(create_out_dir, Ok)?;
     std::fs::create_dir_all(&out).with_context(|| out.display().to_string())?;
+
     let options = Options {
         duration: args.duration,
         once: args.once,
@@ -202,27 +218,30 @@ fn start(args: RunArgs) -> anyhow::Result<ExitCode> {
         keep: args.keep,
         command,
     };
+
     match args.clusters {
         Some(clusters) => run_on_fresh_clusters(&options, clusters.get()),
         None => run_and_check(options),
     }
 }
 
-/// Divides the faults among several runs. Restarts, copies and checks take longer with every key, so
-/// short runs are cheaper than a long one.
-fn run_on_fresh_clusters(all: &Options, clusters: usize) -> anyhow::Result<ExitCode> {
-    let clusters = clusters.min(all.kinds.len());
+/// Divides the faults among several runs. Restarts, copies and checks take longer with every key,
+/// so short runs are cheaper than a long one.
+fn run_on_fresh_clusters(overall: &Options, clusters: usize) -> anyhow::Result<ExitCode> {
+    let clusters = clusters.min(overall.kinds.len());
     let interrupt = Interrupt::listen()?;
     let mut failed = 0;
 
     for index in 0..clusters {
         let options = Options {
-            kinds: all.kinds.iter().copied().skip(index).step_by(clusters).collect(),
+            kinds: overall.kinds.iter().copied().skip(index).step_by(clusters).collect(),
             named: true,
             // Disclosures dominate the final pass. Together, the runs make as many as a single run.
-            final_pass: FinalPass { disclosures: all.final_pass.disclosures.div_ceil(clusters) },
-            out: all.out.join(format!("cluster-{}", index + 1)),
-            ..all.clone()
+            final_pass: FinalPass {
+                disclosures: overall.final_pass.disclosures.div_ceil(clusters),
+            },
+            out: overall.out.join(format!("cluster-{}", index + 1)),
+            ..overall.clone()
         };
         let names: Vec<_> = options.kinds.iter().map(|kind| kind.name).collect();
         print_line(&format!("cluster {}: --faults {}", index + 1, names.join(",")))?;
@@ -236,22 +255,25 @@ fn run_on_fresh_clusters(all: &Options, clusters: usize) -> anyhow::Result<ExitC
                 failed += 1;
             }
         }
+
         if interrupt.happened() {
             return Ok(ExitCode::from(INTERRUPTED));
         }
     }
 
-    let kinds = all.kinds.len();
+    let kinds = overall.kinds.len();
     print_line(&format!("{kinds} kinds of fault on {clusters} clusters, {failed} failed"))?;
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn run_and_check(options: Options) -> anyhow::Result<ExitCode> {
     print_line(&format!("run in {}", options.out.display()))?;
+
     let out = options.out.clone();
     let ended = run(options);
     tracing::info!("checking the history");
     let verdict = check_and_report(&out);
+
     if ended? == RunEnd::Interrupted {
         return Ok(ExitCode::from(INTERRUPTED));
     }
@@ -261,6 +283,7 @@ fn run_and_check(options: Options) -> anyhow::Result<ExitCode> {
 fn check_and_report(dir: &std::path::Path) -> anyhow::Result<ExitCode> {
     let verdict = check::check_dir(dir);
     report::write(dir, &verdict)?;
+
     for result in &verdict.results {
         let checked = format!("{} {}", result.checked, result.unit);
         print_line(&format!("{:14} {:?}, {checked}", result.name, result.status))?;
@@ -271,19 +294,23 @@ fn check_and_report(dir: &std::path::Path) -> anyhow::Result<ExitCode> {
     for reason in &verdict.reasons {
         print_line(&format!("because {reason}"))?;
     }
+
     print_line(&format!("{:?}: {}", verdict.judgement, dir.join("report.html").display()))?;
     Ok(if verdict.green() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn print_outcome(outcome: &ControlOutcome) {
     let after = format!("{} seeds, {} operations", outcome.seeds, outcome.seen.operations);
-    let by = outcome.seen.checkers.join(", ");
+    let checkers = outcome.seen.checkers.join(", ");
     let line = match &outcome.fault {
-        None => format!("{:22} caught by {by} after {after}: {}", outcome.bug, outcome.harness),
+        None => {
+            format!("{:22} caught by {checkers} after {after}: {}", outcome.bug, outcome.harness)
+        }
         Some(fault) => {
             format!("{:22} FAILED after {after}: {}: {fault}", outcome.bug, outcome.harness)
         }
     };
+
     // Ignore errors here: the outcome is printed again at the end, where a closed stdout is an
     // error.
     drop(print_line(&line));
@@ -292,14 +319,18 @@ fn print_outcome(outcome: &ControlOutcome) {
 fn run_controls(args: ControlsArgs) -> anyhow::Result<ExitCode> {
     let out = args.out.map_or_else(create_out_dir, Ok)?;
     std::fs::create_dir_all(&out).with_context(|| out.display().to_string())?;
+
     let programs = controls::Programs::find(args.binary, args.simulation)?;
     let options =
         controls::Options { only: args.only, out: out.canonicalize()?, programs, jobs: args.jobs };
+
     let outcomes = controls::run(&options, &print_outcome)?;
     let path = options.out.join("controls.json");
     holdfast_chaos::env::files::write(&path, &serde_json::to_vec_pretty(&outcomes)?)?;
+
     print_line("")?;
     outcomes.iter().for_each(print_outcome);
+
     let failed = outcomes.iter().filter(|outcome| outcome.fault.is_some()).count();
     print_line(&format!("{} injected bugs, {failed} failed: {}", outcomes.len(), path.display()))?;
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -309,6 +340,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("warn,holdfast_chaos=info"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+
     match Cli::parse().command {
         Command::Run(args) => start(args),
         Command::List => list().map(|()| ExitCode::SUCCESS),

@@ -26,7 +26,15 @@ pub struct Recorder {
     began: Instant,
     path: PathBuf,
     file: Arc<Mutex<Output>>,
-    stop: Mutex<Option<(Sender<()>, JoinHandle<()>)>>,
+    stop: Mutex<Option<SyncThread>>,
+}
+
+/// The thread that syncs the history periodically.
+#[derive(Debug)]
+struct SyncThread {
+    /// Dropping the sender stops the thread.
+    stop: Sender<()>,
+    thread: JoinHandle<()>,
 }
 
 #[derive(Debug)]
@@ -76,6 +84,7 @@ impl Recorder {
         let file = OpenOptions::new().append(true).create_new(true).open(path);
         let file = file.with_context(|| format!("creating {}", path.display()))?;
         let output = Arc::new(Mutex::new(Output { file, dirty: false, failed: None }));
+
         let (stop, stopped) = channel();
         let synced = Arc::clone(&output);
         let thread = std::thread::Builder::new().name("history".to_owned()).spawn(move || {
@@ -84,11 +93,12 @@ impl Recorder {
             }
         });
         let thread = thread.context("a thread for the history")?;
+
         Ok(Arc::new(Self {
             began: Instant::now(),
             path: path.to_owned(),
             file: output,
-            stop: Mutex::new(Some((stop, thread))),
+            stop: Mutex::new(Some(SyncThread { stop, thread })),
         }))
     }
 
@@ -110,6 +120,7 @@ impl Recorder {
             line.push(b'\n');
             line
         });
+
         let mut output = locked(&self.file);
         match line {
             Ok(line) => output.write(&line),
@@ -128,16 +139,17 @@ impl Recorder {
     /// # Errors
     /// Fails if any event so far was not stored durably.
     pub fn finish(&self) -> anyhow::Result<()> {
-        if let Some((stop, thread)) = locked(&self.stop).take() {
+        if let Some(SyncThread { stop, thread }) = locked(&self.stop).take() {
             drop(stop);
             if thread.join().is_err() {
                 anyhow::bail!("the thread that syncs the history panicked");
             }
         }
+
         sync(&self.file);
         match &locked(&self.file).failed {
             None => Ok(()),
-            Some(why) => anyhow::bail!("{} is incomplete: {why}", self.path.display()),
+            Some(reason) => anyhow::bail!("{} is incomplete: {reason}", self.path.display()),
         }
     }
 }
@@ -151,10 +163,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         let recorder = Recorder::create(&path).unwrap();
+
         for name in ["warm-up", "faults"] {
             let at = recorder.now();
             recorder.record(&Event::Phase { at, name: name.to_owned() });
         }
+
         // Read before `finish`: the file must be up to date while the process is still running.
         let text = std::fs::read_to_string(&path).unwrap();
         let lines: Vec<Event> =
@@ -163,6 +177,7 @@ mod tests {
             panic!("{text}")
         };
         assert!(first <= second && name == "warm-up", "{text}");
+
         recorder.finish().unwrap();
         assert!(Recorder::create(&path).unwrap_err().to_string().contains("history.jsonl"));
     }
@@ -172,6 +187,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let recorder = Recorder::create(&dir.path().join("history.jsonl")).unwrap();
         locked(&recorder.file).file = File::open("/dev/null").unwrap();
+
         recorder.record(&Event::End { at: 0 });
         assert!(recorder.finish().unwrap_err().to_string().contains("is incomplete"));
     }

@@ -20,6 +20,7 @@ pub fn write(out: &Path, verdict: &Verdict) -> anyhow::Result<()> {
     let mut json = serde_json::to_vec_pretty(verdict).context("the report")?;
     json.push(b'\n');
     write_file(&out.join("report.json"), &json)?;
+
     write_file(&out.join("report.html"), page::page(verdict).as_bytes())
 }
 
@@ -58,9 +59,11 @@ mod tests {
             left_out: vec![("clock-jump".to_owned(), EVIL.to_owned())],
             command: format!("holdfast-chaos run --seed 4711 {EVIL}"),
         })];
+
         for op in 1..200 {
             let at = op * 100_000;
             let call = Call::Find { request: Uuid::from_u128(op.into()), query: EVIL.to_owned() };
+
             events.push(Event::Invoke(Invoke {
                 at,
                 op,
@@ -69,11 +72,13 @@ mod tests {
                 browser: false,
                 call,
             }));
+
             let position = Position { term: 1, index: op };
             let reply = Reply::Find { keys: vec![], audit: op, position };
             let outcome = Outcome::Ok { reply };
             events.push(Event::Return(Return { at: at + 900, op, outcome }));
         }
+
         for (step, at) in [(FaultStep::Install, 5_000_000), (FaultStep::Heal, 8_000_000)] {
             events.push(Event::Fault(FaultEvent {
                 at,
@@ -86,12 +91,14 @@ mod tests {
                 effect: Effect::Installed { seen: EVIL.to_owned() },
             }));
         }
+
         events
     }
 
     #[test]
     fn page_escapes_run_data_and_loads_no_external_resources() {
         let page = page(&check_events(&events()));
+
         assert!(!page.contains("<script"), "{page}");
         assert!(page.contains("&lt;script&gt;alert(&#39;&amp;&quot;&#39;)&lt;/script&gt;"));
         for foreign in ["http:", "https:", "src=", "url(", "@import"] {
@@ -120,6 +127,7 @@ mod tests {
     #[test]
     fn elements_are_properly_nested() {
         let page = page(&check_events(&events()));
+
         let mut open: Vec<&str> = Vec::new();
         for tag in page.split('<').skip(1) {
             let tag = tag.split('>').next().unwrap();
@@ -130,19 +138,23 @@ mod tests {
                 open.push(name);
             }
         }
+
         assert!(open.is_empty(), "{open:?}");
     }
 
     #[test]
     fn both_files_are_written() {
         let dir = tempfile::tempdir().unwrap();
+
         write(dir.path(), &check_events(&events())).unwrap();
+
         let json = std::fs::read_to_string(dir.path().join("report.json")).unwrap();
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!(json["judgement"], "invalid");
         assert_eq!(json["begin"]["seed"], 4711);
         assert!(json["results"].as_array().unwrap().len() > 10);
         assert!(dir.path().join("report.html").exists());
+
         assert!(write(&dir.path().join("missing"), &check_events(&[])).is_err());
     }
 }

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
-use holdfast_client::IdentityFiles;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::watch;
@@ -107,10 +106,12 @@ pub fn run(options: Options) -> anyhow::Result<RunEnd> {
         Err(_) if interrupt.happened() => return Ok(RunEnd::Interrupted),
         created => created?,
     };
+
     let recorder = Recorder::create(&options.out.join(HISTORY_FILE))?;
     world.set_recorder(Arc::clone(&recorder));
     let run = Run { options, world, recorder, interrupt, next_fault: AtomicU64::new(1) };
     run.begin()?;
+
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let driven = runtime.block_on(run.drive(identities));
 
@@ -146,8 +147,8 @@ const SECOND_ADMINISTRATOR: &str = "ruth";
 const HELP_DESK_OPERATORS: usize = 40;
 
 fn operator(world: &World, name: &str) -> anyhow::Result<Operator> {
-    let (cert, key) = world.credentials().operator(name);
-    Ok(Operator { name: name.parse()?, files: IdentityFiles { cert, key } })
+    let files = world.credentials().operator(name);
+    Ok(Operator { name: name.parse()?, files })
 }
 
 impl Identities {
@@ -156,12 +157,14 @@ impl Identities {
         let mut agent = || -> anyhow::Result<Agent> {
             interrupt.check()?;
             let device = uuid::Builder::from_random_bytes(rng.random()).into_uuid();
-            let (cert, key) = world.credentials().issue_agent(device)?;
-            Ok(Agent { device, files: IdentityFiles { cert, key } })
+            let files = world.credentials().issue_agent(device)?;
+            Ok(Agent { device, files })
         };
+
         let agents = (0..options.devices).map(|_| agent()).collect::<anyhow::Result<_>>()?;
         let life_cycle_agents = [agent()?, agent()?];
         let unlock_agents = [agent()?, agent()?, agent()?];
+
         world.credentials().issue_operator(SECOND_ADMINISTRATOR)?;
         let mut help_desk = Vec::new();
         for number in 1..=HELP_DESK_OPERATORS {
@@ -170,6 +173,7 @@ impl Identities {
             world.credentials().issue_operator(&name)?;
             help_desk.push(operator(world, &name)?);
         }
+
         Ok(Self { agents, help_desk, life_cycle_agents, unlock_agents })
     }
 }
@@ -189,6 +193,7 @@ impl Run {
             .iter()
             .filter_map(|kind| Some((kind.name.to_owned(), self.left_out(kind)?)))
             .collect();
+
         self.recorder.record(&Event::Begin(Begin {
             unix_ms: unix_ms(),
             version: version.trim().to_owned(),
@@ -230,16 +235,17 @@ impl Run {
         at: u64,
         number: u64,
         kind: &str,
-        hit: &Injection,
-        (step, effect): (FaultStep, Effect),
+        injection: &Injection,
+        step: FaultStep,
+        effect: Effect,
     ) {
         self.recorder.record(&Event::Fault(FaultEvent {
             at,
             until: self.recorder.now(),
             number,
             kind: kind.to_owned(),
-            target: hit.target.clone(),
-            nodes: hit.nodes.clone(),
+            target: injection.target.clone(),
+            nodes: injection.nodes.clone(),
             step,
             effect,
         }));
@@ -252,6 +258,7 @@ impl Run {
             worked.map(|()| RunEnd::Complete)
         };
         tokio::pin!(work);
+
         tokio::select! {
             worked = &mut work => worked,
             () = self.interrupt.times(1) => {
@@ -285,6 +292,7 @@ impl Run {
         let options = &self.options;
         let warm_up =
             (options.duration / 10).clamp(Duration::from_secs(3), Duration::from_secs(10));
+
         self.phase("warm-up");
         let mut workload = self.workload(identities, warm_up).await?;
         pause(warm_up, &stop).await;
@@ -368,10 +376,10 @@ impl Run {
 }
 
 /// Sleeps, returning early if the run is stopped.
-async fn pause(how_long: Duration, stop: &watch::Receiver<bool>) {
+async fn pause(duration: Duration, stop: &watch::Receiver<bool>) {
     let mut stop = stop.clone();
     tokio::select! {
-        () = tokio::time::sleep(how_long) => {}
+        () = tokio::time::sleep(duration) => {}
         _ = stop.wait_for(|stop| *stop) => {}
     }
 }
@@ -384,7 +392,7 @@ pub fn create_out_dir() -> anyhow::Result<PathBuf> {
 
 /// Returns the given `holdfast` binary, or finds the one next to this program.
 pub fn program(given: Option<&Path>) -> anyhow::Result<PathBuf> {
-    let found = given.map(Path::to_owned).or_else(crate::env::find_server_binary);
-    let found = found.context("no program holdfast beside this one; name it with --server")?;
-    found.canonicalize().with_context(|| found.display().to_string())
+    let path = given.map(Path::to_owned).or_else(crate::env::find_server_binary);
+    let path = path.context("no program holdfast beside this one; name it with --server")?;
+    path.canonicalize().with_context(|| path.display().to_string())
 }

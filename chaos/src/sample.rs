@@ -26,22 +26,25 @@ impl Sampler {
 /// Starts sampling all servers.
 pub(crate) fn start(world: &Arc<World>, recorder: &Arc<Recorder>) -> anyhow::Result<Sampler> {
     let mut tasks = JoinSet::new();
-    for (at, server) in world.servers().iter().enumerate() {
+    for (index, server) in world.servers().iter().enumerate() {
         // Use one client per server, so that a hung server does not delay the others.
         let client = world.administrator_of(server)?;
-        let (world, recorder) = (Arc::clone(world), Arc::clone(recorder));
+        let world = Arc::clone(world);
+        let recorder = Arc::clone(recorder);
         tasks.spawn(async move {
             let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {
                 tick.tick().await;
-                if let Some(server) = world.servers().get(at) {
+                if let Some(server) = world.servers().get(index) {
                     recorder.record(&Event::Sample(sample(server, &client, &recorder).await));
                 }
             }
         });
     }
-    let (world, recorder) = (Arc::clone(world), Arc::clone(recorder));
+
+    let world = Arc::clone(world);
+    let recorder = Arc::clone(recorder);
     tasks.spawn(async move {
         loop {
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
@@ -50,6 +53,7 @@ pub(crate) fn start(world: &Arc<World>, recorder: &Arc<Recorder>) -> anyhow::Res
             }
         }
     });
+
     Ok(Sampler(tasks))
 }
 
@@ -57,24 +61,27 @@ async fn sample(server: &Server, client: &Client, recorder: &Recorder) -> Sample
     let node = server.id();
     let usage = server.usage();
     let status = client.status(false).await.ok();
-    let own = status.as_ref().and_then(crate::env::own_status);
+    let node_status = status.as_ref().and_then(crate::env::own_status);
     // A server that was replaced in the meantime has a different node ID.
-    let own = own.filter(|own| own.node.as_ref().is_some_and(|n| n.node_id == node));
+    let node_status = node_status.filter(|node_status| {
+        node_status.node.as_ref().is_some_and(|member| member.node_id == node)
+    });
+
     Sample {
         at: recorder.now(),
         node,
-        status: own.map(|own| NodeStatus {
-            term: own.term,
-            copied: own.copied,
-            leads: own.role == crate::env::LEADER,
+        status: node_status.map(|node_status| NodeStatus {
+            term: node_status.term,
+            copied: node_status.copied,
+            leads: node_status.role == crate::env::LEADER,
             leader: status.as_ref().map_or(0, |status| status.leader_id),
-            last_log: own.last_log_index,
-            applied: own.applied_index,
-            digest: hex::encode(&own.state_digest),
-            divergence: own.divergence.clone(),
+            last_log: node_status.last_log_index,
+            applied: node_status.applied_index,
+            digest: hex::encode(&node_status.state_digest),
+            divergence: node_status.divergence.clone(),
         }),
-        rss: usage.map(|(rss, _)| rss),
-        descriptors: usage.map(|(_, descriptors)| descriptors),
+        rss: usage.map(|usage| usage.rss),
+        descriptors: usage.map(|usage| usage.descriptors),
     }
 }
 
@@ -84,11 +91,13 @@ async fn check_unexpected_exit(server: &Server, world: &World, recorder: &Record
     if server.at_risk() {
         return;
     }
+
     let what =
         format!("node {} exited unexpectedly ({status}): {}", server.id(), server.last_line());
     tracing::error!("{what}");
     let finding = Finding { at: recorder.now(), checker: "panic".to_owned(), bad: true, what };
     recorder.record(&Event::Finding(finding));
+
     if let Err(error) = world.start(server).await {
         tracing::error!("{error:#}");
     }

@@ -25,7 +25,8 @@ fn base64_forms(bytes: &[u8]) -> Vec<Vec<u8>> {
     let aligned = (0..3_usize).filter_map(|before| {
         let padded: Vec<u8> = vec![0; before].into_iter().chain(bytes.iter().copied()).collect();
         let text = STANDARD_NO_PAD.encode(&padded);
-        let (skip, keep) = ((before * 8).div_ceil(6), padded.len() * 8 / 6);
+        let skip = (before * 8).div_ceil(6);
+        let keep = padded.len() * 8 / 6;
         text.as_bytes().get(skip..keep).map(<[u8]>::to_vec)
     });
     aligned.collect()
@@ -34,23 +35,25 @@ fn base64_forms(bytes: &[u8]) -> Vec<Vec<u8>> {
 /// Returns every encoding in which a key might be stored.
 fn encodings(key: &str) -> Vec<(&'static str, Vec<u8>)> {
     let plain = key.replace('-', "");
-    let mut all = Vec::new();
+    let mut forms = Vec::new();
     for (text, names) in [
         (key, ["with dashes", "with dashes, UTF-16", "with dashes, base64"]),
         (&plain, ["without dashes", "without dashes, UTF-16", "without dashes, base64"]),
     ] {
         let [as_is, utf16, base64] = names;
-        all.push((as_is, text.as_bytes().to_vec()));
-        all.push((utf16, text.encode_utf16().flat_map(u16::to_le_bytes).collect()));
-        all.extend(base64_forms(text.as_bytes()).into_iter().map(|form| (base64, form)));
+        forms.push((as_is, text.as_bytes().to_vec()));
+        forms.push((utf16, text.encode_utf16().flat_map(u16::to_le_bytes).collect()));
+        forms.extend(base64_forms(text.as_bytes()).into_iter().map(|form| (base64, form)));
     }
+
     let parsed = RecoveryKey::parse(ProtectorKind::BitLockerRecoveryPassword, key).ok();
     if let Some(raw) = parsed.as_ref().and_then(RecoveryKey::bitlocker_key) {
-        all.push(("raw", raw.to_vec()));
-        all.push(("raw, hexadecimal", hex::encode(raw.as_slice()).into_bytes()));
-        all.extend(base64_forms(raw.as_slice()).into_iter().map(|form| ("raw, base64", form)));
+        forms.push(("raw", raw.to_vec()));
+        forms.push(("raw, hexadecimal", hex::encode(raw.as_slice()).into_bytes()));
+        forms.extend(base64_forms(raw.as_slice()).into_iter().map(|form| ("raw, base64", form)));
     }
-    all
+
+    forms
 }
 
 /// A single-pass search for many byte strings.
@@ -104,6 +107,7 @@ impl Search {
                 *word |= slot.bits;
             }
         }
+
         Self { keys, prefixes, filter, longest }
     }
 
@@ -111,13 +115,13 @@ impl Search {
     fn keys_with_prefix(&self, head: u64) -> impl Iterator<Item = &String> {
         let from = self.prefixes.partition_point(|(known, _)| *known < head);
         let known = self.prefixes.get(from..).unwrap_or_default().iter();
-        let mut of: Vec<u32> =
+        let mut key_indexes: Vec<u32> =
             known.take_while(|(known, _)| *known == head).map(|(_, key)| *key).collect();
-        of.dedup();
-        of.into_iter().filter_map(|key| self.keys.get(usize::try_from(key).ok()?))
+        key_indexes.dedup();
+        key_indexes.into_iter().filter_map(|key| self.keys.get(usize::try_from(key).ok()?))
     }
 
-    fn in_bytes(&self, bytes: &[u8], found: &mut impl FnMut(usize, &'static str)) {
+    fn in_bytes(&self, bytes: &[u8], on_match: &mut impl FnMut(usize, &'static str)) {
         let filter = self.filter.as_slice();
         let mut head = 0_u64;
         for (last, byte) in bytes.iter().enumerate() {
@@ -131,7 +135,7 @@ impl Search {
             let rest = bytes.get(at..).unwrap_or_default();
             for (name, form) in self.keys_with_prefix(head).flat_map(|key| encodings(key)) {
                 if rest.starts_with(&form) {
-                    found(at, name);
+                    on_match(at, name);
                 }
             }
         }
@@ -141,7 +145,9 @@ impl Search {
     /// chunks.
     pub(crate) fn in_file(&self, path: &Path) -> anyhow::Result<(Vec<String>, u64)> {
         let mut file = File::open(path).with_context(|| path.display().to_string())?;
-        let (mut found, mut scanned, mut offset) = (Vec::new(), 0, 0_usize);
+        let mut locations = Vec::new();
+        let mut scanned = 0;
+        let mut offset = 0_usize;
         let mut buffer: Vec<u8> = Vec::new();
         let zeros = vec![0; CHUNK_BYTES + self.longest];
         loop {
@@ -151,17 +157,19 @@ impl Search {
             buffer.drain(..buffer.len() - keep);
             let taken = (&mut file).take(u64::try_from(CHUNK_BYTES)?).read_to_end(&mut buffer)?;
             if taken == 0 {
-                return Ok((found, scanned));
+                return Ok((locations, scanned));
             }
+
             // Most of a disk image was never written.
             if zeros.get(..buffer.len()) == Some(&buffer) {
                 match seek(&file, SeekFrom::Data(u64::try_from(offset + buffer.len())?)) {
                     Ok(data) => offset = usize::try_from(data)? - buffer.len(),
-                    Err(Errno::NXIO) => return Ok((found, scanned)),
+                    Err(Errno::NXIO) => return Ok((locations, scanned)),
                     Err(error) => return Err(error).context(path.display().to_string()),
                 }
                 continue;
             }
+
             scanned += u64::try_from(taken)?;
             self.in_bytes(&buffer, &mut |at, name| {
                 // A match entirely within the retained part was already found.
@@ -169,8 +177,8 @@ impl Search {
                 if at + length > keep || offset == 0 || keep == 0 {
                     let location =
                         format!("{}, byte {}: a key {name}", path.display(), offset + at);
-                    if !found.contains(&location) {
-                        found.push(location);
+                    if !locations.contains(&location) {
+                        locations.push(location);
                     }
                 }
             });
@@ -192,19 +200,21 @@ impl Search {
 /// inside a chunk and across a chunk boundary.
 pub(crate) fn control(search: &Search, key: &str, dir: &Path) -> anyhow::Result<String> {
     let path = dir.join("canary");
-    let all = encodings(key);
-    for (name, form) in &all {
+    let forms = encodings(key);
+    for (name, form) in &forms {
         for before in [6, CHUNK_BYTES - form.len() / 2] {
             let bytes = [&vec![b'x'; before], form.as_slice(), b"after"].concat();
             files::write(&path, &bytes)?;
-            let (found, _) = search.in_file(&path)?;
-            let location = format!("byte {before}: a key {name}");
-            let seen = found.iter().any(|found| found.ends_with(&location));
-            anyhow::ensure!(seen, "a canary key {name} was not found: {found:?}");
+
+            let (locations, _) = search.in_file(&path)?;
+            let expected = format!("byte {before}: a key {name}");
+            let seen = locations.iter().any(|location| location.ends_with(&expected));
+            anyhow::ensure!(seen, "a canary key {name} was not found: {locations:?}");
         }
     }
+
     std::fs::remove_file(&path)?;
-    Ok(format!("{} forms of a canary key were found, each twice", all.len()))
+    Ok(format!("{} forms of a canary key were found, each twice", forms.len()))
 }
 
 /// Returns the recovery keys in a history.
@@ -220,6 +230,7 @@ pub(crate) fn keys(history: &Path) -> anyhow::Result<Vec<String>> {
             keys.push(key);
         }
     }
+
     keys.sort_unstable();
     keys.dedup();
     Ok(keys)
@@ -230,15 +241,17 @@ pub(crate) fn search_files(
     search: &Search,
     paths: &[std::path::PathBuf],
 ) -> anyhow::Result<(Vec<String>, String)> {
-    let (mut found, mut bytes) = (Vec::new(), 0);
+    let mut locations = Vec::new();
+    let mut bytes = 0;
     for path in paths {
-        let (here, scanned) = search.in_file(path)?;
-        found.extend(here);
+        let (in_file, scanned) = search.in_file(path)?;
+        locations.extend(in_file);
         bytes += scanned;
     }
-    let about =
+
+    let summary =
         format!("{} files, {} MiB, {} forms of keys", paths.len(), bytes >> 20, search.count());
-    Ok((found, about))
+    Ok((locations, summary))
 }
 
 /// Returns the log lines that report a panic.
@@ -260,9 +273,11 @@ mod tests {
         let search = Search::new(vec![KEY.to_owned()]);
         let control = control(&search, KEY, dir.path()).unwrap();
         assert!(control.starts_with("15 forms"), "{control}");
+
         let path = dir.path().join("other");
         files::write(&path, OTHER.as_bytes()).unwrap();
         assert_eq!(search.in_file(&path).unwrap().0, Vec::<String>::new());
+
         // A search that does not know the key fails its control.
         let blind = Search::new(vec![OTHER.to_owned()]);
         assert!(super::control(&blind, KEY, dir.path()).is_err());
@@ -276,8 +291,11 @@ mod tests {
         image.as_file().set_len(8 << 20).unwrap();
         image.as_file().write_all_at(KEY.as_bytes(), 4_194_304).unwrap();
 
-        let (found, _) = Search::new(vec![KEY.to_owned()]).in_file(image.path()).unwrap();
-        assert_eq!(found, [format!("{}, byte 4194304: a key with dashes", image.path().display())]);
+        let (locations, _) = Search::new(vec![KEY.to_owned()]).in_file(image.path()).unwrap();
+        assert_eq!(
+            locations,
+            [format!("{}, byte 4194304: a key with dashes", image.path().display())]
+        );
     }
 
     #[test]

@@ -51,9 +51,10 @@ impl Iterator for Schedule {
             round.shuffle(&mut self.rng);
             self.round = round.into();
         }
+
         let kind = self.round.pop_front()?;
-        let (least, longest) = kind.hold;
-        let drawn = self.rng.random_range(least..=longest.max(least));
+        let least = kind.hold.min_ms;
+        let drawn = self.rng.random_range(least..=kind.hold.max_ms.max(least));
         let hold = drawn.min(self.max_hold.max(least));
         let rest = self.rng.random_range(500..1500).min(self.max_hold.max(500));
         Some(ScheduledFault { kind, hold, rest, seed: self.rng.random() })
@@ -81,8 +82,8 @@ mod tests {
     #[test]
     fn each_kind_occurs_once_per_round() {
         let count = CATALOGUE.len();
-        let all = names(7, 2 * count);
-        for round in all.chunks(count) {
+        let faults = names(7, 2 * count);
+        for round in faults.chunks(count) {
             let kinds: BTreeSet<_> = round.iter().map(|(name, ..)| name).collect();
             assert_eq!(kinds.len(), count);
         }
@@ -93,7 +94,7 @@ mod tests {
         for (name, hold, _) in names(7, CATALOGUE.len()) {
             let kind = crate::fault::find_kind(name).unwrap();
             let share = 120_000 / u64::try_from(CATALOGUE.len()).unwrap() / 3;
-            assert!(hold <= share.max(300).max(kind.hold.0), "{name} stays {hold} ms");
+            assert!(hold <= share.max(300).max(kind.hold.min_ms), "{name} stays {hold} ms");
         }
     }
 }

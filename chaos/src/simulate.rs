@@ -26,6 +26,8 @@ const MIN_SEEDS_FOR_COVERAGE: u64 = 200;
 /// Arguments that run the single-seed test.
 const TEST_ARGS: [&str; 4] = ["--exact", "seeds::one_seed", "--nocapture", "--test-threads=1"];
 const SEED_ENV: &str = "HOLDFAST_SIM_SEED";
+/// The exit code after SIGINT or SIGTERM.
+const INTERRUPTED: u8 = 130;
 
 /// Options of the `simulate` command.
 #[derive(Debug, clap::Args)]
@@ -51,6 +53,7 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
         Some((from, to)) => number(from)?..number(to)?,
         None => number(text)?..number(text)?.saturating_add(1),
     };
+
     if range.is_empty() { Err(format!("{text:?} has no seeds")) } else { Ok(range) }
 }
 
@@ -75,6 +78,7 @@ impl Outcome {
         let line = stdout.lines().find_map(|line| line.split_once("SIMULATED "));
         let (fields, verdict) =
             line.and_then(|(_, line)| line.split_once("; ")).unwrap_or_default();
+
         let mut outcome = Self {
             seed,
             failed: None,
@@ -83,6 +87,7 @@ impl Outcome {
             processor_seconds: 0.0,
             seen: BTreeMap::new(),
         };
+
         for (name, value) in fields.split_whitespace().filter_map(|word| word.split_once('=')) {
             let seconds = || value.trim_end_matches('s').parse().unwrap_or_default();
             match name {
@@ -96,12 +101,14 @@ impl Outcome {
                 }
             }
         }
+
         if outcome.hash.is_empty() {
             let last = stderr.trim().lines().last().unwrap_or("it printed nothing");
             outcome.failed = Some(format!("no result: {last}"));
         } else if !passed {
             outcome.failed = Some(verdict.to_owned());
         }
+
         outcome
     }
 }
@@ -129,9 +136,9 @@ impl Totals {
 
     /// Returns the events that occurred in no seed, provided that enough seeds were run.
     fn uncovered_events(&self) -> Vec<&str> {
-        let many = self.seeds >= MIN_SEEDS_FOR_COVERAGE;
-        let never = self.seen.iter().filter(|(_, times)| many && **times == 0);
-        never.map(|(name, _)| name.as_str()).collect()
+        let has_enough_seeds = self.seeds >= MIN_SEEDS_FOR_COVERAGE;
+        let uncovered = self.seen.iter().filter(|(_, times)| has_enough_seeds && **times == 0);
+        uncovered.map(|(name, _)| name.as_str()).collect()
     }
 
     /// Returns the simulated seconds per CPU second.
@@ -155,6 +162,7 @@ async fn build() -> anyhow::Result<PathBuf> {
     if !built.status.success() {
         bail!("cargo could not build the simulation: {}", built.status);
     }
+
     let text = String::from_utf8_lossy(&built.stdout);
     text.lines().find_map(executable).context("cargo did not report the path of the test binary")
 }
@@ -162,8 +170,8 @@ async fn build() -> anyhow::Result<PathBuf> {
 /// Returns the executable in a cargo JSON message if it is the simulation.
 fn executable(line: &str) -> Option<PathBuf> {
     let message: serde_json::Value = serde_json::from_str(line).ok()?;
-    let simulation = message.pointer("/target/name")?.as_str()? == "simulation";
-    message.get("executable")?.as_str().filter(|_| simulation).map(PathBuf::from)
+    let is_simulation = message.pointer("/target/name")?.as_str()? == "simulation";
+    message.get("executable")?.as_str().filter(|_| is_simulation).map(PathBuf::from)
 }
 
 /// Runs one seed. The process is killed if the future is dropped.
@@ -180,11 +188,13 @@ async fn run_seed(binary: PathBuf, seed: u64) -> anyhow::Result<Outcome> {
         .kill_on_drop(true)
         .spawn()
         .with_context(|| format!("running {}", binary.display()))?;
+
     let outcome = match tokio::time::timeout(SEED_TIMEOUT, child.wait_with_output()).await {
         Ok(output) => {
             let output = output.context("waiting for a seed")?;
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+            let stdout = text(&output.stdout);
+            let stderr = text(&output.stderr);
             Outcome::read(seed, output.status.success(), &stdout, &stderr)
         }
         Err(_) => Outcome::read(seed, false, "", &format!("timed out after {SEED_TIMEOUT:?}")),
@@ -218,9 +228,10 @@ impl Run {
     fn take(&mut self, outcome: &Outcome) -> anyhow::Result<()> {
         self.totals.add(outcome);
         self.record(outcome)?;
-        let Some(why) = &outcome.failed else { return Ok(()) };
+
+        let Some(reason) = &outcome.failed else { return Ok(()) };
         let seed = outcome.seed;
-        Self::print_line(&format!("seed {seed} FAILED: {why}"))?;
+        Self::print_line(&format!("seed {seed} FAILED: {reason}"))?;
         Self::print_line(&format!(
             "    {SEED_ENV}={seed} HOLDFAST_SIM_ECHO=1 {}",
             self.repro_command
@@ -228,14 +239,17 @@ impl Run {
     }
 
     fn progress(&self) -> anyhow::Result<()> {
-        let all = self.seeds.end - self.seeds.start;
-        let (done, failed) = (self.totals.seeds, self.totals.failed.len());
+        let total = self.seeds.end - self.seeds.start;
+        let done = self.totals.seeds;
+        let failed = self.totals.failed.len();
         let took = self.began.elapsed().as_secs_f64();
         #[allow(clippy::cast_precision_loss, reason = "the estimate is only displayed")]
-        let left = took / (done.max(1) as f64) * ((all - done) as f64);
+        let left = took / (done.max(1) as f64) * ((total - done) as f64);
         let simulated = self.totals.simulated_seconds;
+
         Self::print_line(&format!(
-            "{done} of {all} seeds, {failed} failed, {simulated:.0} s simulated, about {left:.0} s left"
+            "{done} of {total} seeds, {failed} failed, {simulated:.0} s simulated, about \
+             {left:.0} s left"
         ))
     }
 
@@ -243,12 +257,14 @@ impl Run {
         let mut todo = self.seeds.clone();
         let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
         progress.tick().await;
+
         loop {
             while self.running.len() < jobs
                 && let Some(seed) = todo.next()
             {
                 self.running.spawn(run_seed(self.binary.clone(), seed));
             }
+
             tokio::select! {
                 outcome = self.running.join_next() => match outcome {
                     Some(outcome) => self.take(&outcome.context("a seed")??)?,
@@ -263,13 +279,14 @@ impl Run {
     fn print_summary(&mut self) -> anyhow::Result<bool> {
         let totals = std::mem::take(&mut self.totals);
         self.record(&totals)?;
+
         let count = |name: &str| totals.seen.get(name).copied().unwrap_or(0);
         let seen: Vec<_> =
             totals.seen.iter().map(|(name, times)| format!("{name} {times}")).collect();
         Self::print_line(&format!("seen: {}", seen.join(", ")))?;
         Self::print_line(&format!(
-            "{} seeds, {:.0} s simulated in {:.0} s ({:.1} per CPU second), {} operations acknowledged, {} changes of the leader, \
-             {} power cuts",
+            "{} seeds, {:.0} s simulated in {:.0} s ({:.1} per CPU second), \
+             {} operations acknowledged, {} changes of the leader, {} power cuts",
             totals.seeds,
             totals.simulated_seconds,
             self.began.elapsed().as_secs_f64(),
@@ -278,16 +295,18 @@ impl Run {
             count("leader_changes"),
             count("power_cuts"),
         ))?;
-        let never = totals.uncovered_events();
-        if !never.is_empty() {
-            Self::print_line(&format!("not covered by any seed: {}", never.join(", ")))?;
+
+        let uncovered = totals.uncovered_events();
+        if !uncovered.is_empty() {
+            Self::print_line(&format!("not covered by any seed: {}", uncovered.join(", ")))?;
         }
         if totals.failed.is_empty() {
             Self::print_line("all seeds passed")?;
         } else {
             Self::print_line(&format!("failing seeds: {:?}", totals.failed))?;
         }
-        Ok(totals.failed.is_empty() && never.is_empty())
+
+        Ok(totals.failed.is_empty() && uncovered.is_empty())
     }
 }
 
@@ -301,18 +320,20 @@ fn repeat(binary: Option<&Path>) -> String {
 
 /// Runs the seeds. The exit code is 1 if one failed, and 130 if the run was interrupted.
 pub fn simulate(args: SimulateArgs) -> anyhow::Result<ExitCode> {
-    let out = args
-        .out
-        .as_deref()
-        .map(|path| File::create_new(path).with_context(|| format!("creating {}", path.display())));
-    let out = out.transpose()?;
+    let create = |path: &Path| {
+        File::create_new(path).with_context(|| format!("creating {}", path.display()))
+    };
+    let out = args.out.as_deref().map(create).transpose()?;
+
     let interrupt = Interrupt::listen()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+
     runtime.block_on(async {
         let binary = match &args.binary {
             Some(path) => path.canonicalize().with_context(|| path.display().to_string())?,
             None => build().await?,
         };
+
         let mut run = Run {
             seeds: args.seeds,
             binary,
@@ -322,20 +343,23 @@ pub fn simulate(args: SimulateArgs) -> anyhow::Result<ExitCode> {
             totals: Totals::default(),
             began: Instant::now(),
         };
+
         let ran = tokio::select! {
             ran = run.all(args.jobs.into()) => Some(ran),
             () = interrupt.times(1) => None,
         };
+
         // Kill the seeds that are still running, each by its PID.
         run.running.shutdown().await;
         if let Some(Err(error)) = ran {
             return Err(error);
         }
+
         let passed = run.print_summary()?;
         Ok(match ran {
             None => {
                 Run::print_line("interrupted")?;
-                ExitCode::from(130)
+                ExitCode::from(INTERRUPTED)
             }
             Some(_) if passed => ExitCode::SUCCESS,
             Some(_) => ExitCode::FAILURE,
@@ -347,7 +371,8 @@ pub fn simulate(args: SimulateArgs) -> anyhow::Result<ExitCode> {
 mod tests {
     use super::*;
 
-    const LINE: &str = "test x ... \nSIMULATED seed=7 hash=00ff simulated=10.5s wall=0.9s processor=0.5s speed=21.0 escrows=3 kills=0; ";
+    const LINE: &str = "test x ... \nSIMULATED seed=7 hash=00ff simulated=10.5s wall=0.9s \
+         processor=0.5s speed=21.0 escrows=3 kills=0; ";
 
     #[test]
     fn seed_result_depends_on_output_and_exit_status() {
@@ -355,10 +380,13 @@ mod tests {
         assert_eq!((passed.failed.clone(), passed.hash.as_str()), (None, "00ff"));
         assert!((passed.simulated_seconds - 10.5).abs() < 1e-9, "{passed:?}");
         assert_eq!(passed.seen, BTreeMap::from([("escrows".into(), 3), ("kills".into(), 0)]));
+
         let bad = Outcome::read(7, false, &format!("{LINE}n1 lost the escrow at 9\n"), "");
         assert_eq!(bad.failed.as_deref(), Some("n1 lost the escrow at 9"));
+
         let silent = Outcome::read(7, true, "", "");
         assert_eq!(silent.failed.as_deref(), Some("no result: it printed nothing"));
+
         let died = Outcome::read(7, false, "", "thread panicked\nat once\n");
         assert_eq!(died.failed.as_deref(), Some("no result: at once"));
     }
@@ -370,6 +398,7 @@ mod tests {
             assert_eq!(totals.uncovered_events(), [""; 0]);
             totals.add(&Outcome::read(seed, true, &format!("{LINE}all is well"), ""));
         }
+
         assert_eq!(totals.uncovered_events(), ["kills"]);
         assert!((totals.speed() - 21.0).abs() < 1e-6);
     }
@@ -386,6 +415,7 @@ mod tests {
         let other =
             r#"{"reason":"compiler-artifact","target":{"name":"holdfast"},"executable":null}"#;
         let right = r#"{"target":{"name":"simulation"},"executable":"/t/simulation-1"}"#;
+
         assert_eq!(executable(other), None);
         assert_eq!(executable("not JSON"), None);
         assert_eq!(executable(right), Some(PathBuf::from("/t/simulation-1")));

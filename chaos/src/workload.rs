@@ -54,21 +54,26 @@ pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
     anyhow::ensure!(!options.agents.is_empty(), "a workload needs an agent");
     anyhow::ensure!(!options.help_desk.is_empty(), "a workload needs a help desk");
     anyhow::ensure!(!options.endpoints.is_empty(), "a workload needs a server");
+
     let endpoints = Endpoints::new(options.endpoints.clone());
     let mut connection =
         ClientConnection::new(options.ca.clone(), options.administrator.files.clone(), None, 0);
     let admin = connection.setup_client(&endpoints)?;
+
     let machines = network_unlock::set_up(&admin, &options, &endpoints).await;
     let machines = machines.context("setting up network unlock")?;
     grant(&admin, &options).await?;
+
     let files = options.second_administrator.files.clone();
     let second =
         ClientConnection::new(options.ca.clone(), files, None, 0).setup_client(&endpoints)?;
     enter_two_person_mode(&admin, &second).await.context("switching to two-person mode")?;
+
     let agent = options.agents.first().context("a workload needs an agent")?;
     let mut connection = ClientConnection::new(options.ca.clone(), agent.files.clone(), None, 0);
     let escrow_key =
         connection.setup_client(&endpoints)?.escrow_key().await.context("the escrow key")?;
+
     let devices = options.agents.iter().chain(&options.life_cycle_agents).map(|agent| agent.device);
     let shared = Arc::new(Shared {
         caller: Caller::new(Arc::clone(&options.recorder)),
@@ -80,12 +85,14 @@ pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
         began: Instant::now(),
         options,
     });
+
     let mut tasks = JoinSet::new();
     for index in 0..usize::try_from(shared.options.clients.max(3))? {
         tasks.spawn(client(Arc::clone(&shared), index));
     }
     tasks.spawn(life_cycle::run(Arc::clone(&shared)));
     tasks.spawn(network_unlock::run(Arc::clone(&shared), machines));
+
     Ok(Workload { shared, tasks })
 }
 
@@ -106,6 +113,7 @@ async fn grant(admin: &Client, options: &WorkloadOptions) -> anyhow::Result<()> 
         let name = &operator.name;
         admin.grant(name, Role::HelpDesk).await.with_context(|| format!("granting {name}"))?;
     }
+
     // Together, the operators disclose more keys than a new cluster's policy allows.
     let status = admin.disclosure_status().await.context("reading the disclosure policy")?;
     let mut parts = DisclosurePolicy::default().parts();
@@ -113,6 +121,7 @@ async fn grant(admin: &Client, options: &WorkloadOptions) -> anyhow::Result<()> 
     let policy = DisclosurePolicy::new(parts)?;
     let set = admin.set_disclosure_policy(status.revision, &policy).await;
     set.context("setting the disclosure policy")?;
+
     let name = &options.second_administrator.name;
     admin.grant(name, Role::Administrator).await.with_context(|| format!("granting {name}"))?;
     let name = &options.auditor.name;
@@ -132,6 +141,7 @@ impl Workload {
     /// Fails if a client panicked, which leaves the history incomplete.
     pub async fn stop(&mut self) -> anyhow::Result<()> {
         self.shared.stop.store(true, Ordering::Relaxed);
+
         let mut outcome = Ok(());
         while let Some(ended) = self.tasks.join_next().await {
             outcome = outcome.and(ended);
@@ -153,6 +163,7 @@ async fn client(shared: Arc<Shared>, index: usize) {
         seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(u64::try_from(index).unwrap_or(0)),
     );
     let id = shared.new_client();
+
     // Every second client is pinned to one server.
     let bound = index.is_multiple_of(2).then_some(index / 2);
     let mut role = match index % 6 {
@@ -164,20 +175,23 @@ async fn client(shared: Arc<Shared>, index: usize) {
         }
         _ => ClientRole::Agent(Box::new(agent::AgentClient::new(&shared, id, index, bound))),
     };
+
     let clients = f64::from(shared.options.clients.max(3));
     let pause = clients / f64::from(shared.options.rate.max(1));
     let mut next = Instant::now();
+
     while !shared.stopped() {
         tokio::time::sleep_until(next).await;
-        let known = match &mut role {
+        let is_known = match &mut role {
             ClientRole::Agent(agent) => agent.step(&shared, &mut rng).await,
             ClientRole::HelpDesk(help_desk) => help_desk.step(&shared, &mut rng).await,
             ClientRole::Auditor(auditor) => auditor.step(&shared, &mut rng).await,
         };
+
         let jitter = rng.random_range(0.5..1.5);
         // After an unknown outcome, back off briefly, as real users and machines do.
-        let more = if known { 0.0 } else { rng.random_range(0.05..0.25) };
-        let earliest = Instant::now() + Duration::from_secs_f64(more);
+        let backoff = if is_known { 0.0 } else { rng.random_range(0.05..0.25) };
+        let earliest = Instant::now() + Duration::from_secs_f64(backoff);
         next = earliest.max(next + Duration::from_secs_f64(pause * jitter));
         // A delayed client does not catch up in a burst.
         next = next.max(Instant::now());

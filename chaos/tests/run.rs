@@ -27,6 +27,8 @@ use holdfast_chaos::history::{Effect, Event, FaultStep, SAFE_STOP};
 
 /// Several times the duration of the longest run.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(1200);
+/// The exit code of the harness after SIGINT.
+const INTERRUPTED: i32 = 130;
 
 /// Asserts that isolated hosts can be created.
 fn require_isolation() {
@@ -45,15 +47,21 @@ fn test_lock() -> File {
     lock
 }
 
-fn start(out: &Path, faults: &str, duration: &str, more: &[&str]) -> Child {
-    start_with(&programs::server(), out, faults, duration, more)
+fn start(out: &Path, faults: &str, duration: &str, extra_args: &[&str]) -> Child {
+    start_with(&programs::server(), out, faults, duration, extra_args)
 }
 
-fn start_with(server: &Path, out: &Path, faults: &str, duration: &str, more: &[&str]) -> Child {
+fn start_with(
+    server: &Path,
+    out: &Path,
+    faults: &str,
+    duration: &str,
+    extra_args: &[&str],
+) -> Child {
     let log = File::create(out.with_extension("txt")).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast-chaos"));
     command.args(["run", "--duration", duration, "--seed", "7", "--rate", "60", "--clients", "6"]);
-    command.args(["--faults", faults, "--out"]).arg(out).args(more);
+    command.args(["--faults", faults, "--out"]).arg(out).args(extra_args);
     command.arg("--server").arg(server).stdout(Stdio::null()).stderr(log).spawn().unwrap()
 }
 
@@ -62,10 +70,10 @@ fn events(out: &Path) -> Vec<Event> {
     text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "{what}: not within {WAIT_TIMEOUT:?}");
+        assert!(Instant::now() < deadline, "{description}: not within {WAIT_TIMEOUT:?}");
         std::thread::park_timeout(Duration::from_millis(50));
     }
 }
@@ -74,7 +82,9 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 fn left(out: &Path) -> Vec<String> {
     let out = out.display().to_string();
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
-    let mut left: Vec<_> = mounts.lines().filter(|m| m.contains(&out)).map(str::to_owned).collect();
+    let mut left: Vec<_> =
+        mounts.lines().filter(|mount| mount.contains(&out)).map(str::to_owned).collect();
+
     for process in std::fs::read_dir("/proc").unwrap().flatten() {
         let line = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
         let line = String::from_utf8_lossy(&line).replace('\0', " ");
@@ -82,32 +92,33 @@ fn left(out: &Path) -> Vec<String> {
             left.push(line);
         }
     }
+
     left
 }
 
 fn networks() -> BTreeSet<String> {
-    let Ok(all) = std::fs::read_dir("/run/netns") else { return BTreeSet::new() };
-    all.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+    let Ok(entries) = std::fs::read_dir("/run/netns") else { return BTreeSet::new() };
+    entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
 /// Returns the PIDs of the packet delayers, which have no file of a run open.
 fn delayers() -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
+    let mut pids = BTreeSet::new();
     for process in std::fs::read_dir("/proc").unwrap().flatten() {
         let line = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
         if String::from_utf8_lossy(&line).contains("delay-packets") {
-            found.insert(process.file_name().to_string_lossy().into_owned());
+            pids.insert(process.file_name().to_string_lossy().into_owned());
         }
     }
-    found
+    pids
 }
 
 fn groups() -> BTreeSet<String> {
-    let all = holdfast_chaos::env::cgroup::hierarchies()
+    let entries = holdfast_chaos::env::cgroup::hierarchies()
         .into_iter()
         .flat_map(std::fs::read_dir)
         .flatten();
-    let names = all.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     names.filter(|name| name.starts_with("hfc-")).collect()
 }
 
@@ -143,8 +154,8 @@ fn ended(harness: &mut Child) -> Option<i32> {
 fn assert_cleaned_up(out: &Path, before: &BTreeSet<String>) {
     let log = std::fs::read_to_string(out.with_extension("txt")).unwrap();
     assert_eq!(left(out), Vec::<String>::new(), "{log}");
-    let more: Vec<_> = outside().difference(before).cloned().collect();
-    assert_eq!(more, Vec::<String>::new(), "{log}");
+    let leftovers: Vec<_> = outside().difference(before).cloned().collect();
+    assert_eq!(leftovers, Vec::<String>::new(), "{log}");
 }
 
 /// Asserts that the run completed, that all faults took effect and were healed, and that it has no
@@ -153,16 +164,19 @@ fn assert_completed(out: &Path, faults: &[&str]) {
     let log = std::fs::read_to_string(out.with_extension("txt")).unwrap();
     let events = events(out);
     assert!(matches!(events.last(), Some(Event::End { .. })), "it came to its end\n{log}");
+
     for expected in faults.iter().chain(&[SAFE_STOP]) {
         for step in [FaultStep::Install, FaultStep::Heal] {
             assert!(took_effect(&events, expected, step), "{expected}, {step:?}\n{log}");
         }
     }
+
     for event in &events {
         if let Event::Finding(finding) = event {
             assert!(!finding.bad, "{finding:?}\n{log}");
         }
     }
+
     assert!(out.join("report.html").is_file(), "{log}");
 }
 
@@ -172,6 +186,7 @@ fn run_after_a_killed_run_injects_faults_and_cleans_up_both() {
     let _alone = test_lock();
     let dir = tempfile::tempdir().unwrap();
     let before = outside();
+
     let killed = dir.path().join("killed");
     let mut harness = start(&killed, "delay", "30s", &[]);
     wait_until("packets are delayed", || {
@@ -186,14 +201,16 @@ fn run_after_a_killed_run_injects_faults_and_cleans_up_both() {
     let faults = ["kill-follower", "partition-follower"];
     let mut harness = start(&out, &faults.join(","), "6s", &["--once"]);
     ended(&mut harness);
+
     assert_completed(&out, &faults);
-    let images = |event: &&Event| match event {
+    let is_image_scan = |event: &&Event| match event {
         Event::Finding(finding) => {
             finding.checker == "plaintext" && finding.what.starts_with("disk images")
         }
         _ => false,
     };
-    assert_eq!(events(&out).iter().filter(images).count(), 1, "the disks were searched");
+    assert_eq!(events(&out).iter().filter(is_image_scan).count(), 1, "the disks were searched");
+
     assert_cleaned_up(&killed, &before);
     assert_cleaned_up(&out, &before);
 }
@@ -209,7 +226,7 @@ fn interrupted_run_heals_and_cleans_up_at_any_point() {
     let mut harness = start(&early, "pause-follower", "30s", &[]);
     wait_until("hosts are being made", || outside().len() > before.len());
     interrupt(&harness);
-    assert_eq!(ended(&mut harness), Some(130));
+    assert_eq!(ended(&mut harness), Some(INTERRUPTED));
     assert_cleaned_up(&early, &before);
 
     let late = dir.path().join("late");
@@ -218,7 +235,7 @@ fn interrupted_run_heals_and_cleans_up_at_any_point() {
         took_effect(&events(&late), "pause-follower", FaultStep::Install)
     });
     interrupt(&harness);
-    assert_eq!(ended(&mut harness), Some(130));
+    assert_eq!(ended(&mut harness), Some(INTERRUPTED));
     assert!(took_effect(&events(&late), "pause-follower", FaultStep::Heal), "it is healed first");
     assert_keys_and_audit_log_are_intact(&check_dir(&late));
     assert_cleaned_up(&late, &before);
@@ -279,6 +296,7 @@ fn broken(out: &Path) -> Vec<serde_json::Value> {
     let report: serde_json::Value = serde_json::from_slice(&report).unwrap();
     let results = report["results"].as_array().unwrap();
     assert!(results.len() > TIMING_CHECKERS.len());
+
     // A property that the run never exercised is not applicable.
     let passed = |status: &serde_json::Value| status == "held" || status == "not_applicable";
     let is_broken = |result: &&serde_json::Value| {
@@ -298,8 +316,10 @@ fn first_fault_of_each_group_violates_no_guarantee() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("breadth");
     let before = outside();
+
     let mut harness = start(&out, &kinds.join(","), "30s", &["--once"]);
     ended(&mut harness);
+
     assert_completed(&out, &kinds);
     assert_eq!(broken(&out), Vec::<serde_json::Value>::new());
     assert_cleaned_up(&out, &before);
@@ -312,9 +332,11 @@ fn without_root_links_are_cut_and_slowed_by_a_proxy() {
     let out = dir.path().join("plain");
     let before = outside();
     let faults = ["partition-leader", "delay"];
+
     // The run must outlast its duration, until every fault has been injected.
     let mut harness = start(&out, &faults.join(","), "1s", &["--plain"]);
     ended(&mut harness);
+
     assert_completed(&out, &faults);
     assert_cleaned_up(&out, &before);
 }
@@ -324,7 +346,9 @@ fn host_that_outgrows_its_memory_limit_keeps_its_processes() {
     require_isolation();
     let _alone = test_lock();
     let dir = tempfile::tempdir().unwrap();
-    let (out, before) = (dir.path().join("memory"), outside());
+    let out = dir.path().join("memory");
+    let before = outside();
+
     let mut harness = start(&out, "memory-limit", "10s", &["--once"]);
     let is_limited = |group: &PathBuf| {
         ["memory.limit_in_bytes", "memory.high"].iter().any(|file| {
@@ -332,6 +356,7 @@ fn host_that_outgrows_its_memory_limit_keeps_its_processes() {
             limit.trim().parse::<u64>().is_ok_and(|bytes| bytes < 1 << 40)
         })
     };
+
     let mut limited = None;
     wait_until("a host has a memory limit", || {
         assert_eq!(harness.try_wait().unwrap(), None, "the run has ended without a limit");
@@ -340,6 +365,7 @@ fn host_that_outgrows_its_memory_limit_keeps_its_processes() {
         limited.is_some()
     });
     let group = limited.unwrap();
+
     let allocation = Command::new("sh")
         .args(["-ec", "echo $$ > cgroup.procs; exec dd if=/dev/zero of=/dev/null bs=128M count=1"])
         .current_dir(&group)
@@ -348,6 +374,7 @@ fn host_that_outgrows_its_memory_limit_keeps_its_processes() {
     // Only cgroup v1 has this file, and enforces the limit with the OOM killer.
     let kills = std::fs::read_to_string(group.join("memory.oom_control")).unwrap_or_default();
     ended(&mut harness);
+
     assert!(allocation.status.success(), "{allocation:?}");
     assert!(!kills.contains("oom_kill 0"), "the allocation did not exceed the limit");
     assert!(took_effect(&events(&out), "memory-limit", FaultStep::Install));
@@ -368,6 +395,7 @@ impl<'a> Holder<'a> {
         command.args(["--mount", "--propagation", "private"]);
         command.args(["sh", "-c", "echo there; exec sleep 600"]).stdout(Stdio::piped());
         let mut holder = Self { program: command.spawn().unwrap(), dir };
+
         let mut line = String::new();
         BufReader::new(holder.program.stdout.take().unwrap()).read_line(&mut line).unwrap();
         assert_eq!(line, "there\n");
@@ -391,7 +419,8 @@ fn disk_loses_data_even_if_another_namespace_mounts_it() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().canonicalize().unwrap();
     let disk = Disk::create(dir.join("disk.img"), dir.join("disk"), 64).unwrap();
-    let (kept, lost) = (disk.mount_point().join("kept"), disk.mount_point().join("lost"));
+    let kept = disk.mount_point().join("kept");
+    let lost = disk.mount_point().join("lost");
     let mut file = File::create(&kept).unwrap();
     file.write_all(b"kept").unwrap();
     file.sync_all().unwrap();
@@ -404,6 +433,7 @@ fn disk_loses_data_even_if_another_namespace_mounts_it() {
     runtime.block_on(disk.power_on()).unwrap();
     assert_eq!(std::fs::read_to_string(&kept).unwrap(), "kept");
     assert!(!lost.exists());
+
     runtime.block_on(disk.replace()).unwrap();
     assert!(!kept.exists());
     assert_eq!(disk.images().len(), 2, "the holder has only the first");

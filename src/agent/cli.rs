@@ -10,9 +10,9 @@ mod enrol;
 mod msi;
 mod prompt;
 mod secret;
+mod setup;
 #[cfg(windows)]
 mod windows_service;
-mod setup;
 
 use std::ffi::OsString;
 
@@ -133,7 +133,9 @@ fn run_command(mut cli: Cli, printer: Printer) -> CommandResult {
     #[cfg(windows)]
     match &cli.command {
         Command::Msi(command) => return msi::run(command, printer),
-        Command::Run if platform::service::is_running() => return windows_service::run(&cli.sources),
+        Command::Run if platform::service::is_running() => {
+            return windows_service::run(&cli.sources);
+        }
         _ => {}
     }
 

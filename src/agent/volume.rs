@@ -144,7 +144,7 @@ pub enum ProtectorType {
         /// The name by which the policy can accept the enrolment.
         name: &'static str,
         /// The reason and the remedy, for the user.
-        why: String,
+        reason: String,
     },
     /// A key in a file, including the key with which a data volume is unlocked automatically.
     ExternalKey,
@@ -182,12 +182,19 @@ impl fmt::Display for ProtectorType {
     }
 }
 
+/// A key that the agent added to a volume, and the status of its protector.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AgentKey {
+    pub name: KeyName,
+    pub status: KeyStatus,
+}
+
 /// One unlock method of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Protector {
     pub kind: ProtectorType,
     /// The key's id, version and status if the agent created the protector; `None` otherwise.
-    pub own: Option<(KeyName, KeyStatus)>,
+    pub own: Option<AgentKey>,
     /// The number of the protector's LUKS2 key slot; `None` if it has none, as with BitLocker.
     pub slot: Option<u8>,
     /// A hash that changes whenever the protector is replaced, even under the same slot number;
@@ -419,20 +426,24 @@ impl Volume {
     /// Returns the status of one of the agent's keys; `None` if the volume has no trace of it.
     pub(crate) fn key_status(&self, key: ProtectorId) -> Option<KeyStatus> {
         let mut own_keys = self.protectors.iter().filter_map(|protector| protector.own);
-        own_keys.find(|(name, _)| name.id == key).map(|(_, key_status)| key_status)
+        own_keys.find(|own_key| own_key.name.id == key).map(|own_key| own_key.status)
     }
 
     /// Returns the recovery keys that are only in externally changed slots. They may still unlock
     /// the volume.
     pub(crate) fn changed_keys(&self) -> impl Iterator<Item = (KeyName, Option<u8>)> {
         let present = |key: KeyName| {
-            self.protectors.iter().any(|protector| protector.own == Some((key, KeyStatus::Present)))
+            self.protectors.iter().any(|protector| {
+                protector.own == Some(AgentKey { name: key, status: KeyStatus::Present })
+            })
         };
 
         let recovery =
             self.protectors.iter().filter(|protector| protector.kind == ProtectorType::RecoveryKey);
         recovery.filter_map(move |protector| match protector.own {
-            Some((name, KeyStatus::Changed)) if !present(name) => Some((name, protector.slot)),
+            Some(AgentKey { name, status: KeyStatus::Changed }) if !present(name) => {
+                Some((name, protector.slot))
+            }
             _ => None,
         })
     }

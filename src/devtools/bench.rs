@@ -41,12 +41,20 @@ pub struct BenchArgs {
     ///
     /// For `portal`, the number of help desk users. For `fleet`, the maximum number of devices that
     /// call at a time.
-    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=MAX_CLIENTS))]
+    #[arg(
+        long,
+        default_value_t = 16,
+        value_parser = clap::value_parser!(u64).range(1..=MAX_CLIENTS)
+    )]
     clients: u64,
     /// Number of connections that the clients share
     ///
     /// With --pki or --local, each connection has its own certificate.
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=MAX_CLIENTS))]
+    #[arg(
+        long,
+        default_value_t = 4,
+        value_parser = clap::value_parser!(u64).range(1..=MAX_CLIENTS)
+    )]
     connections: u64,
     /// Duration of the measurement in seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
@@ -85,7 +93,11 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 6000)]
     rate: u64,
     /// Number of keys to escrow in advance for find and disclose
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    #[arg(
+        long,
+        default_value_t = 256,
+        value_parser = clap::value_parser!(u64).range(1..=1_000_000)
+    )]
     keys: u64,
     /// Find or disclose this existing key instead of escrowing new ones
     #[arg(long = "key-id", value_name = "UUID")]
@@ -97,7 +109,11 @@ pub struct BenchArgs {
     #[arg(long, value_enum, default_value_t)]
     spread: Spread,
     /// Number of devices in the fleet workload
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_DEVICES_PER_TOKEN)))]
+    #[arg(
+        long,
+        default_value_t = 10_000,
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_DEVICES_PER_TOKEN))
+    )]
     devices: u32,
     /// Set-up file with an enrolment token for the fleet workload
     ///
@@ -181,30 +197,36 @@ async fn execute(context: &Context, args: BenchArgs) -> CommandResult {
     if args.workload == Workload::Portal {
         return portal::run(context, &args).await;
     }
+
     if !args.local && !args.leave_test_data {
         return Err(CliError::usage(
             "a benchmark leaves test devices, keys and audit records in the cluster: give --local \
              for a temporary cluster, or --leave-test-data for a cluster that you will discard",
         ));
     }
+
     #[cfg(target_os = "linux")]
     if args.workload == Workload::Fleet {
         return fleet::run(context, &args).await;
     }
+
     if args.clients < args.connections {
         return Err(CliError::usage("--clients must be at least --connections"));
     }
+
     if !args.local {
         let target = Target::remote(context, &args)?;
         let report = measure(context, &args, &target, &[]).await?;
         context.printer.print(&report)?;
         return report.verdict();
     }
+
     let (dir, _temporary) = directory(&args)?;
     let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir)?)?;
     context.printer.progress("starting three servers");
     let measured = local(context, &args, &mut cluster).await;
     let stopped = cluster.stop().await;
+
     let report = measured?;
     context.printer.print(&report)?;
     stopped?;
@@ -217,6 +239,7 @@ fn directory(args: &BenchArgs) -> Result<(PathBuf, Option<tempfile::TempDir>), C
     if let Some(dir) = &args.dir {
         return Ok((dir.clone(), None));
     }
+
     let temporary = temporary_dir()?;
     Ok((temporary.path().to_owned(), Some(temporary)))
 }
@@ -230,6 +253,7 @@ async fn local(
     let pids: Vec<_> =
         cluster.nodes().iter().filter_map(|node| Some((node.id(), node.pid()?))).collect();
     lift_quotas(cluster).await?;
+
     let target = Target::local(cluster, args);
     let report = measure(context, args, &target, &pids).await;
     cluster.check_running()?;
@@ -247,6 +271,7 @@ async fn lift_quotas(cluster: &LocalCluster) -> Result<(), CliError> {
         cluster_hour: limits::MAX_CLUSTER_PER_HOUR,
         ..DisclosurePolicy::default().parts()
     })?;
+
     administrator.set_disclosure_policy(status.revision, &policy).await?;
     Ok(())
 }
@@ -266,16 +291,18 @@ async fn measure(
         args.connections,
         args.seconds
     ));
+
     let leadership_before = identities.leadership().await;
     let before = UsageSample::of(pids);
     let measured = work.run(Duration::from_secs(args.seconds)).await?;
     let usage = UsageSample::of(pids).since(&before);
     let leadership = [leadership_before, identities.leadership().await];
+
     Ok(report::Report::new(args, &measured, usage, leadership))
 }
 
 /// Creates a temporary directory that is removed on drop.
 pub(crate) fn temporary_dir() -> Result<tempfile::TempDir, CliError> {
-    let made = tempfile::Builder::new().prefix("holdfast-").tempdir();
-    made.map_err(|error| CliError::failed(format!("creating a temporary directory: {error}")))
+    let created = tempfile::Builder::new().prefix("holdfast-").tempdir();
+    created.map_err(|error| CliError::failed(format!("creating a temporary directory: {error}")))
 }

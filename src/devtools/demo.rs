@@ -70,21 +70,25 @@ async fn execute(context: &Context, args: DemoArgs) -> CommandResult {
     };
     let dir = args.dir.clone().or_else(|| temporary.as_ref().map(|dir| dir.path().to_owned()));
     let dir = dir.ok_or_else(|| CliError::failed("no directory"))?;
+
     let mut stop = ShutdownSignal::new()?;
     let mut story = Narrator::new(context.printer);
+
+    let scenario = async {
+        match args.story {
+            Scenario::Servers => run_servers(&mut story, dir).await,
+            Scenario::Disaster => disaster::run_disaster(&mut story, dir).await,
+            Scenario::Agent => agent::run_agent(&mut story, dir).await,
+        }
+    };
     // Cancelling the scenario drops the cluster, which kills its servers.
-    let told = tokio::select! {
-        told = async {
-            match args.story {
-                Scenario::Servers => run_servers(&mut story, dir).await,
-                Scenario::Disaster => disaster::run_disaster(&mut story, dir).await,
-                Scenario::Agent => agent::run_agent(&mut story, dir).await,
-            }
-        } => Some(told),
+    let outcome = tokio::select! {
+        outcome = scenario => Some(outcome),
         () = stop.wait() => None,
     };
-    let told = told.ok_or_else(|| story.stopped())?;
-    told.map_err(|error| story.failed(&error))?;
+
+    let outcome = outcome.ok_or_else(|| story.stopped())?;
+    outcome.map_err(|error| story.failed(&error))?;
     story.end()?;
     Ok(Exit::Ok)
 }
@@ -100,10 +104,18 @@ struct DemoState {
 }
 
 async fn run_servers(story: &mut Narrator, dir: PathBuf) -> Result<(), CliError> {
-    story.line("Holdfast keeps the recovery keys of encrypted disks on three servers, and stays available when any one of them")?;
-    story.line("dies. This runs three real server processes on this machine and breaks them one after the other.")?;
+    story.line(
+        "Holdfast keeps the recovery keys of encrypted disks on three servers, and stays \
+         available when any one of them",
+    )?;
+    story.line(
+        "dies. This runs three real server processes on this machine and breaks them one \
+         after the other.",
+    )?;
+
     let mut stage = set_up(story, dir).await?;
     escrow(story, &mut stage).await?;
+
     let writers = Writers::start(&stage.writer, stage.writer_device, WRITERS);
     let killed = kill_leader(story, &mut stage, &writers).await?;
     disclose(story, &stage).await?;
@@ -111,9 +123,11 @@ async fn run_servers(story: &mut Narrator, dir: PathBuf) -> Result<(), CliError>
     restart(story, &mut stage, killed).await?;
     seal(story, &stage, &writers).await?;
     delete_state_store(story, &mut stage, killed, &writers).await?;
+
     let written = writers.stop().await?;
     audit(story, &stage, written).await?;
     compare(story, &stage).await?;
+
     story.begin("All servers are told to stop (SIGTERM)")?;
     stage.cluster.stop().await?;
     story.note("each gave up any leadership, finished its requests and exited with code 0")?;
@@ -124,8 +138,10 @@ async fn set_up(story: &mut Narrator, dir: PathBuf) -> Result<DemoState, CliErro
     story.begin("Three servers start, each with its own certificate and data directory")?;
     let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir)?)?;
     cluster.start_nodes().await?;
+
     for node in cluster.nodes() {
-        let (id, pid) = (node.id(), node.pid().unwrap_or_default());
+        let id = node.id();
+        let pid = node.pid().unwrap_or_default();
         let address = node.ports().client_address();
         story.note(format!("server {id}: process {pid}, clients call {address}"))?;
     }
@@ -134,10 +150,12 @@ async fn set_up(story: &mut Narrator, dir: PathBuf) -> Result<DemoState, CliErro
     story.begin("The cluster is initialised, and users are granted roles")?;
     cluster.ensure_initialised().await?;
     cluster.wait_healthy(STEP_TIMEOUT).await?;
+
     let help_desk: OperatorName = "helen".parse()?;
     let auditor: OperatorName = "arthur".parse()?;
     cluster.grant(&help_desk, &[Role::HelpDesk]).await?;
     cluster.grant(&auditor, &[Role::Auditor]).await?;
+
     story.note(format!(
         "cluster {}: server {} leads",
         cluster.pki().cluster(),
@@ -156,7 +174,11 @@ async fn set_up(story: &mut Narrator, dir: PathBuf) -> Result<DemoState, CliErro
 
 async fn escrow(story: &mut Narrator, stage: &mut DemoState) -> Result<(), CliError> {
     story.begin("A laptop escrows five recovery keys")?;
-    story.note("Each is encrypted on the laptop; servers store only ciphertext. The receipt is signed, and checked before the key is used.")?;
+    story.note(
+        "Each is encrypted on the laptop; servers store only ciphertext. The receipt is \
+         signed, and checked before the key is used.",
+    )?;
+
     let agent = stage.cluster.client(&stage.cluster.agent(stage.cluster.device())?)?;
     for key in &mut stage.keys {
         let receipt = agent.escrow(&key.escrow, &key.key, None).await?;
@@ -169,13 +191,14 @@ async fn escrow(story: &mut Narrator, stage: &mut DemoState) -> Result<(), CliEr
         ))?;
         key.receipt = Some(receipt);
     }
+
     story.pass()
 }
 
 /// Waits until another `REQUIRED_WRITES` writes have been acknowledged.
-async fn more_writes(writers: &Writers, what: &str) -> Result<(), CliError> {
+async fn more_writes(writers: &Writers, description: &str) -> Result<(), CliError> {
     let goal = writers.acknowledged()?.saturating_add(REQUIRED_WRITES);
-    wait_for(what, STEP_TIMEOUT, || async {
+    wait_for(description, STEP_TIMEOUT, || async {
         match writers.acknowledged() {
             Ok(count) if count >= goal => Ok(Ok(())),
             Ok(count) => Err(format!("{count} of {goal}")),
@@ -193,15 +216,18 @@ async fn kill_leader(
     story.begin("The leader is killed (kill -9) while other machines escrow all the time")?;
     more_writes(writers, "background writes before the kill").await?;
     let leader = stage.cluster.leader().await?;
+
     writers.take_longest_gap();
     let killed = Instant::now();
     stage.cluster.kill_node(leader).await?;
     more_writes(writers, "background writes after the kill").await?;
     let gap = writers.take_longest_gap();
+
     let next = stage.cluster.leader().await?;
     if next == leader {
         return Err(CliError::failed(format!("server {leader} still counts as leader")));
     }
+
     story.note(format!("server {leader} led and is dead; server {next} leads now"))?;
     story.note(format!("writes paused for {} ms, and none failed", gap.as_millis()))?;
     story.note(format!(
@@ -216,18 +242,24 @@ async fn disclose(story: &mut Narrator, stage: &DemoState) -> Result<(), CliErro
     story.begin(
         "With one server dead, the help desk finds each key by eight digits and discloses it",
     )?;
-    story.note("The audit record of each disclosure is on the disks of a majority before the key is opened.")?;
+    story.note(
+        "The audit record of each disclosure is on the disks of a majority before the key \
+         is opened.",
+    )?;
+
     for key in &stage.keys {
         let prefix = key.escrow.protector.prefix();
         let found = stage.help_desk.find_keys(KeyQuery::Prefix(prefix)).await?;
         let wanted = key.escrow.protector.to_string();
-        if !found.keys.iter().any(|found| found.protector_id == wanted) {
+        if !found.keys.iter().any(|listed| listed.protector_id == wanted) {
             return Err(CliError::failed(format!("key {prefix}... was not found")));
         }
+
         let disclosed = stage.help_desk.disclose(&key.request()?).await?;
         if !key.matches(&disclosed) {
             return Err(CliError::failed(format!("key {prefix}... differs from the escrowed key")));
         }
+
         story.note(format!(
             "{prefix} -> {} (same as escrowed; {}, audit record {})",
             key.display_text(),
@@ -235,20 +267,24 @@ async fn disclose(story: &mut Narrator, stage: &DemoState) -> Result<(), CliErro
             disclosed.audit.sequence
         ))?;
     }
+
     story.pass()
 }
 
 async fn report(story: &mut Narrator, stage: &DemoState) -> Result<(), CliError> {
     story.begin("A report lists the volumes whose disclosed key has not been rotated")?;
+
     let report = Report::NotRotated.name().to_owned();
     let report =
         stage.help_desk.report(&v1::RunReportRequest { report, ..Default::default() }).await?;
     let heading = report_heading(&report.head);
     let view = holdfast_cli::compliance::report::read(report, heading).await?;
     story.show(&view)?;
+
     if view.cells.len() != stage.keys.len() {
         return Err(CliError::failed("the report does not have a line for each disclosed key"));
     }
+
     story
         .note("an agent rotates such keys automatically; MBAM's reports: holdfast report --help")?;
     story.pass()
@@ -256,11 +292,16 @@ async fn report(story: &mut Narrator, stage: &DemoState) -> Result<(), CliError>
 
 async fn restart(story: &mut Narrator, stage: &mut DemoState, killed: u64) -> Result<(), CliError> {
     story.begin("The dead server is started again and catches up")?;
+
     let begun = Instant::now();
     stage.cluster.start_node(killed).await?;
     let index = stage.cluster.wait_caught_up(killed, STEP_TIMEOUT).await?;
+
     let took = begun.elapsed().as_secs_f64();
-    story.note(format!("server {killed} has applied everything up to log index {index}, {took:.1} s after its start"))?;
+    story.note(format!(
+        "server {killed} has applied everything up to log index {index}, {took:.1} \
+         s after its start"
+    ))?;
     story.pass()
 }
 
@@ -268,6 +309,7 @@ async fn seal(story: &mut Narrator, stage: &DemoState, writers: &Writers) -> Res
     story.begin("Unauthorised access to keys is suspected: an administrator seals all servers")?;
     let administrator = stage.cluster.administrator()?;
     administrator.seal_cluster("incident 7").await?;
+
     let key = stage.keys.first().ok_or_else(|| CliError::failed("there are no keys"))?;
     let prefix = key.escrow.protector.prefix();
     match stage.help_desk.disclose(&key.request()?).await {
@@ -280,12 +322,15 @@ async fn seal(story: &mut Narrator, stage: &DemoState, writers: &Writers) -> Res
         Err(error) => return Err(error.into()),
         Ok(_) => return Err(CliError::failed("a sealed cluster has disclosed a key")),
     }
+
     more_writes(writers, "background writes while sealed").await?;
     story.note("laptops can still escrow: storing a key does not require decrypting it")?;
+
     administrator.unseal_cluster().await?;
     if !key.matches(&stage.help_desk.disclose(&key.request()?).await?) {
         return Err(CliError::failed(format!("key {prefix}... differs from the escrowed key")));
     }
+
     story.note("the administrator unseals, and helen gets the key; every step is audited")?;
     story.pass()
 }
@@ -297,18 +342,22 @@ async fn delete_state_store(
     writers: &Writers,
 ) -> Result<(), CliError> {
     story.begin("Another server is stopped, loses its database, and is started")?;
+
     let other = stage.cluster.nodes().iter().map(crate::local_cluster::LocalNode::id);
     let other = other.into_iter().find(|id| *id != killed).ok_or(LocalError::NoNode(0))?;
     stage.cluster.stop_node(other).await?;
     let view = stage.cluster.node(other)?.data_dir().join("state");
     std::fs::remove_dir_all(&view)
         .map_err(|error| CliError::failed(format!("deleting {}: {error}", view.display())))?;
+
     story.note(format!(
         "server {other}: its database directory is deleted; only log and snapshots are left"
     ))?;
+
     more_writes(writers, "background writes without it").await?;
     stage.cluster.start_node(other).await?;
     let index = stage.cluster.wait_caught_up(other, STEP_TIMEOUT).await?;
+
     story.note(format!(
         "it has rebuilt the database and applied everything up to log index {index}"
     ))?;
@@ -317,12 +366,14 @@ async fn delete_state_store(
 
 async fn audit(story: &mut Narrator, stage: &DemoState, written: u64) -> Result<(), CliError> {
     story.begin("The auditor reads the audit log and verifies it")?;
+
     let writer = format!("agent/{}", stage.writer_device);
     let mut listing = stage.auditor.audit_records(&AuditFilter::default());
     let mut chain = ChainVerifier::new();
-    let mut told = Vec::new();
+    let mut shown = Vec::new();
     let mut background: u64 = 0;
     let mut receipts = 0_usize;
+
     while let Some(page) = listing.next().await? {
         for record in page {
             chain.verify_next(&record)?;
@@ -332,17 +383,19 @@ async fn audit(story: &mut Narrator, stage: &DemoState, written: u64) -> Result<
             if record.actor == writer {
                 background = background.saturating_add(1);
             } else {
-                told.push(RecordView::try_from(record)?);
+                shown.push(RecordView::try_from(record)?);
             }
         }
     }
     let end = chain.finish(&listing.head().cloned().unwrap_or_default())?;
+
     story.show(&RecordsView {
         archived_sequence: 0,
-        records: told,
+        records: shown,
         wording: Default::default(),
     })?;
     story.note(format!("(and {background} escrows of the background writers)"))?;
+
     if background < written {
         return Err(CliError::failed(format!(
             "{written} background writes were acknowledged, but {background} are on record"
@@ -351,6 +404,7 @@ async fn audit(story: &mut Narrator, stage: &DemoState, written: u64) -> Result<
     if receipts < stage.keys.len() {
         return Err(CliError::failed("the audit log does not match the receipts"));
     }
+
     story.note(format!(
         "The hash chain of all {} records is valid; all five receipts match it.",
         end.sequence

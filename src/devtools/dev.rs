@@ -84,6 +84,7 @@ pub fn run(context: &Context, args: DevArgs) -> holdfast_cli::CommandFuture<'_> 
 async fn execute(context: &Context, args: DevArgs) -> CommandResult {
     let printer = context.printer;
     let mut stop = ShutdownSignal::new()?;
+
     let mut options = LocalOptions::of_this_program(&args.dir)?;
     options.extra.insert("log".to_owned(), log_table(&args.server_log));
     options.extra.insert("raft".to_owned(), raft_table());
@@ -91,21 +92,25 @@ async fn execute(context: &Context, args: DevArgs) -> CommandResult {
     options.extra.extend(portal.tables());
     let mut cluster = LocalCluster::prepare_backdated(options, history::DURATION_MS)?;
     portal.ensure_certificate()?;
+
     let public = PublicEndpoints { portal: portal.url() };
     let mut pages = JoinSet::new();
     let portals = cluster.open_ports("portal_listen")?;
     portal.serve(&cluster, portals, &mut pages).await?;
-    let again = cluster.initialised();
-    let example = Example::new(again);
-    let devices = if again { 0 } else { args.devices };
+
+    let has_data = cluster.initialised();
+    let example = Example::new(has_data);
+    let devices = if has_data { 0 } else { args.devices };
     let outcome = tokio::select! {
         served = serve(&mut cluster, printer, &public, &example, devices) => served,
         () = stop.wait() => Ok(()),
     };
+
     printer.progress("stopping the servers");
     let stopped = cluster.stop().await;
     outcome?;
     stopped?;
+
     printer.progress(
         "all servers have stopped; the next start on this directory brings the same data back",
     );
@@ -127,6 +132,7 @@ async fn serve(
             .progress(format!("creating {new_devices} example devices and six weeks of history"));
         history::create(cluster, new_devices).await?;
     }
+
     printer.progress(format!(
         "starting three servers in {}{}",
         cluster.dir().display(),
@@ -138,6 +144,7 @@ async fn serve(
     if new_devices > 0 {
         schedule_backups(cluster, printer).await?;
     }
+
     let describe = |cluster: &LocalCluster| {
         let view = DevView::new(cluster, &identities, public, example);
         write_atomically(&cluster.dir().join("environment"), environment(&view).as_bytes())?;
@@ -145,6 +152,7 @@ async fn serve(
         Ok::<_, LocalError>(view)
     };
     printer.print(&describe(cluster)?)?;
+
     let mut ended: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         match cluster.check_running() {
@@ -160,6 +168,7 @@ async fn serve(
             }
             Err(error) => return Err(error.into()),
         }
+
         let due: Vec<u64> = ended
             .iter()
             .filter(|(_, at)| at.elapsed() >= RESTART_DELAY)
@@ -171,13 +180,19 @@ async fn serve(
                 Err(LocalError::Exited { .. }) => ended.insert(node, Instant::now()),
                 Err(error) => return Err(error.into()),
             };
+
             let view = describe(cluster)?;
-            let pid = view.nodes.iter().find(|of| of.node_id == node).map_or(0, |of| of.pid);
+            let pid = view
+                .nodes
+                .iter()
+                .find(|node_view| node_view.node_id == node)
+                .map_or(0, |node_view| node_view.pid);
             printer.progress(match pid {
                 0 => format!("server {node} ended again; see its log"),
                 pid => format!("server {node} is started again, process id {pid}"),
             });
         }
+
         tokio::time::sleep(SUPERVISE_INTERVAL).await;
     }
 }
@@ -187,6 +202,7 @@ async fn schedule_backups(cluster: &LocalCluster, printer: Printer) -> Result<()
     let path = cluster.dir().join("backups");
     let backup = toml::Table::from_iter([("to".to_owned(), path.display().to_string().into())]);
     std::fs::create_dir_all(&path).map_err(|source| LocalError::Io { path, source })?;
+
     let settings = toml::Table::from_iter([("backup".to_owned(), backup.into())]);
     for problem in cluster.set_settings(&settings).await? {
         printer.progress(problem);
@@ -220,6 +236,7 @@ async fn escrow_sample(cluster: &LocalCluster) -> Result<(), CliError> {
     let Some(mut sample) = keys::all(device)?.into_iter().next() else { return Ok(()) };
     sample.escrow.volume = VolumeId::new(Uuid::from_u128(SAMPLE));
     sample.escrow.protector = ProtectorId::new(Uuid::from_u128(SAMPLE));
+
     let client = cluster.client(&cluster.agent(device)?)?;
     let report = v1::ReportComplianceRequest {
         device_id: device.to_string(),
@@ -241,6 +258,7 @@ async fn escrow_sample(cluster: &LocalCluster) -> Result<(), CliError> {
         ..Default::default()
     };
     client.report_compliance(report).await?;
+
     match client.escrow(&sample.escrow, &sample.key, None).await {
         Err(ClientError::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => Ok(()),
         escrowed => Ok(escrowed.map(drop)?),
@@ -255,14 +273,11 @@ struct Example {
 }
 
 impl Example {
-    /// Returns the documented example ids on the first start. Returns random ids if `again` is set,
-    /// because the volume of an earlier start already has a key.
-    fn new(again: bool) -> Self {
-        let (volume, protector) = if again {
-            (Uuid::new_v4(), Uuid::new_v4())
-        } else {
-            (Uuid::from_u128(VOLUME), Uuid::from_u128(PROTECTOR))
-        };
+    /// Returns the documented example ids on the first start. Returns random ids if `has_data` is
+    /// set, because the volume of an earlier start already has a key.
+    fn new(has_data: bool) -> Self {
+        let volume = if has_data { Uuid::new_v4() } else { Uuid::from_u128(VOLUME) };
+        let protector = if has_data { Uuid::new_v4() } else { Uuid::from_u128(PROTECTOR) };
         Self { volume: VolumeId::new(volume), protector: ProtectorId::new(protector) }
     }
 }
@@ -284,9 +299,11 @@ impl Identities {
         cluster.grant(&help_desk, &[Role::HelpDesk, Role::ReportReader]).await?;
         cluster.grant(&auditor, &[Role::Auditor]).await?;
         DevPortal::grant_groups(cluster).await?;
+
         let second: OperatorName = crate::local_cluster::SECOND_ADMINISTRATOR.parse()?;
         cluster.grant(&second, &[Role::Administrator]).await?;
         cluster.operator(&second)?;
+
         Ok(Self {
             administrator: cluster.operator(&administrator)?,
             help_desk: cluster.operator(&help_desk)?,
@@ -364,6 +381,7 @@ impl DevView {
             cert: paths.certificate.clone(),
             key: paths.private_key.clone(),
         };
+
         let pki = cluster.pki();
         let device = cluster.device().to_string();
         Self {
@@ -387,11 +405,11 @@ impl DevView {
         }
     }
 
-    fn as_identity(who: &IdentityView) -> String {
+    fn as_identity(identity: &IdentityView) -> String {
         format!(
             "export HOLDFAST_CERT={} HOLDFAST_KEY={}",
-            shell_quoted(&who.cert),
-            shell_quoted(&who.key)
+            shell_quoted(&identity.cert),
+            shell_quoted(&identity.key)
         )
     }
 }
@@ -409,18 +427,23 @@ impl Show for DevView {
             ]
         });
         let Example { volume, protector } = &self.example;
+        let program_dir = self.program.parent().unwrap_or(&self.program);
+
         TextOutput::new()
             .line(format!("cluster {} works", self.cluster_id))
             .line("")
             .table(["node", "pid", "clients", "peers", "metrics", "log"], rows)
             .line("")
             .line(format!("In a browser: {}", self.portal))
-            .line("Expect a warning about the generated test certificate. Log in as root to see the fleet; as hugo of the help desk, and search for 4812E034; or as
-alice, whose computer is locked, at /me.")
+            .line(
+                "Expect a warning about the generated test certificate. Log in as root to see \
+                 the fleet; as hugo of the help desk, and search for 4812E034; or as\n\
+                 alice, whose computer is locked, at /me.",
+            )
             .line("")
             .line("In another terminal:")
             .line("")
-            .line(format!("export PATH={}:$PATH", shell_quoted(self.program.parent().unwrap_or(&self.program))))
+            .line(format!("export PATH={}:$PATH", shell_quoted(program_dir)))
             .line(format!("export HOLDFAST_ADDR={}", self.endpoints))
             .line(format!("export HOLDFAST_CACERT={}", shell_quoted(&self.node_ca)))
             .line("")
@@ -431,21 +454,35 @@ alice, whose computer is locked, at /me.")
             .line("")
             .line("# as a device: encrypt a recovery key here and escrow it")
             .line(Self::as_identity(&self.agent))
-            .line("echo 471207-278498-422125-177177-561902-537405-468006-693451 | holdfast key escrow \\")
-            .line(format!("    --device {} --volume {volume} --protector {protector}", self.device_id))
+            .line(
+                "echo 471207-278498-422125-177177-561902-537405-468006-693451 | \
+                 holdfast key escrow \\",
+            )
+            .line(format!(
+                "    --device {} --volume {volume} --protector {protector}",
+                self.device_id
+            ))
             .line("")
             .line("# as the help desk: find it by its first eight digits, and disclose it")
             .line(Self::as_identity(&self.help_desk))
             .line(format!("holdfast key find {}", protector.prefix()))
-            .line(format!("holdfast key disclose {protector} --reason LOST_PIN --user 'CORP\\alice'"))
+            .line(format!(
+                "holdfast key disclose {protector} --reason LOST_PIN --user 'CORP\\alice'"
+            ))
             .line("")
             .line("# as the auditor: see who did what, and verify that nothing was changed")
             .line(Self::as_identity(&self.auditor))
             .line("holdfast audit list")
             .line("holdfast audit verify")
             .line("")
-            .line("# as a client machine whose disk is encrypted: see \"Try the agent on one machine\" in the manual")
+            .line(
+                "# as a client machine whose disk is encrypted: see \"Try the agent on one \
+                 machine\" in the manual",
+            )
             .line("")
-            .line("# kill a server (kill -9 PID): the others stay available, and it is started again after 10 seconds; Ctrl-C stops all")
+            .line(
+                "# kill a server (kill -9 PID): the others stay available, and it is started \
+                 again after 10 seconds; Ctrl-C stops all",
+            )
     }
 }

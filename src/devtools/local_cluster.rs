@@ -101,48 +101,57 @@ impl LocalCluster {
         let dir = &options.dir;
         check_own(dir)?;
         let lock = lock(dir)?;
+
         let pki_dir = dir.join("pki");
         let pki = if pki_dir.join("cluster.json").exists() {
             Pki::open(&pki_dir)?
         } else {
             Pki::init(&pki_dir, ClusterId::new(Uuid::new_v4()), ago(backdate_ms))?
         };
+
         let root_key = dir.join("root.key");
         if !root_key.exists() {
             write_root_key(&root_key)?;
         }
+
         let path = dir.join("local.json");
         let (description, claims) = match Description::read(&path)? {
             // Until the cluster is initialised, its ports are not fixed and can be replaced if they
             // are in use.
-            Some(found)
-                if found.initialised || found.nodes.iter().all(|n| ports::check(n).is_ok()) =>
+            Some(existing)
+                if existing.initialised
+                    || existing.nodes.iter().all(|node| ports::check(node).is_ok()) =>
             {
-                let claims = ports::claim_all(&found.nodes);
-                (found, claims)
+                let claims = ports::claim_all(&existing.nodes);
+                (existing, claims)
             }
             Some(_) | None => {
                 let (nodes, claims) = ports::choose(&[1, 2, 3])?;
-                let made = Description::new(nodes, DeviceId::new(Uuid::new_v4()));
-                write_json(&path, &made)?;
-                (made, claims)
+                let created = Description::new(nodes, DeviceId::new(Uuid::new_v4()));
+                write_json(&path, &created)?;
+                (created, claims)
             }
         };
-        let (nodes, settings) = (Vec::new(), settings::split_off(&mut options.extra));
+
+        let nodes = Vec::new();
+        let settings = settings::split_off(&mut options.extra);
         let mut cluster =
             Self { options, settings, description, pki, nodes, claims, backdate_ms, _lock: lock };
         for ports in cluster.description.nodes.clone() {
             cluster.add_files(ports)?;
         }
+
         Ok(cluster)
     }
 
     fn add_files(&mut self, ports: NodePorts) -> Result<(), LocalError> {
         let dir = self.options.dir.join("nodes").join(ports.id.to_string());
         std::fs::create_dir_all(&dir).map_err(io(&dir))?;
+
         let hosts = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
         let subject = Subject::Node { id: NodeId::new(ports.id), hosts };
         let identity = self.issued(&subject, &dir, &format!("node-{}", ports.id))?;
+
         let node = LocalNode::new(ports, dir);
         let root_key = self.options.dir.join("root.key");
         node.configure(&self.pki, &identity, &root_key, &self.options.extra)?;
@@ -159,6 +168,7 @@ impl LocalCluster {
         if paths.certificate.exists() && paths.private_key.exists() {
             return Ok(paths);
         }
+
         Ok(self.pki.issue(subject, CERTIFICATE_DAYS, dir, ago(self.backdate_ms))?)
     }
 
@@ -211,6 +221,7 @@ impl LocalCluster {
             self.add_files(ports)?;
             self.description.nodes.push(ports);
         }
+
         self.save()?;
         self.node(id)
     }
@@ -286,12 +297,13 @@ impl LocalCluster {
     /// second audit record.
     pub async fn grant(&self, operator: &OperatorName, roles: &[Role]) -> Result<(), LocalError> {
         let client = self.administrator()?;
-        let known = client.grants().await?;
-        let has = |role: Role| {
-            let same = |grant: &v1::Grant| grant.grantee == operator.as_str();
-            known.iter().any(|grant| same(grant) && grant.role() == wire::role(role))
+        let grants = client.grants().await?;
+        let is_granted = |role: Role| {
+            let is_for_operator = |grant: &v1::Grant| grant.grantee == operator.as_str();
+            grants.iter().any(|grant| is_for_operator(grant) && grant.role() == wire::role(role))
         };
-        for role in roles.iter().filter(|role| !has(**role)) {
+
+        for role in roles.iter().filter(|role| !is_granted(**role)) {
             client.grant(operator, *role).await?;
         }
         Ok(())

@@ -6,6 +6,7 @@ use holdfast_core::fs::private::{create_private_dir, replace_private};
 use serde_json::Value;
 
 use crate::commands::Machine;
+use crate::exit;
 use crate::fixture::{PASSPHRASE, assert_success, opens};
 use crate::require;
 
@@ -17,7 +18,7 @@ async fn one_disclosure_opens_every_volume_of_the_boot_in_the_order_of_crypttab(
     let machine = Machine::start(&names).await;
     let [stick, second, first] = names.map(|name| {
         let protect = ["protect", &machine.path(name), "--key-file", "-"];
-        machine.volume(&machine.run(&protect, PASSPHRASE, 0), name)
+        machine.volume(&machine.run(&protect, PASSPHRASE, exit::OK), name)
     });
     let text = |volume: &Value, field: &str| volume[field].as_str().unwrap().to_owned();
     let lines = [(&first, "luks"), (&stick, "noauto"), (&second, "luks")]

@@ -10,6 +10,7 @@ use holdfast_core::fs::private::{create_private_dir, replace_private};
 use serde_json::Value;
 
 use crate::end_to_end::TestEnvironment;
+use crate::exit;
 use crate::fixture::{
     PASSPHRASE, add_key, assert_success, cryptsetup, damage, dump, import_token, mark, new_name,
     opens, own_token, slots,
@@ -98,29 +99,33 @@ async fn unprotectable_volume_does_not_block_other_volumes() {
     // a key file on standard input.
     let key_file = machine.path("key-file");
     replace_private(Path::new(&key_file), &[PASSPHRASE, b"\r\n"].concat()).unwrap();
-    machine.run(&["protect", &machine.path("first"), "--key-file", &key_file], b"", 0);
-    let printed =
-        machine.run(&["protect", &machine.path("full"), "--key-file", "-"], PASSPHRASE, 7);
+    machine.run(&["protect", &machine.path("first"), "--key-file", &key_file], b"", exit::OK);
+    let printed = machine.run(
+        &["protect", &machine.path("full"), "--key-file", "-"],
+        PASSPHRASE,
+        exit::PARTIAL,
+    );
     let message = machine.volume(&printed, "full")["summary"].to_string();
     assert!(message.contains("no key slot of") && message.contains("is free"), "{message}");
-    machine.run(&["protect", &machine.path("last"), "--key-file", &key_file], b"", 0);
+    machine.run(&["protect", &machine.path("last"), "--key-file", &key_file], b"", exit::OK);
     let wrong = machine.path("wrong");
     replace_private(Path::new(&wrong), b"wrong").unwrap();
-    machine.run(&["protect", &machine.path("full"), "--key-file", &wrong], b"", 7);
-    machine.run(&["protect", &machine.path("full"), "--key-file", "/nowhere"], b"", 2);
+    machine.run(&["protect", &machine.path("full"), "--key-file", &wrong], b"", exit::PARTIAL);
+    machine.run(&["protect", &machine.path("full"), "--key-file", "/nowhere"], b"", exit::USAGE);
     assert_eq!(dump(&machine.world.rig.path("full")), before);
 
     // Every key is verified, and the volume whose key slot was damaged gets a new key.
-    let printed = machine.run(&["status"], b"", 0);
-    let (first, last) = (machine.volume(&printed, "first"), machine.volume(&printed, "last"));
+    let printed = machine.run(&["status"], b"", exit::OK);
+    let first = machine.volume(&printed, "first");
+    let last = machine.volume(&printed, "last");
     let path = machine.world.rig.path("first");
     let slots = dump(&path)["keyslots"].clone();
     let at = slots["31"]["area"]["offset"].as_str().unwrap().parse().unwrap();
     damage(&path, at, b"a bad sector");
-    let printed = machine.run(&["verify-keys"], b"", 7);
+    let printed = machine.run(&["verify-keys"], b"", exit::PARTIAL);
     assert_eq!(machine.volume(&printed, "full")["status"], "blocked", "{printed}");
-    let (first_now, last_now) =
-        (machine.volume(&printed, "first"), machine.volume(&printed, "last"));
+    let first_now = machine.volume(&printed, "first");
+    let last_now = machine.volume(&printed, "last");
     assert_eq!((&first_now["status"], &first_now["version"]), (&"protected".into(), &2.into()));
     assert_ne!(first_now["key_id"], first["key_id"]);
     assert_eq!(last_now["key_id"], last["key_id"]);
@@ -131,8 +136,9 @@ async fn unprotectable_volume_does_not_block_other_volumes() {
 #[tokio::test]
 async fn disclosed_key_with_changed_slot_is_reported_until_entered_and_removed() {
     let machine = Machine::start(&["volume"]).await;
-    let (path, volume) = (machine.world.rig.path("volume"), machine.path("volume"));
-    let printed = machine.run(&["protect", &volume, "--key-file", "-"], PASSPHRASE, 0);
+    let path = machine.world.rig.path("volume");
+    let volume = machine.path("volume");
+    let printed = machine.run(&["protect", &volume, "--key-file", "-"], PASSPHRASE, exit::OK);
     let before = machine.volume(&printed, "volume");
     let id = before["volume_id"].as_str().unwrap().parse().unwrap();
     let disclosed = machine.world.disclosed(id).await;
@@ -142,19 +148,19 @@ async fn disclosed_key_with_changed_slot_is_reported_until_entered_and_removed()
     assert_success(&cryptsetup(&[&convert[..], &derive].concat(), disclosed));
 
     // The agent has its own admin key, and rotates the disclosed key.
-    machine.run(&["report"], b"", 7);
-    let printed = machine.run(&["status"], b"", 0);
+    machine.run(&["report"], b"", exit::PARTIAL);
+    let printed = machine.run(&["status"], b"", exit::OK);
     let now = machine.volume(&printed, "volume");
     assert_eq!(now["status"], "waiting-for-person", "`status --check` ends with 7: {now}");
-    let (message, key) =
-        (now["summary"].as_str().unwrap(), &before["key_id"].as_str().unwrap()[..8]);
+    let message = now["summary"].as_str().unwrap();
+    let key = &before["key_id"].as_str().unwrap()[..8];
     assert!(message.contains("is protected: version 2"), "{message}");
     assert!(
         message.contains(&format!("earlier key {key} (version 1) may still open it")),
         "{message}"
     );
     assert!(opens(&path, None, disclosed));
-    machine.run(&["protect", &volume, "--key-file", "-"], disclosed, 0);
+    machine.run(&["protect", &volume, "--key-file", "-"], disclosed, exit::OK);
     assert!(!opens(&path, None, disclosed));
     assert!(opens(&path, None, PASSPHRASE));
 }
@@ -163,23 +169,23 @@ async fn disclosed_key_with_changed_slot_is_reported_until_entered_and_removed()
 async fn spool_lists_items_waiting_for_quorum_until_delivered() {
     let mut machine = Machine::start(&["volume"]).await;
     let volume = machine.path("volume");
-    machine.run(&["spool"], b"", 4);
-    machine.run(&["protect", &volume, "--key-file", "-"], PASSPHRASE, 0);
-    let shown = machine.run(&["spool"], b"", 0);
+    machine.run(&["spool"], b"", exit::NOT_FOUND);
+    machine.run(&["protect", &volume, "--key-file", "-"], PASSPHRASE, exit::OK);
+    let shown = machine.run(&["spool"], b"", exit::OK);
     assert_eq!((&shown["keys"], &shown["report"]), (&serde_json::json!([]), &false.into()));
     for node in [1, 2] {
         machine.world.cluster.kill_node(node).await.unwrap();
     }
-    machine.run(&["rotate", &volume], b"", 7);
-    let shown = machine.run(&["spool"], b"", 0);
+    machine.run(&["rotate", &volume], b"", exit::PARTIAL);
+    let shown = machine.run(&["spool"], b"", exit::OK);
     let key = &shown["keys"][0];
     assert_eq!((&key["version"], &key["refused"]), (&2.into(), &false.into()), "{shown}");
     assert_eq!(shown["report"], true, "{shown}");
     for node in [1, 2] {
         machine.world.cluster.start_node(node).await.unwrap();
     }
-    machine.run(&["report"], b"", 0);
-    let shown = machine.run(&["spool"], b"", 0);
+    machine.run(&["report"], b"", exit::OK);
+    let shown = machine.run(&["spool"], b"", exit::OK);
     assert_eq!((&shown["keys"], &shown["report"]), (&serde_json::json!([]), &false.into()));
 }
 
@@ -187,16 +193,16 @@ async fn spool_lists_items_waiting_for_quorum_until_delivered() {
 async fn volume_with_a_new_uuid_gets_a_key_under_it_but_a_copied_token_is_not_followed() {
     let machine = Machine::start(&["volume"]).await;
     let (volume, path) = (machine.world.rig.path("volume"), machine.path("volume"));
-    machine.run(&["protect", &path, "--key-file", "-"], PASSPHRASE, 0);
+    machine.run(&["protect", &path, "--key-file", "-"], PASSPHRASE, exit::OK);
     let id = uuid::Uuid::new_v4().to_string();
     assert_success(&cryptsetup(&["luksUUID", "-q", "--uuid", &id, &path], b""));
-    let status = machine.volume(&machine.run(&["report"], b"", 0), "volume");
+    let status = machine.volume(&machine.run(&["report"], b"", exit::OK), "volume");
     assert!(status["volume_id"] == id && status["needs_person"].is_null(), "{status}");
     let key = machine.world.disclosed(id.parse().unwrap()).await;
     assert!(opens(&volume, None, key.expose_secret().as_bytes()));
     assert_eq!(slots(&volume).len(), 3, "both earlier keys are removed");
 
-    let rotated = machine.volume(&machine.run(&["rotate"], b"", 0), "volume");
+    let rotated = machine.volume(&machine.run(&["rotate"], b"", exit::OK), "volume");
     let id = rotated["key_id"].as_str().unwrap().parse().unwrap();
     let name = KeyName { id, ..new_name(2) };
     machine.world.rig.luks2("volume");
@@ -204,6 +210,6 @@ async fn volume_with_a_new_uuid_gets_a_key_under_it_but_a_copied_token_is_not_fo
     import_token(&volume, &own_token(name, &["1"]));
     assert_success(&cryptsetup(&["config", "--priority", "prefer", "-S", "1", &path], b""));
     let before = dump(&volume);
-    machine.run(&["protect", &path, "--key-file", "-"], PASSPHRASE, 6);
+    machine.run(&["protect", &path, "--key-file", "-"], PASSPHRASE, exit::CONFLICT);
     assert_eq!(dump(&volume), before);
 }

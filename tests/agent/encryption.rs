@@ -6,8 +6,8 @@ use std::sync::Mutex;
 
 use holdfast_agent::VolumeError;
 use holdfast_agent::volume::{
-    EncryptionBlocker, EncryptionPlan, KeyStatus, KeyVerification, Progress, UnlockSecret,
-    VolumeProvider, VolumeState,
+    AgentKey, EncryptionBlocker, EncryptionPlan, KeyStatus, KeyVerification, Progress,
+    UnlockSecret, VolumeProvider, VolumeState,
 };
 use holdfast_core::domain::{RecoveryKey, VolumeId};
 use uuid::Uuid;
@@ -52,7 +52,8 @@ pub(crate) async fn begin(
     provider: &impl VolumeProvider,
     path: &Path,
 ) -> (RecoveryKey, EncryptionPlan, KeyVerification) {
-    let (key, plan) = (new_key(), new_plan());
+    let key = new_key();
+    let plan = new_plan();
     let verification = provider.begin_encryption(path, &plan, &key).await.unwrap();
     (key, plan, verification)
 }
@@ -68,7 +69,10 @@ async fn file_system_is_encrypted_in_place_after_its_key_is_verified() {
     let volume = rig.provider.inspect(&path).await.unwrap();
     assert_eq!(volume.id, Some(plan.volume));
     assert_eq!(volume.state, VolumeState::Encrypting(Progress { done: 0, total: 16 * MIB }));
-    assert_eq!(volume.protectors[0].own, Some((plan.key, KeyStatus::Present)));
+    assert_eq!(
+        volume.protectors[0].own,
+        Some(AgentKey { name: plan.key, status: KeyStatus::Present })
+    );
 
     let seen = Mutex::new(Vec::new());
     let unlock = UnlockSecret::of_recovery_key(&key);

@@ -80,7 +80,8 @@ impl Fixture {
 
     /// Adds and verifies a new recovery key.
     pub(crate) async fn protect(&self, path: &Path) -> (RecoveryKey, KeyVerification) {
-        let (key, name) = (new_key(), new_name(1));
+        let key = new_key();
+        let name = new_name(1);
         self.provider.add_recovery_key(path, &passphrase(), &key, name).await.unwrap();
         let verification = self.provider.verify_key(path, &key, name).await.unwrap();
         (key, verification)
@@ -180,7 +181,8 @@ pub(crate) fn import_token(path: &Path, token: &Value) {
 
 /// Adds a key as any other program would.
 pub(crate) fn add_key(path: &Path, slot: u8, key: &[u8], iterations: u32, hash: &str) {
-    let (slot, size) = (slot.to_string(), key.len().to_string());
+    let slot = slot.to_string();
+    let size = key.len().to_string();
     let iterations = iterations.to_string();
     let args = ["luksAddKey", "-q", "--force-password", "--pbkdf", "pbkdf2", "--hash", hash];
     let more = ["--pbkdf-force-iterations", &iterations, "--new-key-slot", &slot];

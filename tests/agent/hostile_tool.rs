@@ -46,8 +46,8 @@ async fn old_cryptsetup_is_refused_until_it_is_upgraded() {
     fake.put("version", b"cryptsetup 2.4.3\n");
     let provider = fake.provider();
     let error = provider.inspect(&fake.path("volume")).await.unwrap_err();
-    let VolumeError::ToolTooOld { found, .. } = &error else { panic!("{error:?}") };
-    assert_eq!(found, "2.4.3");
+    let VolumeError::ToolTooOld { version, .. } = &error else { panic!("{error:?}") };
+    assert_eq!(version, "2.4.3");
     assert!(!fake.read("calls").contains("luksDump"), "{}", fake.read("calls"));
     fake.put("version", b"cryptsetup 2.6.1 flags: FAKE\n");
     let volume = provider.inspect(&fake.path("volume")).await.unwrap();
@@ -120,7 +120,8 @@ async fn cancelled_encryption_is_terminated_gracefully() {
     let provider = fake.provider();
     let path = fake.path("volume");
     {
-        let (secret, quiet) = (passphrase(), |_| {});
+        let secret = passphrase();
+        let quiet = |_| {};
         let resume = provider.resume_encryption(&path, &secret, &quiet);
         tokio::pin!(resume);
         let started = wait_until("it was not started", || fake.read("child").ends_with('\n'));
@@ -146,7 +147,8 @@ fn encryption_survives_a_killed_agent_and_the_next_agent_waits_for_it() {
         wait_until("it was not started", || fake.read("child").ends_with('\n')).await;
         agent.kill().unwrap();
         assert_eq!(agent.wait().unwrap().signal(), Some(9), "it had ended by itself");
-        let (path, provider) = (fake.path("volume"), fake.provider());
+        let path = fake.path("volume");
+        let provider = fake.provider();
         let seen = std::sync::Mutex::new(Vec::new());
         let progress = |progress| {
             seen.lock().unwrap().push(progress);
@@ -287,15 +289,16 @@ async fn error_output_is_truncated_and_sanitised() {
     let path = fake.path("volume");
     let error =
         fake.provider().add_unlock(&path, &passphrase(), &secret(b"new")).await.unwrap_err();
-    let VolumeError::ToolFailed { said, .. } = error else { panic!("{error:?}") };
-    assert!(said.len() <= 300 && !said.contains(char::is_control), "{said:?}");
+    let VolumeError::ToolFailed { stderr, .. } = error else { panic!("{error:?}") };
+    assert!(stderr.len() <= 300 && !stderr.contains(char::is_control), "{stderr:?}");
 }
 
 #[tokio::test]
 async fn secrets_go_to_the_standard_input_and_nowhere_else() {
     let fake =
         FakeCryptsetup::new(METADATA, "cat >> \"$here/input\"; echo >> \"$here/input\"; exit 1");
-    let (key, path) = (new_key(), fake.path("volume"));
+    let key = new_key();
+    let path = fake.path("volume");
     let provider = fake.provider();
     let error = provider.add_recovery_key(&path, &passphrase(), &key, new_name(1)).await;
     let shown = format!("{:?}", error.unwrap_err());

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use holdfast_agent::VolumeError;
 use holdfast_agent::volume::{
-    EncryptionPlan, KeyName, KeyStatus, RecoveryOutcome, UnlockSecret, VolumeProvider as _,
-    VolumeState,
+    AgentKey, EncryptionPlan, KeyName, KeyStatus, RecoveryOutcome, UnlockSecret,
+    VolumeProvider as _, VolumeState,
 };
 use holdfast_core::domain::RecoveryKey;
 use serde_json::json;
@@ -31,7 +31,7 @@ async fn planned_key_that_was_never_added_is_cleaned_up() {
     let name = new_name(3);
     import_token(&path, &own_token(name, &[]));
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(volume.protectors[1].own, Some((name, KeyStatus::Incomplete)));
+    assert_eq!(volume.protectors[1].own, Some(AgentKey { name, status: KeyStatus::Incomplete }));
     assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::NoSlot(name)]);
     assert_eq!(tokens(&path).len(), 0);
     assert_eq!(slots(&path), ["0"]);
@@ -41,11 +41,12 @@ async fn planned_key_that_was_never_added_is_cleaned_up() {
 async fn added_but_unbound_key_is_bound_to_its_token() {
     let rig = Fixture::new();
     let path = rig.luks2("volume");
-    let (key, name) = (new_key(), new_name(3));
+    let key = new_key();
+    let name = new_name(3);
     import_token(&path, &own_token(name, &[]));
     add_marked(&path, &key, name);
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(volume.protectors[1].own, Some((name, KeyStatus::Incomplete)));
+    assert_eq!(volume.protectors[1].own, Some(AgentKey { name, status: KeyStatus::Incomplete }));
     assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::Added(name)]);
     assert_eq!(tokens(&path), [own_token(name, &["31"])]);
     rig.provider.verify_key(&path, &key, name).await.unwrap();
@@ -111,7 +112,8 @@ async fn token_of_a_removed_slot_is_removed() {
 /// Simulates an interrupted start of encryption: cryptsetup has done everything except write the
 /// new header to the volume.
 fn interrupted_start(rig: &Fixture, path: &Path) -> (RecoveryKey, EncryptionPlan, Vec<u8>) {
-    let (key, plan) = (new_key(), new_plan());
+    let key = new_key();
+    let plan = new_plan();
     let directory = rig.path("work").join(plan.volume.to_string());
     std::fs::create_dir_all(&directory).unwrap();
     let copy = rig.path("copy");
@@ -126,7 +128,8 @@ fn interrupted_start(rig: &Fixture, path: &Path) -> (RecoveryKey, EncryptionPlan
     let args = [&begin[..], &reduce, &derive, &[path_str(&copy)]].concat();
     assert_success(&cryptsetup(&args, key.expose_secret().as_bytes()));
     let begun = std::fs::read(&copy).unwrap();
-    let (head, tail) = (&begun[..16 << 20], &begun[begun.len() - (16 << 20)..]);
+    let head = &begun[..16 << 20];
+    let tail = &begun[begun.len() - (16 << 20)..];
     // The copy of the first sectors is at the end of the volume, and the header is in its temporary
     // file.
     damage(path, (begun.len() - tail.len()) as u64, tail);
@@ -216,7 +219,8 @@ async fn partially_written_header_is_rewritten_after_its_disk_is_renamed() {
     let path = rig.ext4("volume", 48);
     let (key, plan, head) = interrupted_start(&rig, &path);
     damage(&path, 0, &head[..4096]);
-    let (moved, copy) = (rig.path("moved"), rig.path("clone"));
+    let moved = rig.path("moved");
+    let copy = rig.path("clone");
     std::fs::copy(&path, &copy).unwrap();
     let left = rig.provider.recover(&copy).await;
     assert!(matches!(left, Err(VolumeError::Damaged { .. })), "its disk is where it was: {left:?}");
@@ -381,7 +385,10 @@ async fn missing_tokens_are_added_after_encryption_ends() {
     assert_success(&cryptsetup(&args, key.expose_secret().as_bytes()));
     assert_eq!(dump(&path)["tokens"], json!({}));
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(volume.protectors[0].own, Some((plan.key, KeyStatus::Incomplete)));
+    assert_eq!(
+        volume.protectors[0].own,
+        Some(AgentKey { name: plan.key, status: KeyStatus::Incomplete })
+    );
     assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::Encrypted(plan.key)]);
     assert_eq!(tokens(&path), [own_token(plan.key, &["0"])]);
     assert_eq!(

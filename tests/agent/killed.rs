@@ -73,7 +73,8 @@ async fn adding_a_key_is_atomic_when_killed_at_any_write() {
         let mut write = 1;
         loop {
             std::fs::copy(&fresh, &path).unwrap();
-            let (key, name) = (new_key(), new_name(1));
+            let key = new_key();
+            let name = new_name(1);
             killer.kill_at(call, write);
             let added = killer.provider.add_recovery_key(&path, &passphrase(), &key, name).await;
             let called = killer.was_called();
@@ -128,7 +129,7 @@ async fn killed_key_removal_keeps_other_keys_and_can_be_retried() {
             );
             assert!(opens(&path, Some(0), PASSPHRASE), "{call}, {write}");
             let left = rig.provider.inspect(&path).await.unwrap().protectors.into_iter();
-            if left.filter_map(|p| p.own).any(|own| own.0 == old.key()) {
+            if left.filter_map(|p| p.own).any(|own| own.name == old.key()) {
                 rig.provider
                     .remove_protector(&path, old.key().id, &verification, &key)
                     .await
@@ -148,7 +149,8 @@ async fn killed_encryption_start_leaves_the_volume_plain_or_started() {
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
     for (plain, write) in (1..).step_by(3).enumerate() {
-        let (key, plan) = (new_key(), new_plan());
+        let key = new_key();
+        let plan = new_plan();
         killer.kill_at(1, write);
         let begun = killer.provider.begin_encryption(&path, &plan, &key).await;
         assert!(killer.was_called());
@@ -172,7 +174,9 @@ async fn killed_encryption_resumes_without_data_loss() {
     let (key, plan, verification) = begin(&rig.provider, &begun).await;
     let unlock = UnlockSecret::of_recovery_key(&key);
     let path = rig.path("volume");
-    let (mut kills, mut in_part, mut at_the_end) = (0, 0, 0);
+    let mut kills = 0;
+    let mut in_part = 0;
+    let mut at_the_end = 0;
     for write in (2..).step_by(7) {
         std::fs::copy(&begun, &path).unwrap();
         // The first call tests the key and repairs the header.

@@ -95,7 +95,9 @@ pub(crate) fn recreate(root: &Path, capture: &str) -> KernelPaths {
     require::tool(BLKID);
     create_dir_all(root.join("usr/sbin")).unwrap();
     std::os::unix::fs::symlink(BLKID, root.join("usr/sbin/blkid")).unwrap();
-    let (sys, proc, dev) = (root.join("sys"), root.join("proc"), root.join("dev"));
+    let sys = root.join("sys");
+    let proc = root.join("proc");
+    let dev = root.join("dev");
     KernelPaths { sys, proc, dev, root: root.to_owned() }
 }
 
@@ -125,8 +127,10 @@ fn set_cipher(file: &Path, cipher: &str) {
 
 async fn discover(capture: &str) -> (Vec<Volume>, KernelPaths, Fixture) {
     let rig = Fixture::new();
-    let (root, usual) = (rig.path("root"), options(rig.dir.path(), CRYPTSETUP.into()));
-    let (kernel, crypttab) = (recreate(&root, capture), root.join("etc/crypttab"));
+    let root = rig.path("root");
+    let usual = options(rig.dir.path(), CRYPTSETUP.into());
+    let kernel = recreate(&root, capture);
+    let crypttab = root.join("etc/crypttab");
     let provider = Luks2::new(Luks2Options { kernel: kernel.clone(), crypttab, ..usual });
     (provider.discover().await.unwrap(), kernel, rig)
 }

@@ -38,7 +38,8 @@ fn add_key_file(rig: &Fixture, volume: &Path) {
 /// Asserts that a secret is found, and that a recovery key can be added with it.
 async fn assert_found(provider: &Luks2, volume: &Path) {
     let found = provider.find_local_secret(volume).await.unwrap().unwrap();
-    let (key, name) = (new_key(), new_name(1));
+    let key = new_key();
+    let name = new_name(1);
     provider.add_recovery_key(volume, &found, &key, name).await.unwrap();
     provider.verify_key(volume, &key, name).await.unwrap();
 }
@@ -55,8 +56,9 @@ async fn installer_slot_stays(rig: &Fixture, provider: &Luks2, volume: &Path) ->
 #[tokio::test]
 async fn installers_file_is_removed_unless_it_is_needed_and_its_slot_stays() {
     let rig = Fixture::new();
-    let (volume, second, file) =
-        (rig.luks2("volume"), rig.luks2("second"), rig.path("install.key"));
+    let volume = rig.luks2("volume");
+    let second = rig.luks2("second");
+    let file = rig.path("install.key");
     assert!(rig.provider.find_local_secret(&volume).await.unwrap().is_none());
     replace_private(&file, &[PASSPHRASE, b"\n"].concat()).unwrap();
     assert_found(&rig.provider, &volume).await;
@@ -86,7 +88,9 @@ async fn new_passphrase_needs_a_valid_secret_and_never_removes_a_key_file() {
     let volume = rig.luks2("volume");
     add_key_file(&rig, &volume);
     let key = UnlockSecret::of_recovery_key(&rig.protect(&volume).await.0);
-    let (provider, new, before) = (&rig.provider, secret(b"a new passphrase"), dump(&volume));
+    let provider = &rig.provider;
+    let new = secret(b"a new passphrase");
+    let before = dump(&volume);
     let wrong = UnlockSecret::of_recovery_key(&new_key());
     assert_eq!(provider.match_secret(&volume, &wrong).await.unwrap(), None);
     let found = provider.match_secret(&volume, &passphrase()).await.unwrap();
@@ -105,7 +109,8 @@ async fn new_passphrase_needs_a_valid_secret_and_never_removes_a_key_file() {
 
 #[tokio::test]
 async fn enrolled_tpm2_is_the_first_secret() {
-    let (rig, tpm) = (Fixture::new(), SoftTpm::start());
+    let rig = Fixture::new();
+    let tpm = SoftTpm::start();
     require::tool("socat");
     require::tool("tpm2_flushcontext");
     let volume = rig.luks2("volume");
@@ -113,7 +118,8 @@ async fn enrolled_tpm2_is_the_first_secret() {
     enrol.env("PASSWORD", std::str::from_utf8(PASSPHRASE).unwrap());
     enrol.args([&format!("--tpm2-device={}", tpm.device()), "--tpm2-pcrs=7", path_str(&volume)]);
     assert_success(&enrol.output().unwrap());
-    let (wrapper, device) = (rig.path("cryptsetup"), rig.path("tpm"));
+    let wrapper = rig.path("cryptsetup");
+    let device = rig.path("tpm");
     std::os::unix::fs::symlink(TPM_CRYPTSETUP, &wrapper).unwrap();
     let port = tpm.device().rsplit_once('=').unwrap().1.to_owned();
     let ends = [format!("PTY,rawer,link={}", device.display()), format!("TCP:127.0.0.1:{port}")];
@@ -155,7 +161,8 @@ async fn clevis_binding_is_the_first_secret() {
     let rig = Fixture::new();
     require::root();
     require::tools(&["clevis-luks-pass", "socat", TANGD]);
-    let (volume, keys) = (rig.luks2("volume"), rig.path("tang"));
+    let volume = rig.luks2("volume");
+    let keys = rig.path("tang");
     std::fs::create_dir(&keys).unwrap();
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let listen = format!("TCP-LISTEN:{},bind=127.0.0.1,fork,reuseaddr", address.port());

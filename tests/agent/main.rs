@@ -23,6 +23,8 @@ mod disk_images;
 mod encryption;
 #[cfg(feature = "server")]
 mod end_to_end;
+#[path = "../support/exit.rs"]
+mod exit;
 mod exposure;
 mod fake;
 mod fixture;

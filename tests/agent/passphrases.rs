@@ -9,6 +9,7 @@ use holdfast_core::fs::private::{create_private_dir, replace_private};
 use serde_json::Value;
 
 use crate::commands::Machine;
+use crate::exit;
 use crate::fixture::{
     PASSPHRASE, add_key, assert_success, cryptsetup, dump, new_key, new_name, opens, path_str,
     secret,
@@ -42,7 +43,7 @@ async fn start_protected(volumes: &[&str]) -> Laptop {
     let laptop = start(volumes).await;
     for name in volumes {
         let path = laptop.machine.path(name);
-        laptop.machine.run(&["protect", &path, "--key-file", "-"], PASSPHRASE, 0);
+        laptop.machine.run(&["protect", &path, "--key-file", "-"], PASSPHRASE, exit::OK);
     }
     laptop
 }
@@ -66,7 +67,7 @@ impl Laptop {
     }
 
     fn status_of(&self, name: &str) -> Value {
-        self.machine.volume(&self.machine.run(&["status"], b"", 0), name)
+        self.machine.volume(&self.machine.run(&["status"], b"", exit::OK), name)
     }
 
     fn id_of(&self, name: &str) -> VolumeId {
@@ -80,8 +81,8 @@ impl Laptop {
     /// Sends a report, and asserts for which volumes the status then contains a text.
     #[track_caller]
     fn assert_findings(&self, text: &str, expected: [bool; 2]) {
-        let code = if expected.contains(&true) { 7 } else { 0 };
-        self.machine.run(&["report"], b"", 0);
+        let code = if expected.contains(&true) { exit::PARTIAL } else { exit::OK };
+        self.machine.run(&["report"], b"", exit::OK);
         self.machine.run(&["status", "--check"], b"", code);
         let has_text = |name| self.status_of(name).to_string().contains(text);
         assert_eq!(BOOT.map(has_text), expected, "{}", self.status_of("root"));
@@ -98,11 +99,12 @@ const KNOWN: &str = "the installer's passphrase opens";
 #[tokio::test]
 async fn installers_passphrase_is_reported_until_the_user_replaces_it_on_every_volume() {
     let laptop = start(&BOOT).await;
-    let (root, file) = (laptop.path("root"), laptop.path("machine/state/install.key"));
+    let root = laptop.path("root");
+    let file = laptop.path("machine/state/install.key");
     replace_private(&file, &[PASSPHRASE, b"\n"].concat()).unwrap();
     laptop.assert_findings(KNOWN, [true, true]);
     assert!(!file.exists());
-    assert!(laptop.run_as(USER, "prompt --hint", &[], 0).contains("holdfast-agent prompt"));
+    assert!(laptop.run_as(USER, "prompt --hint", &[], exit::OK).contains("holdfast-agent prompt"));
     change_key(&root, PASSPHRASE, PASSPHRASE);
     laptop.assert_findings(KNOWN, [true, true]);
     change_key(&root, PASSPHRASE, OTHER);
@@ -111,14 +113,14 @@ async fn installers_passphrase_is_reported_until_the_user_replaces_it_on_every_v
     add_key(&root, 7, PASSPHRASE, 1000, "sha256");
     laptop.assert_findings(KNOWN, [true, true]);
 
-    let refused = laptop.run_as(USER, "prompt", &[PASSPHRASE; 3], 2);
+    let refused = laptop.run_as(USER, "prompt", &[PASSPHRASE; 3], exit::USAGE);
     assert!(refused.contains("must differ from the installer's"), "{refused}");
-    laptop.run_as(USER, "prompt", &[PASSPHRASE, NEW, NEW], 0);
+    laptop.run_as(USER, "prompt", &[PASSPHRASE, NEW, NEW], exit::OK);
     assert_eq!([NEW, PASSPHRASE].map(|it| laptop.opened_by(it)), [[true; 2], [false; 2]]);
     laptop.assert_findings(KNOWN, [false, false]);
     assert_eq!(laptop.status_of("root")["version"], 1, "no key was disclosed");
-    assert!(laptop.run_as(USER, "prompt", &[], 0).contains("needs nothing"));
-    laptop.run_as(USER, "set-passphrase", &[NEW, PASSPHRASE, PASSPHRASE], 2);
+    assert!(laptop.run_as(USER, "prompt", &[], exit::OK).contains("needs nothing"));
+    laptop.run_as(USER, "set-passphrase", &[NEW, PASSPHRASE, PASSPHRASE], exit::USAGE);
 }
 
 #[tokio::test]
@@ -129,7 +131,7 @@ async fn installers_slot_beside_another_stays_until_the_user_has_typed_the_other
     }
     replace_private(&laptop.path("machine/state/install.key"), PASSPHRASE).unwrap();
     laptop.assert_findings(KNOWN, [true, true]);
-    laptop.run_as(USER, "prompt", &[OTHER; 3], 0);
+    laptop.run_as(USER, "prompt", &[OTHER; 3], exit::OK);
     assert_eq!([OTHER, PASSPHRASE].map(|it| laptop.opened_by(it)), [[true; 2], [false; 2]]);
     laptop.assert_findings(KNOWN, [false, false]);
 }
@@ -144,8 +146,8 @@ async fn header_remembers_the_installers_passphrase_when_the_agent_has_lost_it()
     change_key(&laptop.path("root"), PASSPHRASE, PASSPHRASE);
     laptop.assert_findings(KNOWN, [false, true]);
     laptop.assert_findings("has not been tested", [true, false]);
-    laptop.run_as(USER, "set-passphrase", &[PASSPHRASE; 3], 2);
-    laptop.run_as(USER, "set-passphrase", &[PASSPHRASE, NEW, NEW], 0);
+    laptop.run_as(USER, "set-passphrase", &[PASSPHRASE; 3], exit::USAGE);
+    laptop.run_as(USER, "set-passphrase", &[PASSPHRASE, NEW, NEW], exit::OK);
     change_key(&laptop.path("root"), NEW, OTHER);
     laptop.assert_findings("installer", [false, false]);
 }
@@ -153,14 +155,15 @@ async fn header_remembers_the_installers_passphrase_when_the_agent_has_lost_it()
 #[tokio::test]
 async fn one_recovery_key_restores_every_volume_of_the_boot_despite_interruptions() {
     let mut laptop = start_protected(&BOOT).await;
-    let (key, home_key) = (laptop.key_of("root").await, laptop.key_of("home").await);
+    let key = laptop.key_of("root").await;
+    let home_key = laptop.key_of("home").await;
     let answers = [&key, NEW, NEW, b"y", b"y", b"y", b"y"];
     laptop.set_fault("fail luksAddKey", "home");
-    let failed = laptop.run_as(USER, "set-passphrase", &answers, 1);
+    let failed = laptop.run_as(USER, "set-passphrase", &answers, exit::FAILED);
     assert!(failed.contains("not replaced on every disk"), "{failed}");
     for (action, unlocks_all) in [("luksAddKey", PASSPHRASE), ("luksKillSlot", NEW)] {
         laptop.set_fault(&format!("kill {action}"), "home");
-        laptop.run_as(USER, "set-passphrase", &answers, 3);
+        laptop.run_as(USER, "set-passphrase", &answers, exit::UNAVAILABLE);
         laptop.service.wait().await.unwrap();
         std::fs::remove_file(laptop.path("cryptsetup.fault")).unwrap();
         laptop.service = start_service(&laptop.machine).await;
@@ -168,10 +171,10 @@ async fn one_recovery_key_restores_every_volume_of_the_boot_despite_interruption
         assert!(laptop.opened_by(&key)[0] && laptop.opened_by(&home_key)[1], "{action}");
     }
     // The agent asks once, although two keys were disclosed.
-    laptop.machine.run(&["report"], b"", 0);
-    let printed = laptop.run_as(USER, "prompt", &answers, 0);
+    laptop.machine.run(&["report"], b"", exit::OK);
+    let printed = laptop.run_as(USER, "prompt", &answers, exit::OK);
     assert_eq!(printed.matches("was given out").count(), 1, "{printed}");
-    laptop.machine.run(&["report"], b"", 0);
+    laptop.machine.run(&["report"], b"", exit::OK);
     assert_eq!(laptop.opened_by(NEW), [true; 2]);
     for old in [PASSPHRASE, &key, &home_key] {
         assert_eq!(laptop.opened_by(old), [false; 2]);
@@ -180,32 +183,43 @@ async fn one_recovery_key_restores_every_volume_of_the_boot_despite_interruption
         let slots = dump(&laptop.path(name))["keyslots"].as_object().unwrap().len();
         assert_eq!(slots, 3, "the passphrase, the recovery key and the admin key");
     }
-    assert!(laptop.run_as(USER, "prompt", &[], 0).contains("needs nothing"));
+    assert!(laptop.run_as(USER, "prompt", &[], exit::OK).contains("needs nothing"));
 }
 
 #[tokio::test]
 async fn secret_gains_no_unrelated_volume_and_a_volume_that_is_left_out_is_no_success() {
     let laptop = start_protected(&["root", "home", "data"]).await;
     let data_key = laptop.key_of("data").await;
-    laptop.run_as(USER, "set-passphrase", &[&data_key, NEW, NEW, b"y"], 0);
+    laptop.run_as(USER, "set-passphrase", &[&data_key, NEW, NEW, b"y"], exit::OK);
     assert!(opens(&laptop.path("data"), None, NEW) && laptop.opened_by(NEW) == [false; 2]);
-    laptop.run_as(USER, "set-passphrase", &[NEW, OTHER, OTHER], 5);
+    laptop.run_as(USER, "set-passphrase", &[NEW, OTHER, OTHER], exit::DENIED);
 
     // A passphrase does not reach a volume that it does not unlock.
     change_key(&laptop.path("home"), PASSPHRASE, OTHER);
-    assert!(laptop.run_as(USER, "set-passphrase", &[OTHER, b"", b"n"], 7).contains("Postponed"));
-    let partial = laptop.run_as(USER, "set-passphrase", &[OTHER, b"", b"y", NEW, NEW], 7);
+    assert!(
+        laptop
+            .run_as(USER, "set-passphrase", &[OTHER, b"", b"n"], exit::PARTIAL)
+            .contains("Postponed")
+    );
+    let partial =
+        laptop.run_as(USER, "set-passphrase", &[OTHER, b"", b"y", NEW, NEW], exit::PARTIAL);
     assert!(partial.contains("can't be replaced"), "{partial}");
     assert_eq!([NEW, PASSPHRASE].map(|it| laptop.opened_by(it)), [[false, true], [true, false]]);
 
     // Without its admin key, the agent needs a secret for each volume.
     let admin = format!("machine/state/unlocks/{}.admin", laptop.id_of("home"));
     std::fs::remove_file(laptop.path(&admin)).unwrap();
-    let (key, home_key) = (laptop.key_of("root").await, laptop.key_of("home").await);
-    laptop.run_as(USER, "set-passphrase", &[&key, b"", b"y", OTHER, OTHER, b"n"], 7);
-    laptop.machine.run(&["report"], b"", 0);
-    laptop.run_as(USER, "set-passphrase", &[&key, &home_key, OTHER, OTHER, b"y", b"y", b"y"], 0);
-    laptop.machine.run(&["report"], b"", 0);
+    let key = laptop.key_of("root").await;
+    let home_key = laptop.key_of("home").await;
+    laptop.run_as(USER, "set-passphrase", &[&key, b"", b"y", OTHER, OTHER, b"n"], exit::PARTIAL);
+    laptop.machine.run(&["report"], b"", exit::OK);
+    laptop.run_as(
+        USER,
+        "set-passphrase",
+        &[&key, &home_key, OTHER, OTHER, b"y", b"y", b"y"],
+        exit::OK,
+    );
+    laptop.machine.run(&["report"], b"", exit::OK);
     assert_eq!(laptop.opened_by(OTHER), [true; 2]);
     for old in [PASSPHRASE, NEW, &key, &home_key] {
         assert_eq!(laptop.opened_by(old), [false; 2]);
@@ -213,19 +227,21 @@ async fn secret_gains_no_unrelated_volume_and_a_volume_that_is_left_out_is_no_su
     assert!(opens(&laptop.path("data"), None, NEW) && !opens(&laptop.path("data"), None, OTHER));
 
     // Another system's key of a shared volume does not reach this system's other volumes.
-    let (foreign, provider) = (new_key(), &laptop.machine.world.rig.provider);
+    let foreign = new_key();
+    let provider = &laptop.machine.world.rig.provider;
     let home = laptop.path("home");
     provider.add_recovery_key(&home, &secret(OTHER), &foreign, new_name(1)).await.unwrap();
     let answers = [foreign.expose_secret().as_bytes(), b"", b"n"];
-    assert!(laptop.run_as(USER, "set-passphrase", &answers, 7).contains("also needs"));
+    assert!(laptop.run_as(USER, "set-passphrase", &answers, exit::PARTIAL).contains("also needs"));
 
     // Nor does a key under this system's key id, in a header that has replaced the verified one.
     let own = laptop.status_of("home");
     let name = KeyName { id: own["key_id"].as_str().unwrap().parse().unwrap(), ..new_name(1) };
     let format = ["luksFormat", "-q", "--force-password", "--key-file", "-", "--pbkdf", "pbkdf2"];
-    let (id, size) = (own["volume_id"].as_str().unwrap(), "--luks2-keyslots-size=2m");
+    let id = own["volume_id"].as_str().unwrap();
+    let size = "--luks2-keyslots-size=2m";
     let more = ["--pbkdf-force-iterations", "1000", size, "--uuid", id, path_str(&home)];
     assert_success(&cryptsetup(&[&format[..], &more].concat(), NEW));
     provider.add_recovery_key(&home, &secret(NEW), &foreign, name).await.unwrap();
-    assert!(laptop.run_as(USER, "set-passphrase", &answers, 7).contains("also needs"));
+    assert!(laptop.run_as(USER, "set-passphrase", &answers, exit::PARTIAL).contains("also needs"));
 }

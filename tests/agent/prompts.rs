@@ -14,6 +14,7 @@ use holdfast_core::fs::private::replace_private;
 use serde_json::Value;
 
 use crate::commands::Machine;
+use crate::exit;
 use crate::fixture::{
     PASSPHRASE, add_key, assert_success, cryptsetup, dump, import_token, opens, path_str,
 };
@@ -121,7 +122,8 @@ impl Laptop {
     async fn unlock_changes(&self) -> Vec<String> {
         let cluster = &self.machine.world.cluster;
         let auditor = cluster.client(&cluster.operator(&"odo".parse().unwrap()).unwrap()).unwrap();
-        let (mut listing, mut changes) = (auditor.audit_records(&AuditFilter::default()), vec![]);
+        let mut listing = auditor.audit_records(&AuditFilter::default());
+        let mut changes = vec![];
         while let Some(page) = listing.next().await.unwrap() {
             for record in page.into_iter().filter(|record| record.action == "unlock-change") {
                 let mut words = vec![record.user.map_or("unknown".to_owned(), |user| user.name)];
@@ -142,7 +144,7 @@ impl Laptop {
     }
 
     async fn disclosed(&self) -> Vec<u8> {
-        let id: VolumeId = self.report(0)["volume_id"].as_str().unwrap().parse().unwrap();
+        let id: VolumeId = self.report(exit::OK)["volume_id"].as_str().unwrap().parse().unwrap();
         self.machine.world.disclosed(id).await.expose_secret().as_bytes().to_vec()
     }
 }
@@ -151,70 +153,77 @@ impl Laptop {
 async fn user_gives_the_first_passphrase_and_later_replaces_a_forgotten_one() {
     let laptop = Laptop::start().await;
     let volume = laptop.machine.world.rig.path("volume");
-    laptop.machine.run(&["status", "--check"], b"", 7);
-    laptop.run_as(SERVICE, "prompt", &[PASSPHRASE], 3);
-    assert!(laptop.run_as(USER, "prompt", &[b""], 7).contains("Postponed"));
-    laptop.run_as(USER, "prompt", &[b"wrong"], 5);
-    laptop.run_as(USER, "prompt", &[PASSPHRASE], 0);
+    laptop.machine.run(&["status", "--check"], b"", exit::PARTIAL);
+    laptop.run_as(SERVICE, "prompt", &[PASSPHRASE], exit::UNAVAILABLE);
+    assert!(laptop.run_as(USER, "prompt", &[b""], exit::PARTIAL).contains("Postponed"));
+    laptop.run_as(USER, "prompt", &[b"wrong"], exit::DENIED);
+    laptop.run_as(USER, "prompt", &[PASSPHRASE], exit::OK);
     let key = laptop.disclosed().await;
-    laptop.machine.run(&["status", "--check"], b"", 0);
+    laptop.machine.run(&["status", "--check"], b"", exit::OK);
 
-    let waiting = laptop.report(0);
+    let waiting = laptop.report(exit::OK);
     assert!(waiting["summary"].to_string().contains("until a new passphrase is set"), "{waiting}");
-    assert!(laptop.run_as(USER, "prompt --hint", &[], 0).contains("holdfast-agent prompt"));
-    let (new, before) = (&b"a new passphrase"[..], dump(&volume));
-    laptop.run_as(USER, "set-passphrase", &[PASSPHRASE, new, new, b"y"], 5);
-    laptop.run_as(USER, "set-passphrase", &[&key, new, b"a typing error", b"y"], 2);
-    laptop.run_as(USER, "set-passphrase", &[&key, &key, &key, b"y"], 2);
+    assert!(laptop.run_as(USER, "prompt --hint", &[], exit::OK).contains("holdfast-agent prompt"));
+    let new = &b"a new passphrase"[..];
+    let before = dump(&volume);
+    laptop.run_as(USER, "set-passphrase", &[PASSPHRASE, new, new, b"y"], exit::DENIED);
+    laptop.run_as(USER, "set-passphrase", &[&key, new, b"a typing error", b"y"], exit::USAGE);
+    laptop.run_as(USER, "set-passphrase", &[&key, &key, &key, b"y"], exit::USAGE);
     // These refusals do not count as wrong attempts.
     for _ in 0..6 {
-        let refused = laptop.run_as(REMOTE, "set-passphrase", &[&key, new, new, b"y"], 5);
+        let refused =
+            laptop.run_as(REMOTE, "set-passphrase", &[&key, new, new, b"y"], exit::DENIED);
         assert!(refused.contains("own screen and keyboard"), "{refused}");
     }
     assert_eq!(dump(&volume), before);
-    laptop.run_as(USER, "set-passphrase", &[&key.to_ascii_uppercase(), new, new, b"y"], 0);
-    assert_eq!(laptop.report(0)["version"], 2);
+    laptop.run_as(USER, "set-passphrase", &[&key.to_ascii_uppercase(), new, new, b"y"], exit::OK);
+    assert_eq!(laptop.report(exit::OK)["version"], 2);
     assert_eq!([new, PASSPHRASE, &key].map(|it| opens(&volume, None, it)), [true, false, false]);
     assert_eq!(dump(&volume)["keyslots"]["1"]["kdf"]["type"], "pbkdf2", "as the old one had");
-    assert!(laptop.run_as(USER, "prompt", &[], 0).contains("needs nothing"));
+    assert!(laptop.run_as(USER, "prompt", &[], exit::OK).contains("needs nothing"));
     let replaced = "user4711 added_methods=password added_slots=1 notification=1 \
         removed_methods=password removed_slots=0";
     assert_eq!(laptop.unlock_changes().await, [replaced], "a rotation is no change");
 
     // These are the third to fifth wrong attempts.
     for _ in 0..3 {
-        laptop.run_as(USER + 1, "set-passphrase", &[&key], 5);
+        laptop.run_as(USER + 1, "set-passphrase", &[&key], exit::DENIED);
     }
-    assert!(laptop.run_as(USER, "set-passphrase", &[&key], 3).contains("too many wrong attempts"));
-    laptop.run_as(0, "set-passphrase", &[&key], 5);
+    assert!(
+        laptop
+            .run_as(USER, "set-passphrase", &[&key], exit::UNAVAILABLE)
+            .contains("too many wrong attempts")
+    );
+    laptop.run_as(0, "set-passphrase", &[&key], exit::DENIED);
 }
 
 #[tokio::test]
 async fn overwritten_recovery_key_is_replaced_and_the_passphrase_in_its_slot_stays() {
     let mut laptop = Laptop::start().await;
     let rig = &laptop.machine.world.rig;
-    let (volume, new_file) = (rig.path("volume"), rig.path("new"));
-    laptop.run_as(USER, "prompt", &[PASSPHRASE], 0);
+    let volume = rig.path("volume");
+    let new_file = rig.path("new");
+    laptop.run_as(USER, "prompt", &[PASSPHRASE], exit::OK);
     let key = laptop.disclosed().await;
     replace_private(&new_file, b"a new passphrase").unwrap();
     let change = ["luksChangeKey", "-q", "--key-file", "-", "--pbkdf", "pbkdf2"];
     let more = ["--pbkdf-force-iterations", "1000", path_str(&volume), path_str(&new_file)];
     assert_success(&cryptsetup(&[&change[..], &more].concat(), &key));
-    assert_eq!(laptop.report(7)["version"], 2);
+    assert_eq!(laptop.report(exit::PARTIAL)["version"], 2);
 
     // Nobody is asked during an outage, even if the agent has not noticed it yet.
     for node in [1, 2, 3] {
         laptop.machine.world.cluster.kill_node(node).await.unwrap();
     }
-    assert!(laptop.run_as(USER, "prompt", &[], 0).contains("needs nothing"));
+    assert!(laptop.run_as(USER, "prompt", &[], exit::OK).contains("needs nothing"));
     for node in [1, 2, 3] {
         laptop.machine.world.cluster.start_node(node).await.unwrap();
     }
-    laptop.report(7);
-    laptop.run_as(REMOTE, "prompt", &[b"a new passphrase"], 5);
-    laptop.run_as(USER, "prompt", &[PASSPHRASE], 5);
-    laptop.run_as(USER, "prompt", &[b"a new passphrase"], 0);
-    assert_eq!(laptop.report(0)["status"], "protected");
+    laptop.report(exit::PARTIAL);
+    laptop.run_as(REMOTE, "prompt", &[b"a new passphrase"], exit::DENIED);
+    laptop.run_as(USER, "prompt", &[PASSPHRASE], exit::DENIED);
+    laptop.run_as(USER, "prompt", &[b"a new passphrase"], exit::OK);
+    assert_eq!(laptop.report(exit::OK)["status"], "protected");
     assert!(opens(&volume, Some(31), b"a new passphrase") && !opens(&volume, None, &key));
     assert!(!dump(&volume)["tokens"].to_string().contains(r#"["31"]"#));
     let overwritten = "unknown added_methods=password added_slots=31 notification=1 \
@@ -227,10 +236,10 @@ async fn changes_during_an_outage_survive_a_restart_and_are_audited_once() {
     let mut laptop = Laptop::start().await;
     let volume = laptop.machine.world.rig.path("volume");
     // This answer adds no unlock method, so it needs no seat.
-    laptop.run_as(REMOTE, "prompt", &[PASSPHRASE], 0);
+    laptop.run_as(REMOTE, "prompt", &[PASSPHRASE], exit::OK);
     let key = laptop.disclosed().await;
     add_key(&volume, 5, b"the first secret", 1000, "sha256");
-    laptop.report(0);
+    laptop.report(exit::OK);
 
     for node in [1, 2, 3] {
         laptop.machine.world.cluster.kill_node(node).await.unwrap();
@@ -238,7 +247,7 @@ async fn changes_during_an_outage_survive_a_restart_and_are_audited_once() {
     assert_success(&cryptsetup(&["luksKillSlot", "-q", path_str(&volume), "5"], b""));
     add_key(&volume, 5, b"another secret in the same slot", 1000, "sha256");
     let new = &b"a new passphrase"[..];
-    laptop.run_as(USER, "set-passphrase", &[&key, new, new, b"n", b"n"], 0);
+    laptop.run_as(USER, "set-passphrase", &[&key, new, new, b"n", b"n"], exit::OK);
     laptop.service.kill().await.unwrap();
     assert_success(&cryptsetup(&["luksKillSlot", "-q", path_str(&volume), "1"], b""));
     for node in [1, 2, 3] {
@@ -247,8 +256,8 @@ async fn changes_during_an_outage_survive_a_restart_and_are_audited_once() {
     // The auditor's call waits for a leader.
     assert_eq!(laptop.unlock_changes().await.len(), 1);
     laptop.service = start_service(&laptop.machine).await;
-    laptop.report(0);
-    laptop.report(0);
+    laptop.report(exit::OK);
+    laptop.report(exit::OK);
     let expected = [
         "unknown added_methods=password added_slots=5 notification=1",
         "unknown added_methods=password added_slots=5 notification=2 removed_methods=password removed_slots=5",
@@ -261,20 +270,26 @@ async fn changes_during_an_outage_survive_a_restart_and_are_audited_once() {
 #[tokio::test]
 async fn one_answer_serves_all_volumes_and_no_account_without_a_seat_can_block_it() {
     let laptop = Laptop::of(Machine::start(&["volume", "second"]).await).await;
-    for code in [5, 5, 5, 5, 5, 3] {
+    for code in
+        [exit::DENIED, exit::DENIED, exit::DENIED, exit::DENIED, exit::DENIED, exit::UNAVAILABLE]
+    {
         laptop.run_as(REMOTE, "prompt", &[b"wrong"], code);
     }
-    laptop.run_as(USER, "prompt", &[PASSPHRASE], 0);
-    laptop.report(0);
-    laptop.machine.run(&["status", "--check"], b"", 0);
+    laptop.run_as(USER, "prompt", &[PASSPHRASE], exit::OK);
+    laptop.report(exit::OK);
+    laptop.machine.run(&["status", "--check"], b"", exit::OK);
 
     // The check follows the servers' verdict in both directions.
     let token = serde_json::json!({ "type": "acme", "keyslots": ["0"] });
     import_token(&laptop.machine.world.rig.path("second"), &token);
     let accept = "accept_unexamined = ['token:acme']";
-    for (rules, code) in [("", 7), (accept, 0), (&format!("{accept}\npassword = 'forbidden'"), 7)] {
+    for (rules, code) in [
+        ("", exit::PARTIAL),
+        (accept, exit::OK),
+        (&format!("{accept}\npassword = 'forbidden'"), exit::PARTIAL),
+    ] {
         laptop.machine.set_policy(&format!("[all]\nencrypt_fixed_data = 'required'\n{rules}"));
-        laptop.report(0);
+        laptop.report(exit::OK);
         laptop.machine.run(&["status", "--check"], b"", code);
     }
 }
@@ -283,7 +298,8 @@ async fn one_answer_serves_all_volumes_and_no_account_without_a_seat_can_block_i
 async fn costly_slot_is_derived_twice_for_the_first_key_and_never_for_a_start_or_a_rotation() {
     require::tool("/usr/bin/time");
     let machine = Machine::start(&["volume"]).await;
-    let (volume, log) = (machine.path("volume"), machine.path("peak-memory"));
+    let volume = machine.path("volume");
+    let log = machine.path("peak-memory");
     let convert = "luksConvertKey --pbkdf argon2id --pbkdf-memory 65536 --pbkdf-force-iterations 4";
     assert_success(&cryptsetup(
         &convert.split(' ').chain([&*volume]).collect::<Vec<_>>(),
@@ -296,12 +312,12 @@ async fn costly_slot_is_derived_twice_for_the_first_key_and_never_for_a_start_or
     let config = format!("{config}[luks2]\ncryptsetup = {wrapper:?}\n");
     replace_private(&machine.config, config.as_bytes()).unwrap();
     let mut laptop = Laptop::of(machine).await;
-    laptop.run_as(USER, "prompt", &[PASSPHRASE], 0);
-    laptop.report(0);
+    laptop.run_as(USER, "prompt", &[PASSPHRASE], exit::OK);
+    laptop.report(exit::OK);
     laptop.service.kill().await.unwrap();
     laptop.service = start_service(&laptop.machine).await;
-    laptop.machine.run(&["rotate"], b"", 0);
-    laptop.machine.run(&["status", "--check"], b"", 0);
+    laptop.machine.run(&["rotate"], b"", exit::OK);
+    laptop.machine.run(&["status", "--check"], b"", exit::OK);
     let peaks = std::fs::read_to_string(log).unwrap();
     assert_eq!(peaks.lines().filter(|kib| kib.parse::<u32>().unwrap() >= 65536).count(), 2);
 }

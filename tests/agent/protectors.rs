@@ -4,7 +4,7 @@ use std::process::Command;
 
 use holdfast_agent::VolumeError;
 use holdfast_agent::volume::{
-    EncryptionBlocker, KeyStatus, ProtectorType, RecoveryOutcome, UnlockSecret, Volume,
+    AgentKey, EncryptionBlocker, KeyStatus, ProtectorType, RecoveryOutcome, UnlockSecret, Volume,
     VolumeProvider as _, VolumeState,
 };
 use holdfast_core::fs::private::replace_private;
@@ -37,7 +37,7 @@ async fn recovery_key_is_added_to_a_free_preferred_slot_and_verified() {
     assert_eq!(volume.state, VolumeState::Locked);
     assert_eq!((volume.slots.used, volume.slots.free), (2, 30));
     assert_eq!(volume.protectors[0].kind, ProtectorType::Passphrase);
-    assert_eq!(volume.protectors[1].own, Some((name, KeyStatus::Present)));
+    assert_eq!(volume.protectors[1].own, Some(AgentKey { name, status: KeyStatus::Present }));
     assert_eq!(rig.provider.recover(&path).await.unwrap(), [], "there is nothing to settle");
 }
 
@@ -87,7 +87,8 @@ async fn rotation_removes_the_old_key_and_keeps_the_new_key_and_passphrase() {
     let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (old_key, old) = rig.protect(&path).await;
-    let (new_key, new) = (new_key(), new_name(2));
+    let new_key = new_key();
+    let new = new_name(2);
     let unlock = UnlockSecret::of_recovery_key(&old_key);
     rig.provider.add_recovery_key(&path, &unlock, &new_key, new).await.unwrap();
     let verification = rig.provider.verify_key(&path, &new_key, new).await.unwrap();
@@ -149,7 +150,10 @@ async fn slot_claimed_only_by_a_token_is_not_removed() {
     import_token(&path, &own_token(claimed, &["0"]));
     let before = dump(&path);
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(volume.protectors[0].own, Some((claimed, KeyStatus::Changed)));
+    assert_eq!(
+        volume.protectors[0].own,
+        Some(AgentKey { name: claimed, status: KeyStatus::Changed })
+    );
     let refused = rig.provider.remove_protector(&path, claimed.id, &verification, &key).await;
     assert!(matches!(refused, Err(VolumeError::RemovalRefused { .. })), "{refused:?}");
     rig.provider
@@ -200,7 +204,7 @@ async fn key_with_changed_slot_is_tracked_and_removed_once_entered() {
     let (key, new) = rig.protect(&path).await;
     let status = |volume: &Volume| volume.protectors[2].own;
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(status(&volume), Some((old.key(), KeyStatus::Changed)));
+    assert_eq!(status(&volume), Some(AgentKey { name: old.key(), status: KeyStatus::Changed }));
     let refused = rig.provider.remove_protector(&path, old.key().id, &new, &key).await;
     assert!(
         matches!(refused, Err(VolumeError::RemovalRefused { .. })),
@@ -211,7 +215,7 @@ async fn key_with_changed_slot_is_tracked_and_removed_once_entered() {
     let typed = secret(old_key.expose_secret().to_uppercase().as_bytes());
     rig.provider.reclaim_changed_slot(&path, &typed).await.unwrap();
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(status(&volume), Some((old.key(), KeyStatus::Present)));
+    assert_eq!(status(&volume), Some(AgentKey { name: old.key(), status: KeyStatus::Present }));
     rig.provider.remove_protector(&path, old.key().id, &new, &key).await.unwrap();
     assert!(!opens(&path, None, old_key.expose_secret().as_bytes()));
     assert_eq!((slots(&path), tokens(&path).len()), (vec!["0".to_owned(), "30".to_owned()], 1));
@@ -331,7 +335,8 @@ async fn wrong_passphrase_is_reported_and_changes_nothing() {
     let path = rig.luks2("volume");
     let before = dump(&path);
     for wrong in [&PASSPHRASE[1..], b"wrong\nkey file", b"correct horse, battery staple "] {
-        let (key, name) = (new_key(), new_name(1));
+        let key = new_key();
+        let name = new_name(1);
         let error = rig.provider.add_recovery_key(&path, &secret(wrong), &key, name).await;
         assert!(matches!(error, Err(VolumeError::WrongSecret { .. })), "{error:?}");
     }
@@ -400,7 +405,8 @@ async fn full_header_is_reported_and_unchanged() {
         let length = 12287 - fresh - left - token("").to_string().len() - r#""0":"#.len();
         import_token(&path, &token(&"x".repeat(length)));
         let before = dump(&path);
-        let (takes, name) = (rig.provider.check_key_capacity(&path).await, new_name(u32::MAX));
+        let takes = rig.provider.check_key_capacity(&path).await;
+        let name = new_name(u32::MAX);
         let added = rig.provider.add_recovery_key(&path, &passphrase(), &new_key(), name).await;
         if left == 400 {
             let error = takes.unwrap_err().to_string();

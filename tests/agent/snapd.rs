@@ -27,7 +27,8 @@ type RealReconciler = Reconciler<Luks2, Client, SystemUnlocks>;
 
 /// Starts the agent's reconciler. `system` is the volume from which the machine was started.
 fn start(world: &TestEnvironment, system: Option<&Path>) -> RealReconciler {
-    let (dir, id) = (world.rig.path("agent"), world.cluster.device());
+    let dir = world.rig.path("agent");
+    let id = world.cluster.device();
     let directory = dir.join("unlocks");
     let parts = ReconcilerParts {
         provider: Luks2::new(Luks2Options {
@@ -81,7 +82,8 @@ async fn snapd_adds_and_replaces_a_key_only_after_its_receipt() {
 
     let mut reconciler = start(&world, Some(&image));
     let report = round(&mut reconciler, &image).await;
-    let (id, first) = (report.volume_id.unwrap(), assert_protected(&world, &report).await);
+    let id = report.volume_id.unwrap();
+    let first = assert_protected(&world, &report).await;
 
     // The receipt arrives after snapd has forgotten the key, and the earlier key stays.
     let expire = world.rig.file("snapd.expire", 0);
@@ -101,7 +103,8 @@ async fn snapd_adds_and_replaces_a_key_only_after_its_receipt() {
 
     // A stopped or hung snapd delays a rotation and leaves the key in place. A slow one is waited
     // for.
-    let (socket, moved) = (world.rig.path("snapd"), world.rig.path("moved"));
+    let socket = world.rig.path("snapd");
+    let moved = world.rig.path("moved");
     std::fs::rename(&socket, &moved).unwrap();
     reconciler.request_rotation(id).unwrap();
     let refused = round(&mut reconciler, &image).await;

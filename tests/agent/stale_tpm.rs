@@ -11,6 +11,7 @@ use holdfast_proto::v1::UnlockMethod;
 use serde_json::{Value, json};
 
 use crate::commands::Machine;
+use crate::exit;
 use crate::fixture::{
     Fixture, PASSPHRASE, QUICK_CRYPTSETUP, assert_success, cryptsetup, dump, import_token, new_key,
     new_name, options, passphrase, path_str,
@@ -67,7 +68,8 @@ struct Laptop {
 
 impl Laptop {
     fn new() -> Self {
-        let (tpm, rig) = (SoftTpm::start(), Fixture::new());
+        let tpm = SoftTpm::start();
+        let rig = Fixture::new();
         require::tools(&["tpm2_pcrextend", "systemd-cryptenroll"]);
         let provider = Luks2::new(Luks2Options {
             tpm2_device: tpm.device(),
@@ -159,7 +161,8 @@ async fn slow_tpm_is_waited_for_and_a_hung_one_leaves_its_enrolment_untested() {
     let hung = Paused::new(laptop.tpm.process_id());
     assert_eq!(laptop.found(&volume).await, UNTESTED);
     assert_eq!(laptop.digest(&volume).await, None, "it is not offered for a repair");
-    let (key, provider) = (new_key(), &laptop.provider);
+    let key = new_key();
+    let provider = &laptop.provider;
     provider.add_recovery_key(&volume, &passphrase(), &key, new_name(1)).await.unwrap();
     drop(hung);
     let is_tested = async { while laptop.found(&volume).await.contains(UNTESTED) {} };
@@ -173,7 +176,8 @@ async fn cleared_tpm_is_detected_and_repaired_and_tests_do_not_cause_a_lockout()
     require::tools(&["clevis-encrypt-tpm2", "tpm2_clear"]);
     let volume = laptop.enrolled("volume", "--tpm2-pcrs=7");
     let with_pin = laptop.enrolled("pin", "--tpm2-pcrs=7 --tpm2-with-pin=yes");
-    let (clevis, key_file) = (laptop.rig.luks2("clevis"), laptop.rig.path("passphrase"));
+    let clevis = laptop.rig.luks2("clevis");
+    let key_file = laptop.rig.path("passphrase");
     replace_private(&key_file, PASSPHRASE).unwrap();
     let mut bind = Command::new("clevis");
     bind.env("TPM2TOOLS_TCTI", laptop.tpm.device());
@@ -240,14 +244,14 @@ async fn protected_machine(tpm: &SoftTpm, args: &str) -> (Machine, PathBuf) {
     replace_private(&machine.config, config.as_bytes()).unwrap();
     let volume = machine.world.rig.path("volume");
     enrol(tpm, &volume, args);
-    machine.run(&["protect", path_str(&volume), "--key-file", "-"], PASSPHRASE, 0);
+    machine.run(&["protect", path_str(&volume), "--key-file", "-"], PASSPHRASE, exit::OK);
     (machine, volume)
 }
 
 /// Sends a report that finds a problem, and returns the volume's summary.
 #[track_caller]
 fn problem(machine: &Machine) -> String {
-    machine.volume(&machine.run(&["report"], b"", 7), "volume")["summary"].to_string()
+    machine.volume(&machine.run(&["report"], b"", exit::PARTIAL), "volume")["summary"].to_string()
 }
 
 /// Orders a new enrolment on the command line, and returns the exit code.
@@ -269,7 +273,7 @@ async fn reported_methods(machine: &Machine) -> Vec<UnlockMethod> {
 async fn stale_enrolment_is_reported_and_replaced_only_on_request_and_only_once() {
     let tpm = SoftTpm::start();
     let (machine, volume) = protected_machine(&tpm, "--tpm2-pcrs=0+7").await;
-    assert_eq!(order(&machine), Some(4), "no order can be given in advance");
+    assert_eq!(order(&machine), Some(exit::NOT_FOUND), "no order can be given in advance");
     extend(&tpm, 7);
     let stale = tpm_token(&volume);
     assert!(problem(&machine).contains("the TPM no longer unlocks it"));
@@ -277,13 +281,13 @@ async fn stale_enrolment_is_reported_and_replaced_only_on_request_and_only_once(
     assert!(methods.contains(&UnlockMethod::StaleTpm) && !methods.contains(&UnlockMethod::Tpm));
 
     // The boot state changes again between the order and its delivery.
-    assert_eq!(order(&machine), Some(0));
+    assert_eq!(order(&machine), Some(exit::OK));
     extend(&tpm, 7);
     problem(&machine);
     assert_eq!(tpm_token(&volume), stale);
 
-    assert_eq!(order(&machine), Some(0));
-    machine.run(&["report"], b"", 0);
+    assert_eq!(order(&machine), Some(exit::OK));
+    machine.run(&["report"], b"", exit::OK);
     let repaired = tpm_token(&volume);
     assert_eq!(repaired.1["tpm2-pcrs"], json!([0, 7]));
     assert!(!reported_methods(&machine).await.contains(&UnlockMethod::StaleTpm));
@@ -291,14 +295,14 @@ async fn stale_enrolment_is_reported_and_replaced_only_on_request_and_only_once(
     problem(&machine);
     assert_eq!(tpm_token(&volume), repaired);
 
-    machine.run(&["protect", "--tpm2", path_str(&volume), "--key-file", "-"], PASSPHRASE, 0);
+    machine.run(&["protect", "--tpm2", path_str(&volume), "--key-file", "-"], PASSPHRASE, exit::OK);
     assert_ne!(tpm_token(&volume), repaired);
     assert_eq!(dump(&volume)["keyslots"].as_object().unwrap().len(), 4);
 
     // A person who has had the disk makes the enrolment stale, and chooses a PCR that never changes.
     edit_token(&volume, "tpm2-pcrs", json!([6]));
     problem(&machine);
-    assert_eq!(order(&machine), Some(0));
+    assert_eq!(order(&machine), Some(exit::OK));
     assert!(problem(&machine).contains("was never seen to work"));
 }
 
@@ -311,21 +315,22 @@ async fn stale_enrolment_with_a_pin_is_replaced_only_with_a_pin_from_the_user() 
     let protect = ["protect", "--tpm2", path_str(&volume), "--key-file", "-"];
     extend(&tpm, 7);
     edit_token(&volume, "tpm2-pin", false.into());
-    let printed = machine.run(&protect, PASSPHRASE, 7);
+    let printed = machine.run(&protect, PASSPHRASE, exit::PARTIAL);
     assert!(printed.to_string().contains("the PIN was removed"), "{printed}");
     edit_token(&volume, "tpm2-pin", true.into());
 
-    let (stale, _service) = (tpm_token(&volume), start_service(&machine).await);
+    let stale = tpm_token(&volume);
+    let _service = start_service(&machine).await;
     assert!(problem(&machine).contains("the TPM no longer unlocks it"));
-    machine.run(&["status", "--check"], b"", 7);
-    assert_eq!(order(&machine), Some(0));
+    machine.run(&["status", "--check"], b"", exit::PARTIAL);
+    assert_eq!(order(&machine), Some(exit::OK));
     assert!(problem(&machine).contains("waiting for the user to choose a startup PIN"));
     let prompt = ["prompt", "--socket", &machine.path("machine/agent.sock")];
-    machine.run(&prompt, b"1\n1\n", 2);
+    machine.run(&prompt, b"1\n1\n", exit::USAGE);
     assert_eq!(tpm_token(&volume), stale);
-    machine.run(&prompt, b"246810\n246810\n", 0);
-    machine.run(&["report"], b"", 0);
-    machine.run(&["status", "--check"], b"", 0);
+    machine.run(&prompt, b"246810\n246810\n", exit::OK);
+    machine.run(&["report"], b"", exit::OK);
+    machine.run(&["status", "--check"], b"", exit::OK);
     assert_eq!(tpm_token(&volume).1["tpm2-pin"], true);
     assert!(reported_methods(&machine).await.contains(&UnlockMethod::TpmPin));
 }

@@ -40,7 +40,8 @@ impl Layout {
     }
 
     fn device(mut self, parent: &str, name: &str, content: &str) -> Self {
-        let (directory, number) = (format!("devices/{parent}/{name}"), self.devices.len());
+        let directory = format!("devices/{parent}/{name}");
+        let number = self.devices.len();
         self.devices.push(name.to_owned());
         self.line(&format!(
             "sys/class/block/{name} -> ../../{directory}\nsys/{directory}/dev: 8:{number}\n\
@@ -104,7 +105,8 @@ impl Layout {
             let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/agent/fake-zfs.sh");
             std::os::unix::fs::symlink(script, link).unwrap();
         }
-        let (crypttab, usual) = (root.join("etc/crypttab"), options(&root, CRYPTSETUP.into()));
+        let crypttab = root.join("etc/crypttab");
+        let usual = options(&root, CRYPTSETUP.into());
         Replay { provider: Luks2::new(Luks2Options { kernel, crypttab, ..usual }), root, _rig: rig }
     }
 }
@@ -291,7 +293,8 @@ async fn zfs_pool_is_encrypted_if_every_device_is() {
     on(&["/dev/dm-0"]).assert("on LUKS2", &[SYSTEM], &["luks"]).await;
     let cached = on(&["mirror-0", "/dev/dm-0", "cache", "/dev/plain"]);
     cached.assert("cache", &[SYSTEM, "/ OperatingSystem NotEncrypted"], &["luks"]).await;
-    let (degraded, hung) = (on(&["/dev/dm-0", "1259039893554366867"]), on(&["/dev/dm-0"]));
+    let degraded = on(&["/dev/dm-0", "1259039893554366867"]);
+    let hung = on(&["/dev/dm-0"]);
     // The script blocks on this FIFO as zpool does on a suspended pool.
     let fifo = hung.root.join("pools/tank.zpool");
     std::fs::remove_file(&fifo).unwrap();
@@ -342,7 +345,8 @@ async fn mount_point_in_another_namespace_passes_for_neither_root_nor_boot() {
 async fn real_mount_in_another_namespace_is_found() {
     require::root();
     let rig = Fixture::new();
-    let (file, point) = (rig.ext4("volume", 16), rig.path("point"));
+    let file = rig.ext4("volume", 16);
+    let point = rig.path("point");
     std::fs::create_dir(&point).unwrap();
     // The namespace, and with it the loop device, ends when standard input is closed.
     let script = r#"mount -o loop "$0" "$1" && echo && read -r line"#;
@@ -397,18 +401,21 @@ async fn calamares_volume_is_encrypted_without_a_key_and_gets_one_after_the_name
     let replay = layout.mount("/", "ext4", "/dev/dm-0").line("etc/crypttab:").build();
     let volumes = replay.assert("LUKS1", &[SYSTEM], &["luks"]).await;
     let [reported] = &report(&volumes)[..] else { panic!("{volumes:?}") };
-    let (id, remedy) = (&reported.volume_id, &reported.failure.as_ref().unwrap().text);
+    let id = &reported.volume_id;
+    let remedy = &reported.failure.as_ref().unwrap().text;
     assert!(remedy.ends_with(&format!("convert --type luks2 UUID={id} and then grub-install")));
     assert!(reported.protection_on && reported.recovery_key_ids.is_empty());
     assert_eq!(reported.cipher_strength(), v1::CipherStrength::XtsAes256);
 
-    let (device, key_file) = (replay.device("luks"), replay.root.join("crypto_keyfile.bin"));
+    let device = replay.device("luks");
+    let key_file = replay.root.join("crypto_keyfile.bin");
     assert_success(&cryptsetup(&["convert", "-q", "--type", "luks2", path_str(&device)], b""));
     replace_private(&key_file, PASSPHRASE).unwrap();
     let entry = format!("luks-{id} UUID={id} {} luks,keyscript=/bin/cat", key_file.display());
     replace_private(&replay.root.join("etc/crypttab"), entry.as_bytes()).unwrap();
     let secret = replay.provider.find_local_secret(&device).await.unwrap().unwrap();
-    let (key, name) = (new_key(), new_name(1));
+    let key = new_key();
+    let name = new_name(1);
     replay.provider.add_recovery_key(&device, &secret, &key, name).await.unwrap();
     let verification = replay.provider.verify_key(&device, &key, name).await.unwrap();
     assert_eq!(&verification.volume().to_string(), id);
@@ -434,7 +441,7 @@ async fn status_check_fails_for_an_open_volume_outside_crypttab_and_for_untracea
     };
     run("report");
     let output = run("status --check");
-    assert_eq!(output.status.code(), Some(7), "{output:?}");
+    assert_eq!(output.status.code(), Some(crate::exit::PARTIAL), "{output:?}");
     let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(status["volumes"][0]["path"], path_str(node.path()), "{status}");
     assert_eq!(status["volumes"][0]["status"], "waiting-for-person", "{status}");

@@ -85,7 +85,8 @@ async fn admin_key_is_stored_encrypted_and_unlocks_after_a_restart() {
 async fn foreign_credential_is_treated_as_lost_and_replaced() {
     let rig = rig();
     let unlocks = unlocks(&rig, SealWith::Host);
-    let (one, other) = (rig.luks2("one"), rig.luks2("other"));
+    let one = rig.luks2("one");
+    let other = rig.luks2("other");
     let (volume, id) = inspect(&rig, &one).await;
     let (name, key) = unlocks.admin_key(&volume).await.unwrap().unwrap();
     rig.provider.add_recovery_key(&one, &passphrase(), &key, name).await.unwrap();
@@ -152,7 +153,8 @@ async fn key_is_stored_during_encryption_and_wiped_afterwards() {
     let path = rig.file("volume", 1);
     let volume = rig.provider.inspect(&path).await.unwrap();
     let id = VolumeId::new(Uuid::new_v4());
-    let (key, name) = (new_key(), new_name(1));
+    let key = new_key();
+    let name = new_name(1);
     for (seal_with, has_secret) in [(SealWith::Host, true), (SealWith::Auto, false)] {
         let unlocks = |rig| unlocks(rig, seal_with);
         let first = unlocks(&rig);
@@ -201,7 +203,8 @@ async fn loosely_typed_recovery_key_unlocks_but_is_not_added_as_a_method() {
 
 #[tokio::test]
 async fn tpm_is_the_regular_unlock_method_and_protects_the_admin_key() {
-    let (tpm, rig) = (SoftTpm::start(), rig());
+    let tpm = SoftTpm::start();
+    let rig = rig();
     // Run like the service: no other process may inspect it, not even its own children.
     set_dumpable_behavior(DumpableBehavior::NotDumpable).unwrap();
     let confined =
@@ -244,7 +247,8 @@ async fn tpm_is_the_regular_unlock_method_and_protects_the_admin_key() {
 
 #[tokio::test]
 async fn admin_key_on_an_encrypted_root_survives_a_change_of_pcr_7() {
-    let (tpm, rig) = (SoftTpm::start(), rig());
+    let tpm = SoftTpm::start();
+    let rig = rig();
     require::tool("tpm2_pcrextend");
     let on_plain_root =
         UnlockOptions { tpm2_device: tpm.device(), ..options_without_tpm(&rig, SealWith::Auto) };
@@ -262,7 +266,8 @@ async fn admin_key_on_an_encrypted_root_survives_a_change_of_pcr_7() {
 
 #[tokio::test]
 async fn systemd_creds_that_waits_for_a_slow_or_hung_tpm_does_not_cost_the_admin_key() {
-    let (tpm, rig) = (SoftTpm::start(), rig());
+    let tpm = SoftTpm::start();
+    let rig = rig();
     let unlocks = SystemUnlocks::new(UnlockOptions {
         tpm2_device: tpm.device(),
         deadline: pause::TIMEOUT,
@@ -283,7 +288,8 @@ async fn systemd_creds_that_waits_for_a_slow_or_hung_tpm_does_not_cost_the_admin
 
 #[tokio::test]
 async fn tpm_lockout_after_power_cuts_is_named_and_loses_nothing() {
-    let (mut tpm, rig) = (SoftTpm::start(), rig());
+    let mut tpm = SoftTpm::start();
+    let rig = rig();
     require::tool("tpm2_dictionarylockout");
     let options =
         UnlockOptions { tpm2_device: tpm.device(), ..options_without_tpm(&rig, SealWith::Auto) };

@@ -15,7 +15,8 @@ use crate::fixture::{
 #[tokio::test]
 async fn configured_files_are_discovered_even_if_one_is_missing() {
     let rig = Fixture::new();
-    let (luks2, plain) = (rig.luks2("luks2"), rig.ext4("plain", 48));
+    let luks2 = rig.luks2("luks2");
+    let plain = rig.ext4("plain", 48);
     let files = vec![rig.path("gone"), luks2.clone(), plain.clone(), rig.dir.path().to_owned()];
     let provider = Luks2::new(Luks2Options {
         files: files.clone(),
@@ -57,7 +58,7 @@ async fn inspection_reports_the_cipher_and_protector_types() {
                 has_pin: false,
                 by_snapd: false,
                 name: "token:systemd-tpm2",
-                why: "its token has an unknown format: enrol it again".to_owned()
+                reason: "its token has an unknown format: enrol it again".to_owned()
             },
             ProtectorType::Fido2,
             ProtectorType::Network,

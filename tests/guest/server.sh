@@ -127,7 +127,8 @@ ends() {
 
     # Exit codes that a restart cannot fix. Only the unit's program is replaced.
     mkdir -p /run/systemd/system/holdfast.service.d
-    for code in 2 70; do
+    local exit_usage=2 exit_fatal=70
+    for code in "$exit_usage" "$exit_fatal"; do
         printf '[Service]\nExecStart=\nExecStart=/bin/sh -c "exit %s"\nRestartSec=100ms\n' "$code" >/run/systemd/system/holdfast.service.d/ends.conf
         systemctl daemon-reload
         systemctl reset-failed holdfast

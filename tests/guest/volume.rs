@@ -58,7 +58,8 @@ async fn main() -> Result<()> {
     let [verb, volume, keys] = args.as_slice() else {
         bail!("usage: volume begin|encrypt|verify|rotate|show DEVICE FILE-FOR-KEYS");
     };
-    let (path, keys) = (Path::new(volume), Path::new(keys));
+    let path = Path::new(volume);
+    let keys = Path::new(keys);
     let provider = Luks2::new(Luks2Options::default());
     match verb.as_str() {
         "begin" => {

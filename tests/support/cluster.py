@@ -23,6 +23,7 @@ import socket
 import subprocess
 import sys
 import time
+from enum import IntEnum
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -32,6 +33,20 @@ VOTERS = (1, 2, 3)
 # The processes that `spawn` has started.
 children = []
 _reservations = []
+
+
+class Exit(IntEnum):
+    """The exit codes of Holdfast's commands, as in exit.rs."""
+
+    OK = 0
+    FAILED = 1
+    USAGE = 2
+    UNAVAILABLE = 3
+    NOT_FOUND = 4
+    DENIED = 5
+    CONFLICT = 6
+    PARTIAL = 7
+    PENDING = 8
 
 
 def wait_for(what, condition, seconds=TIMEOUT):
@@ -243,7 +258,7 @@ class Cluster(contextlib.AbstractContextManager):
         """Runs a client's command that may fail, with the client's default timeout. See `command_line`."""
         return attempt(*self.command_line(*arguments, **options), stdin=stdin)
 
-    def call(self, *arguments, code=0, **options):
+    def call(self, *arguments, code=Exit.OK, **options):
         """Runs a client's command with a generous timeout, asserts its exit code, and returns its output."""
         return output_of(self.attempt(*arguments, "--timeout", TIMEOUT // 2, **options), code)
 
@@ -266,7 +281,7 @@ class Cluster(contextlib.AbstractContextManager):
 
         def is_safe():
             self.check_running()
-            return self.attempt("cluster", "status", "--safe-to-stop").returncode == 0
+            return self.attempt("cluster", "status", "--safe-to-stop").returncode == Exit.OK
 
         try:
             wait_for("--safe-to-stop", is_safe)

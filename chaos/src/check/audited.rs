@@ -19,49 +19,60 @@ struct ExpectedRecord {
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "every response to a disclosure or a search, and every receipt, has its own audit record, written before the response";
+    let claim = "every response to a disclosure or a search, and every receipt, has its own audit \
+         record, written before the response";
     let mut result = CheckResult::new("audited", claim, "responses");
+
     let Some(chain) = longest(history) else {
         result.not_checked("the audit log could not be read".to_owned());
         return result;
     };
+
     let records: BTreeMap<u64, &Audit> =
         chain.records.iter().map(|record| (record.sequence, *record)).collect();
     let read_at = history.calls.iter().find(|call| call.op == chain.op).map_or(0, |call| call.at);
+
     let mut used: BTreeMap<u64, OpId> = BTreeMap::new();
     let mut late = 0_u64;
     for call in &history.calls {
-        let Some((claim, at)) = expected_record(call) else { continue };
+        let Some((expected, at)) = expected_record(call) else { continue };
         if at >= read_at {
             // An operation that completed while the audit log was being read may be missing from
             // the listing.
             late = late.saturating_add(1);
             continue;
         }
+
         result.count();
-        if let Some(what) = describe_mismatch(&claim, records.get(&claim.sequence).copied()) {
-            result.violate([call.op], what);
+        if let Some(problem) =
+            describe_mismatch(&expected, records.get(&expected.sequence).copied())
+        {
+            result.violate([call.op], problem);
         }
-        let own = !matches!(call.call, Call::Escrow { .. });
-        let other = if own { used.insert(claim.sequence, call.op) } else { None };
+
+        let needs_own_record = !matches!(call.call, Call::Escrow { .. });
+        let other = if needs_own_record { used.insert(expected.sequence, call.op) } else { None };
         if let Some(other) = other {
-            let what = format!("two responses share record {}", claim.sequence);
-            result.violate([other, call.op], what);
+            let problem = format!("two responses share record {}", expected.sequence);
+            result.violate([other, call.op], problem);
         }
     }
+
     check_heads_not_stale(history, &mut result);
+
     if late > 0 {
         result.notes.push(format!("{late} responses arrived after the audit log was read"));
     }
     if result.checked == 0 {
         result.not_checked("no response arrived before the audit log was read".to_owned());
     }
+
     result
 }
 
 fn expected_record(call: &Record<'_>) -> Option<(ExpectedRecord, Micros)> {
     let (at, reply) = call.ok()?;
-    let claim = match (call.call, reply) {
+    let expected = match (call.call, reply) {
         (
             Call::Disclose { request, protector, .. },
             Reply::Disclose { version, audit, repeated, .. },
@@ -90,49 +101,67 @@ fn expected_record(call: &Record<'_>) -> Option<(ExpectedRecord, Micros)> {
         }
         _ => return None,
     };
-    Some((claim, at))
+
+    Some((expected, at))
 }
 
-fn describe_mismatch(claim: &ExpectedRecord, record: Option<&Audit>) -> Option<String> {
-    let ExpectedRecord { sequence, action, request, .. } = claim;
+fn describe_mismatch(expected: &ExpectedRecord, record: Option<&Audit>) -> Option<String> {
+    let ExpectedRecord { sequence, action, request, .. } = expected;
     let Some(record) = record else {
         return Some(format!("{action} {request} names record {sequence}, which does not exist"));
     };
-    let key = claim.key.as_ref().is_none_or(|(protector, version)| {
+
+    let key_matches = expected.key.as_ref().is_none_or(|(protector, version)| {
         record.protector == *protector && record.version == *version
     });
-    let right = record.action == *action
+    let is_match = record.action == *action
         && record.request == *request
-        && claim.outcomes.contains(&record.outcome.as_str())
-        && key;
-    (!right).then(|| {
+        && expected.outcomes.contains(&record.outcome.as_str())
+        && key_matches;
+
+    (!is_match).then(|| {
         format!(
-            "{action} {request} names record {sequence}, which is of {} {} ({}) and key {} in version {}",
+            "{action} {request} names record {sequence}, which is of {} {} ({}) and key {} in \
+             version {}",
             record.action, record.request, record.outcome, record.protector, record.version
         )
     })
 }
 
+/// A point in time at which an operation refers to a sequence number of the audit log.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Moment {
+    at: Micros,
+    /// Whether this is a response and not the start of a head read. At equal times, head reads sort
+    /// first.
+    is_response: bool,
+    op: OpId,
+    sequence: u64,
+}
+
 /// Checks that an audit head read after a response is not older than that response's record.
 fn check_heads_not_stale(history: &History<'_>, result: &mut CheckResult) {
-    let mut moments: Vec<(Micros, u8, OpId, u64)> = Vec::new();
+    let mut moments = Vec::new();
     for call in &history.calls {
-        if let Some((claim, at)) = expected_record(call) {
-            moments.push((at, 1, call.op, claim.sequence));
+        let op = call.op;
+        if let Some((expected, at)) = expected_record(call) {
+            moments.push(Moment { at, is_response: true, op, sequence: expected.sequence });
         } else if let Some((_, Reply::AuditHead { sequence, .. })) = call.ok() {
-            moments.push((call.at, 0, call.op, *sequence));
+            moments.push(Moment { at: call.at, is_response: false, op, sequence: *sequence });
         }
     }
     moments.sort_unstable();
+
     let mut newest: Option<(u64, OpId)> = None;
-    for (_, kind, op, sequence) in moments {
-        if kind == 1 {
+    for Moment { is_response, op, sequence, .. } in moments {
+        if is_response {
             newest = newest.max(Some((sequence, op)));
-        } else if let Some((known, by)) = newest.filter(|known| known.0 > sequence) {
-            let what = format!(
-                "the chain ended at record {sequence} after call {by} had been answered with record {known}"
+        } else if let Some((known, by)) = newest.filter(|(known, _)| *known > sequence) {
+            let problem = format!(
+                "the chain ended at record {sequence} after call {by} had been answered with \
+                 record {known}"
             );
-            result.violate([by, op], what);
+            result.violate([by, op], problem);
         }
     }
 }
@@ -155,11 +184,13 @@ mod tests {
         let find = Call::Find { request: id(0x4001), query: id(0x2001).to_string() };
         let keys = vec![(id(0x2001), 1)];
         builder.call(5, 6, find, ok(Reply::Find { keys, audit: 30, position: at_index(3) }));
+
         let mut records = filler(40);
         records[9] = record(10, "escrow", id(0x1001), 1, 1);
         records[19] = record(20, "disclose", id(0x3001), 1, 1);
         records[29] = record(30, "find", id(0x4001), 1, 0);
         change(&mut records);
+
         builder.call(50, 51, Call::AuditList, listing(records));
         builder
     }
@@ -201,6 +232,7 @@ mod tests {
         let mut builder = right(|_| {});
         let head = Reply::AuditHead { sequence: 19, hash: String::new(), index: 1 };
         builder.call(5, 6, Call::AuditHead, ok(head));
+
         assert_violation(&builder, "the chain ended at record 19");
     }
 
@@ -208,6 +240,7 @@ mod tests {
     fn missing_audit_listing_gives_not_checked() {
         let mut builder = HistoryBuilder::new();
         builder.call(3, 4, disclose(1, 0), disclosed(1, 1, 2));
+
         let result = check(&History::new(&builder.events));
         assert!(matches!(result.status, Status::NotChecked { .. }));
     }

@@ -10,7 +10,7 @@
 
 use serde::Serialize;
 
-use super::index::{History, Record};
+use super::index::{History, Interval, Record};
 use super::verdict::CheckResult;
 use super::windows::{FaultWindow, windows};
 use crate::history::{Call, Micros, SAFE_STOP, seconds};
@@ -27,6 +27,7 @@ pub(crate) fn bound(kind: &str) -> Option<Micros> {
     if kind == SAFE_STOP {
         return Some(SAFE_STOP_BOUND);
     }
+
     let Some(kind) = crate::fault::find_kind(kind) else { return Some(RECOVERY_WINDOW) };
     kind.bound.map(|seconds| seconds.saturating_mul(1_000_000))
 }
@@ -63,35 +64,41 @@ fn is_in_class(record: &Record<'_>, class: &str) -> bool {
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "with any one server faulty, escrow, disclosure and the portal through the others never stop for longer than the bound";
+    let claim = "with any one server faulty, escrow, disclosure and the portal through the others \
+         never stop for longer than the bound";
     let mut result = CheckResult::new("available", claim, "outages measured");
+
     let gaps = gaps(history);
     for gap in &gaps {
         result.count();
-        let Some(most) = bound(&gap.kind) else { continue };
-        if gap.length() > most {
-            let what = format!(
-                "{} was unavailable for {:.1} s from {:.1} s on while {} (fault {}) hit one server; at most {:.0} s are allowed",
+        let Some(limit) = bound(&gap.kind) else { continue };
+        if gap.length() > limit {
+            let problem = format!(
+                "{} was unavailable for {:.1} s from {:.1} s on while {} (fault {}) hit one \
+                 server; at most {:.0} s are allowed",
                 gap.what,
                 seconds(gap.length()),
                 seconds(gap.from),
                 gap.kind,
                 gap.fault,
-                seconds(most)
+                seconds(limit)
             );
-            result.violate([], what);
+            result.violate([], problem);
         }
     }
-    for what in CLASSES {
-        if let Some(gap) = gaps.iter().filter(|gap| gap.what == what).max_by_key(|gap| gap.length())
+
+    for class in CLASSES {
+        if let Some(gap) =
+            gaps.iter().filter(|gap| gap.what == class).max_by_key(|gap| gap.length())
         {
             let length = seconds(gap.length());
-            result.notes.push(format!("longest for {what}: {length:.2} s, during {}", gap.kind));
+            result.notes.push(format!("longest for {class}: {length:.2} s, during {}", gap.kind));
         }
     }
-    let single =
+
+    let has_single_server_fault =
         windows(history).iter().any(|window| window.installed() && window.nodes.len() <= 1);
-    if !single {
+    if !has_single_server_fault {
         result.not_applicable("no fault hit exactly one server");
     } else if result.checked == 0 {
         result.not_applicable("every single-server fault overlapped another fault");
@@ -103,35 +110,40 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
 pub(crate) fn gaps(history: &History<'_>) -> Vec<Gap> {
     let windows = windows(history);
     let end = history.final_from().unwrap_or(history.last);
+
     let mut gaps = Vec::new();
     for window in windows.iter().filter(|window| window.installed()) {
         if bound(&window.kind).is_none() {
             continue;
         }
+
         let faulty = match window.nodes[..] {
             // The fault hit a dependency that the servers share.
             [] => None,
             [faulty] => Some(faulty),
             _ => continue,
         };
-        for (from, to) in single_fault_intervals(history, window, &windows, end) {
+
+        for Interval { from, to } in single_fault_intervals(history, window, &windows, end) {
             // Sorting the whole history for each fault would take quadratic time.
             let overlaps = |call: &&Record<'_>| {
                 call.at <= to && call.returned.is_none_or(|(end, _)| end >= from)
             };
             let during: Vec<_> = history.calls.iter().filter(overlaps).collect();
-            for what in CLASSES {
+
+            for class in CLASSES {
                 let eligible = |call: &&Record<'_>| {
-                    is_in_class(call, what) && (faulty.is_none() || call.node != faulty)
+                    is_in_class(call, class) && (faulty.is_none() || call.node != faulty)
                 };
                 let calls: Vec<_> = during.iter().copied().filter(eligible).collect();
-                if let Some((from, to)) = longest(&calls, from, to) {
+                if let Some(Interval { from, to }) = longest(&calls, from, to) {
                     let kind = window.kind.clone();
-                    gaps.push(Gap { what, from, to, fault: window.number, kind });
+                    gaps.push(Gap { what: class, from, to, fault: window.number, kind });
                 }
             }
         }
     }
+
     gaps
 }
 
@@ -140,11 +152,13 @@ pub(crate) fn gaps(history: &History<'_>) -> Vec<Gap> {
 fn single_fault_intervals(
     history: &History<'_>,
     window: &FaultWindow,
-    all: &[FaultWindow],
+    windows: &[FaultWindow],
     end: Micros,
-) -> Vec<(Micros, Micros)> {
-    let mut parts = vec![(window.from, window.to.min(end))];
-    let others = all.iter().filter(|w| w.number != window.number && w.may_have_effect());
+) -> Vec<Interval> {
+    let mut parts = vec![Interval { from: window.from, to: window.to.min(end) }];
+
+    let others =
+        windows.iter().filter(|other| other.number != window.number && other.may_have_effect());
     // No fault excuses an outage during a permitted stop, and such a stop excuses no later fault.
     let excuses = |other: &&FaultWindow| match (window.kind.as_str(), other.kind.as_str()) {
         (SAFE_STOP, _) => false,
@@ -152,53 +166,64 @@ fn single_fault_intervals(
         _ => other.nodes != window.nodes,
     };
     for other in others.filter(excuses) {
-        let cut = |(from, to): (Micros, Micros)| {
-            let left = (from, to.min(other.from));
-            // The effects of another fault may last until the cluster has recovered from it.
-            let right = (from.max(other.to.saturating_add(RECOVERY_WINDOW)), to);
-            let whole = other.to.saturating_add(RECOVERY_WINDOW) <= from || to <= other.from;
-            if whole { vec![(from, to)] } else { vec![left, right] }
+        // The effects of another fault may last until the cluster has recovered from it.
+        let recovered_at = other.to.saturating_add(RECOVERY_WINDOW);
+        let cut = |part: Interval| {
+            let left = Interval { from: part.from, to: part.to.min(other.from) };
+            let right = Interval { from: part.from.max(recovered_at), to: part.to };
+            let is_disjoint = recovered_at <= part.from || part.to <= other.from;
+            if is_disjoint { vec![part] } else { vec![left, right] }
         };
-        parts = parts.into_iter().flat_map(cut).filter(|(from, to)| from < to).collect();
+        parts = parts.into_iter().flat_map(cut).filter(|part| part.from < part.to).collect();
     }
+
     for stall in &history.stalls {
-        let cut = |(from, to): (Micros, Micros)| [(from, to.min(stall.0)), (from.max(stall.1), to)];
-        parts = parts.into_iter().flat_map(cut).filter(|(from, to)| from < to).collect();
+        let cut = |part: Interval| {
+            let left = Interval { from: part.from, to: part.to.min(stall.from) };
+            let right = Interval { from: part.from.max(stall.to), to: part.to };
+            [left, right]
+        };
+        parts = parts.into_iter().flat_map(cut).filter(|part| part.from < part.to).collect();
     }
+
     parts
 }
 
 /// Returns the longest interval between `from` and `to` with a pending operation and no response.
-fn longest(calls: &[&Record<'_>], from: Micros, to: Micros) -> Option<(Micros, Micros)> {
-    let answer = |call: &&&Record<'_>| call.ok().is_some() || call.refused().is_some();
-    let ends = calls.iter().filter(answer).filter_map(|call| Some(call.returned?.0));
+fn longest(calls: &[&Record<'_>], from: Micros, to: Micros) -> Option<Interval> {
+    let is_answered = |call: &&&Record<'_>| call.ok().is_some() || call.refused().is_some();
+    let ends = calls.iter().filter(is_answered).filter_map(|call| Some(call.returned?.0));
     let mut ends: Vec<_> = ends.filter(|at| *at > from).collect();
     ends.sort_unstable();
-    let mut asked: Vec<_> = calls.iter().map(|call| call.at).collect();
-    asked.sort_unstable();
+
+    let mut starts: Vec<_> = calls.iter().map(|call| call.at).collect();
+    starts.sort_unstable();
+
     // Whether an operation was already pending at the given time.
     let open_at = |at: Micros| {
         calls.iter().any(|call| call.at <= at && call.returned.is_none_or(|(end, _)| end > at))
     };
-    let mut best: Option<(Micros, Micros)> = None;
+
+    let mut best: Option<Interval> = None;
     let mut last = from;
     for end in ends.into_iter().map(|end| end.min(to)).chain([to]) {
-        let next = asked.get(asked.partition_point(|at| *at < last)).copied().unwrap_or(to);
+        let next = starts.get(starts.partition_point(|at| *at < last)).copied().unwrap_or(to);
         // Do the cheap test first: most intervals between two responses are far shorter than the
         // longest.
         let upper = end.saturating_sub(last);
-        if best.is_none_or(|(from, to)| upper > to.saturating_sub(from)) {
+        if best.is_none_or(|best| upper > best.length()) {
             let start = if open_at(last) { last } else { next.min(end) };
-            let longer = |(from, to): (Micros, Micros)| end - start > to.saturating_sub(from);
-            if start < end && best.is_none_or(longer) {
-                best = Some((start, end));
+            if start < end && best.is_none_or(|best| end - start > best.length()) {
+                best = Some(Interval { from: start, to: end });
             }
         }
+
         last = last.max(end);
         if end >= to {
             break;
         }
     }
+
     best
 }
 
@@ -216,7 +241,8 @@ mod tests {
     /// second, except from `from` to `to`, when the outcomes are unknown.
     fn run(kind: &str, from: u64, to: u64) -> HistoryBuilder {
         let mut builder = HistoryBuilder::new();
-        builder.fault(1, kind, &[1], (10 * SECOND, 40 * SECOND));
+        builder.fault(1, kind, &[1], 10 * SECOND, 40 * SECOND);
+
         for second in 0..50 {
             let at = second * SECOND;
             let number = u128::from(second) + 1;
@@ -226,8 +252,9 @@ mod tests {
                 receipt(number, 1, second + 1)
             };
             let node = [None, Some(2)][usize::from(second % 2 == 0)];
-            builder.call_on(node, (at, at + 900_000), escrow(number, 0), answer);
+            builder.call_on(node, at, at + 900_000, escrow(number, 0), answer);
         }
+
         builder
     }
 
@@ -253,9 +280,10 @@ mod tests {
     #[test]
     fn portal_outage_is_detected_while_the_api_responds() {
         let mut builder = HistoryBuilder::new();
-        builder.fault(1, "sealed", &[1], (10 * SECOND, 40 * SECOND));
+        builder.fault(1, "sealed", &[1], 10 * SECOND, 40 * SECOND);
         for second in 11..20 {
-            let (from, to) = (second * SECOND, second * SECOND + 900_000);
+            let from = second * SECOND;
+            let to = second * SECOND + 900_000;
             builder.call(from, to, disclose(1, 1), disclosed(1, 1, second));
             builder.call(from, to, disclose(2, 1), unknown());
             if let [.., crate::history::Event::Invoke(invoke), _] = &mut builder.events[..] {
@@ -263,6 +291,7 @@ mod tests {
             }
         }
         builder.call(39 * SECOND, 40 * SECOND, disclose(1, 1), disclosed(1, 1, 40));
+
         let result = result(&builder);
         let [violation] = &result.violations[..] else { panic!("{result:?}") };
         assert!(violation.what.contains("portal was unavailable"), "{result:?}");
@@ -286,19 +315,22 @@ mod tests {
     fn responses_from_the_faulty_server_do_not_count() {
         let mut builder = run("kill-follower", 20, 27);
         for second in 20..27 {
-            let (at, number) = (second * SECOND, u128::from(second) + 100);
+            let at = second * SECOND;
+            let number = u128::from(second) + 100;
             let answer = receipt(number, 1, second + 100);
-            builder.call_on(Some(1), (at, at + 1000), escrow(number, 0), answer);
+            builder.call_on(Some(1), at, at + 1000, escrow(number, 0), answer);
         }
+
         assert_eq!(result(&builder).status, Status::Violated);
     }
 
     #[test]
     fn hung_operation_counts_from_the_last_response() {
         let mut builder = HistoryBuilder::new();
-        builder.fault(1, "kill-follower", &[1], (10 * SECOND, 40 * SECOND));
+        builder.fault(1, "kill-follower", &[1], 10 * SECOND, 40 * SECOND);
         builder.call(11 * SECOND, 17 * SECOND, escrow(1, 0), receipt(1, 1, 1));
         builder.call(11 * SECOND, 11_500_000, escrow(2, 0), receipt(2, 1, 2));
+
         let result = result(&builder);
         assert!(result.violations[0].what.contains("5.5 s from 11.5 s on"), "{result:?}");
     }
@@ -306,12 +338,14 @@ mod tests {
     #[test]
     fn idle_time_is_not_an_outage() {
         let mut builder = HistoryBuilder::new();
-        builder.fault(1, "kill-follower", &[1], (10 * SECOND, 40 * SECOND));
+        builder.fault(1, "kill-follower", &[1], 10 * SECOND, 40 * SECOND);
         for at in [5, 12, 38] {
-            let (from, to) = (at * SECOND, (at + 1) * SECOND);
+            let from = at * SECOND;
+            let to = (at + 1) * SECOND;
             builder.call(from, to, disclose(1, 1), disclosed(1, 1, at));
         }
         builder.call(20 * SECOND, 21 * SECOND, disclose(1, 1), refused("QUOTA_EXCEEDED"));
+
         let result = result(&builder);
         assert_eq!(result.status, Status::Held, "{result:?}");
     }
@@ -320,7 +354,7 @@ mod tests {
     fn permitted_stop_has_its_own_bound_despite_another_fault() {
         for (until, status) in [(28, Status::Held), (31, Status::Violated)] {
             let mut builder = run("delay", 20, until);
-            builder.fault(2, SAFE_STOP, &[3], (19 * SECOND, 35 * SECOND));
+            builder.fault(2, SAFE_STOP, &[3], 19 * SECOND, 35 * SECOND);
             assert_eq!(result(&builder).status, status);
         }
     }
@@ -328,10 +362,11 @@ mod tests {
     #[test]
     fn overlapping_faults_on_different_servers_are_excluded() {
         let mut builder = run("kill-follower", 20, 27);
-        builder.fault(2, "kill-follower", &[2], (19 * SECOND, 26 * SECOND));
+        builder.fault(2, "kill-follower", &[2], 19 * SECOND, 26 * SECOND);
         assert_eq!(result(&builder).status, Status::Held);
+
         let mut builder = HistoryBuilder::new();
-        builder.fault(1, "kill-follower", &[1, 2], (10 * SECOND, 40 * SECOND));
+        builder.fault(1, "kill-follower", &[1, 2], 10 * SECOND, 40 * SECOND);
         assert!(matches!(result(&builder).status, Status::NotApplicable { .. }));
     }
 }

@@ -34,10 +34,12 @@ pub(crate) fn page_name(records: &[Audit]) -> String {
             hash,
         } = record;
         let fields = format!(
-            "{sequence} {action} {outcome} {request} {device} {protector} {version} {binding} {count} {hash}\n"
+            "{sequence} {action} {outcome} {request} {device} {protector} {version} {binding} \
+             {count} {hash}\n"
         );
         sum.update(fields.as_bytes());
     }
+
     hex::encode(sum.finalize())
 }
 
@@ -61,53 +63,61 @@ pub(crate) fn longest<'a>(history: &History<'a>) -> Option<AuditListing<'a>> {
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "the audit log has no gap, is the same on every server, and contains every head that was ever returned";
+    let claim = "the audit log has no gap, is the same on every server, and contains every head \
+         that was ever returned";
     let mut result = CheckResult::new("chain", claim, "records and heads");
+
     let listings = listings(history);
     let mut known: BTreeMap<u64, (&str, OpId)> = BTreeMap::new();
     for listed in &listings {
         check_contiguous(listed, &mut result);
         for record in &listed.records {
             result.count();
-            let first = *known.entry(record.sequence).or_insert((&record.hash, listed.op));
-            if first.0 != record.hash {
-                let what = format!("record {} has two hashes", record.sequence);
-                result.violate([first.1, listed.op], what);
+            let (first_hash, first_op) =
+                *known.entry(record.sequence).or_insert((&record.hash, listed.op));
+            if first_hash != record.hash {
+                let problem = format!("record {} has two hashes", record.sequence);
+                result.violate([first_op, listed.op], problem);
                 break;
             }
         }
     }
     check_heads(history, &known, &mut result);
+
     let nodes = history.final_nodes();
     let mut unread = nodes.iter().filter(|node| {
         let mut final_lists = history
             .final_calls()
             .filter(|(_, call)| matches!(call.ok(), Some((_, Reply::AuditList { .. }))));
-        !final_lists.any(|(by, _)| by == **node)
+        !final_lists.any(|(reader, _)| reader == **node)
     });
-    if let Some(why) = history.final_phase_problem() {
-        result.not_checked(why);
+
+    if let Some(reason) = history.final_phase_problem() {
+        result.not_checked(reason);
     } else if let Some(node) = unread.next() {
         result.not_checked(format!(
             "the audit log could not be read from node {node} in the final phase"
         ));
     }
+
     result
 }
 
 fn check_contiguous(listed: &AuditListing<'_>, result: &mut CheckResult) {
-    let by = listed.node.map_or_else(String::new, |node| format!(" through node {node}"));
+    let route = listed.node.map_or_else(String::new, |node| format!(" through node {node}"));
     for (expected, record) in (1_u64..).zip(&listed.records) {
         if record.sequence != expected {
-            let what =
-                format!("the chain{by} has record {} after {}", record.sequence, expected - 1);
-            result.violate([listed.op], what);
+            let problem =
+                format!("the chain{route} has record {} after {}", record.sequence, expected - 1);
+            result.violate([listed.op], problem);
             return;
         }
     }
+
     if let Some(last) = listed.records.last().filter(|last| last.hash != listed.head) {
-        let what = format!("the chain{by} ends at record {}, which is not its head", last.sequence);
-        result.violate([listed.op], what);
+        let problem =
+            format!("the chain{route} ends at record {}, which is not its head", last.sequence);
+        result.violate([listed.op], problem);
     }
 }
 
@@ -116,30 +126,34 @@ fn check_heads(
     known: &BTreeMap<u64, (&str, OpId)>,
     result: &mut CheckResult,
 ) {
-    let mut named: BTreeMap<u64, (&str, OpId)> = BTreeMap::new();
+    let mut heads: BTreeMap<u64, (&str, OpId)> = BTreeMap::new();
     let mut beyond = 0_u64;
     let last = known.keys().next_back().copied().unwrap_or(0);
+
     for call in &history.calls {
         let Some((_, Reply::AuditHead { sequence, hash, .. })) = call.ok() else { continue };
         if *sequence == 0 {
             continue;
         }
+
         result.count();
-        let other = *named.entry(*sequence).or_insert((hash, call.op));
-        if other.0 != hash {
-            let what = format!("two heads at record {sequence} differ");
-            result.violate([other.1, call.op], what);
+        let (first_hash, first_op) = *heads.entry(*sequence).or_insert((hash, call.op));
+        if first_hash != hash {
+            let problem = format!("two heads at record {sequence} differ");
+            result.violate([first_op, call.op], problem);
         }
+
         match known.get(sequence) {
             Some((listed, op)) if listed != hash => {
-                let what = format!("the head at record {sequence} is not in the hash chain");
-                result.violate([call.op, *op], what);
+                let problem = format!("the head at record {sequence} is not in the hash chain");
+                result.violate([call.op, *op], problem);
             }
             Some(_) => {}
             None if *sequence > last => beyond = beyond.saturating_add(1),
             None => {}
         }
     }
+
     if beyond > 0 {
         result.notes.push(format!("{beyond} heads lie beyond the last listing"));
     }
@@ -161,8 +175,9 @@ mod tests {
         builder.call(1, 2, Call::AuditHead, ok(head(2, "hash-2")));
         builder.phase(10, "final");
         for (node, records) in [(1, filler(4)), (2, filler(5)), (3, third)] {
-            builder.call_on(Some(node), (20 + node, 30 + node), Call::AuditList, listing(records));
+            builder.call_on(Some(node), 20 + node, 30 + node, Call::AuditList, listing(records));
         }
+
         builder
     }
 
@@ -197,6 +212,7 @@ mod tests {
         let mut builder = history_with(filler(6));
         builder.call(40, 41, Call::AuditHead, ok(head(3, "other")));
         assert_violation(&builder, "is not in the hash chain");
+
         let mut builder = history_with(filler(6));
         builder.call(40, 41, Call::AuditHead, ok(head(9, "one")));
         builder.call(42, 43, Call::AuditHead, ok(head(9, "two")));
@@ -214,18 +230,22 @@ mod tests {
     #[test]
     fn paged_listing_equals_unpaged_listing() {
         let mut builder = history_with(filler(6));
-        let (first, second) = (filler(6)[..4].to_vec(), filler(6)[4..].to_vec());
+        let first = filler(6)[..4].to_vec();
+        let second = filler(6)[4..].to_vec();
         for (page, records) in [("a", first), ("b", second)] {
             builder.events.push(Event::AuditPage { page: page.to_owned(), records });
         }
+
         let reply = |pages: &[&str]| Reply::AuditList {
             pages: pages.iter().map(|page| (*page).to_owned()).collect(),
             records: vec![],
             head: "hash-6".to_owned(),
         };
-        builder.call_on(Some(2), (50, 51), Call::AuditList, ok(reply(&["a", "b"])));
+
+        builder.call_on(Some(2), 50, 51, Call::AuditList, ok(reply(&["a", "b"])));
         assert_eq!(check(&History::new(&builder.events)).status, Status::Held);
-        builder.call_on(Some(2), (52, 53), Call::AuditList, ok(reply(&["lost", "b"])));
+
+        builder.call_on(Some(2), 52, 53, Call::AuditList, ok(reply(&["lost", "b"])));
         assert_violation(&builder, "record 5 after 0");
     }
 }

@@ -14,12 +14,16 @@ use crate::history::Outcome;
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let claim = "an operation that the client reports as not executed has no effect";
     let mut result = CheckResult::new("claims", claim, "escrows reported as not executed");
+
     let Some(chain) = longest(history) else {
         result.not_checked("the audit log could not be read".to_owned());
         return result;
     };
-    let escrowed = chain.records.iter().filter(|r| r.action == "escrow" && r.outcome == "ok");
+
+    let escrowed =
+        chain.records.iter().filter(|record| record.action == "escrow" && record.outcome == "ok");
     let escrowed: BTreeSet<&str> = escrowed.map(|record| record.request.as_str()).collect();
+
     for write in &history.writes {
         let not_done = write.calls.iter().all(|call| {
             matches!(call.returned, Some((_, Outcome::Unknown { reported_not_done: true, .. })))
@@ -37,6 +41,7 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
             );
         }
     }
+
     if result.checked == 0 {
         result.not_applicable("no escrow was reported as not executed");
     }
@@ -57,11 +62,13 @@ mod tests {
         if also_unknown {
             builder.call(3, 4, escrow(1, 0), unknown());
         }
+
         let mut records = filler(5);
         if effect {
             records[3] = record(4, "escrow", id(0x1001), 1, 1);
         }
         builder.call(9, 10, Call::AuditList, listing(records));
+
         check(&History::new(&builder.events))
     }
 

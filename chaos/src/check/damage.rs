@@ -11,8 +11,10 @@ pub(crate) const DAMAGE: &str = "damage";
 const GROUP: &str = "damage";
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "a server handles corrupted files as documented: it refuses to start or rebuilds them, and logs it";
+    let claim = "a server handles corrupted files as documented: it refuses to start or rebuilds \
+         them, and logs it";
     let mut result = CheckResult::new("damage", claim, "damaged servers");
+
     for finding in history.findings.iter().filter(|finding| finding.checker == DAMAGE) {
         result.count();
         if finding.bad {
@@ -21,6 +23,7 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
             result.notes.push(finding.what.clone());
         }
     }
+
     let damaged = windows(history).into_iter().filter(|window| {
         let kind = crate::fault::find_kind(&window.kind);
         window.installed() && kind.is_some_and(|kind| kind.group == GROUP)
@@ -30,9 +33,11 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         let unseen = damaged - result.checked;
         result.not_checked(format!("the reaction of {unseen} damaged servers was not checked"));
     }
+
     if result.checked == 0 {
         result.not_applicable("no file was damaged");
     }
+
     result
 }
 
@@ -46,9 +51,10 @@ mod tests {
 
     fn history_with(bad: Option<bool>) -> HistoryBuilder {
         let mut builder = HistoryBuilder::new();
-        builder.fault(1, "rot-wal", &[1], (10, 20));
+        builder.fault(1, "rot-wal", &[1], 10, 20);
         if let Some(bad) = bad {
-            let (checker, what) = (DAMAGE.to_owned(), "it started".to_owned());
+            let checker = DAMAGE.to_owned();
+            let what = "it started".to_owned();
             builder.events.push(Event::Finding(Finding { at: 15, checker, bad, what }));
         }
         builder

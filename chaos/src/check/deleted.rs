@@ -13,6 +13,7 @@ use crate::history::{Call, LifeCycleCommand};
 pub(crate) fn deleted_keys(history: &History<'_>) -> BTreeMap<(Uuid, u32), u64> {
     let mut deleted = BTreeMap::new();
     let Some(chain) = longest(history) else { return deleted };
+
     // The record of a merge names only the new device, so the calls supply the old one.
     let merges: BTreeSet<(Uuid, Uuid)> = history
         .calls
@@ -22,6 +23,7 @@ pub(crate) fn deleted_keys(history: &History<'_>) -> BTreeMap<(Uuid, u32), u64> 
             _ => None,
         })
         .collect();
+
     let mut approved: BTreeSet<Uuid> = BTreeSet::new();
     let mut merged: BTreeSet<(Uuid, Uuid)> = BTreeSet::new();
     let mut scheduled = None;
@@ -35,7 +37,9 @@ pub(crate) fn deleted_keys(history: &History<'_>) -> BTreeMap<(Uuid, u32), u64> 
             "deletion-cancel" | "device-delete" => {
                 approved.remove(&device);
             }
-            "device-merge" => merged.extend(merges.iter().copied().filter(|pair| pair.1 == device)),
+            "device-merge" => {
+                merged.extend(merges.iter().copied().filter(|(_, new)| *new == device))
+            }
             "device-unmerge" => merged.retain(|(old, _)| *old != device),
             "key-delete" => {
                 let is_covered = approved.contains(&device)
@@ -47,6 +51,7 @@ pub(crate) fn deleted_keys(history: &History<'_>) -> BTreeMap<(Uuid, u32), u64> 
             _ => {}
         }
     }
+
     deleted
 }
 
@@ -65,16 +70,20 @@ mod tests {
             device: device.to_string(),
             ..record(at, action, id(0), 1, 1)
         });
+
         let mut builder = HistoryBuilder::new();
         let command = LifeCycleCommand::Merge { old: DEVICE, new: OTHER };
         builder.call(1, 2, Call::LifeCycle { command }, unknown());
         builder.call(3, 4, Call::AuditList, listing(records.collect()));
+
         deleted_keys(&History::new(&builder.events)).contains_key(&(id(0x2001), 1))
     }
 
     #[test]
     fn deletion_counts_only_while_it_is_approved() {
-        let (schedule, approve) = (("deletion-schedule", DEVICE), ("change-approve", DEVICE));
+        let schedule = ("deletion-schedule", DEVICE);
+        let approve = ("change-approve", DEVICE);
+
         assert!(counts(&[schedule, approve]));
         assert!(!counts(&[]));
         assert!(!counts(&[schedule]));
@@ -84,8 +93,10 @@ mod tests {
 
     #[test]
     fn deletion_of_another_device_covers_only_what_is_merged_into_it() {
-        let (schedule, approve) = (("deletion-schedule", OTHER), ("change-approve", OTHER));
+        let schedule = ("deletion-schedule", OTHER);
+        let approve = ("change-approve", OTHER);
         let merge = ("device-merge", OTHER);
+
         assert!(counts(&[merge, schedule, approve]));
         assert!(!counts(&[schedule, approve]));
         assert!(!counts(&[merge, ("device-unmerge", DEVICE), schedule, approve]));

@@ -8,6 +8,7 @@ use super::verdict::CheckResult;
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let claim = "the digests of the servers' states are equal at equal log index";
     let mut result = CheckResult::new("digest", claim, "digests of different servers compared");
+
     let mut known: BTreeMap<u64, (&str, u64)> = BTreeMap::new();
     for sample in &history.samples {
         let Some(status) = &sample.status else { continue };
@@ -15,22 +16,26 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         if !status.divergence.is_empty() {
             result.violate([], format!("node {node} raised the alarm: {}", status.divergence));
         }
+
         if status.digest.is_empty() {
             continue;
         }
+
         let index = status.applied;
-        let (digest, by) = *known.entry(index).or_insert((&status.digest, node));
-        if by != node {
+        let (digest, first_node) = *known.entry(index).or_insert((&status.digest, node));
+        if first_node != node {
             result.count();
         }
         if digest != status.digest {
-            let what = format!(
-                "the states of node {by} and node {node} at log index {index} differ: {digest} and {}",
+            let problem = format!(
+                "the states of node {first_node} and node {node} at log index {index} differ: \
+                 {digest} and {}",
                 status.digest
             );
-            result.violate([], what);
+            result.violate([], problem);
         }
     }
+
     if result.checked == 0 {
         result.not_checked("no two servers were seen at the same log index".to_owned());
     }
@@ -46,9 +51,9 @@ mod tests {
 
     fn valid_history() -> HistoryBuilder {
         let mut builder = HistoryBuilder::new();
-        builder.sample(1, 1, (1, true), (5, "five"));
-        builder.sample(2, 2, (1, false), (5, "five"));
-        builder.sample(3, 3, (1, false), (6, "six"));
+        builder.sample(1, 1, 1, true, 5, "five");
+        builder.sample(2, 2, 1, false, 5, "five");
+        builder.sample(3, 3, 1, false, 6, "six");
         builder
     }
 
@@ -63,7 +68,7 @@ mod tests {
     fn different_digests_are_detected_even_on_one_server() {
         for node in [2, 3] {
             let mut builder = valid_history();
-            builder.sample(9, node, (1, false), (6, "seven"));
+            builder.sample(9, node, 1, false, 6, "seven");
             let result = check(&History::new(&builder.events));
             assert_eq!(result.status, Status::Violated);
         }
@@ -75,6 +80,7 @@ mod tests {
         if let Some(Event::Sample(sample)) = builder.events.last_mut() {
             sample.status.as_mut().unwrap().divergence = "differs from node 1".to_owned();
         }
+
         let result = check(&History::new(&builder.events));
         assert!(result.violations[0].what.contains("differs from node 1"));
     }
@@ -82,8 +88,9 @@ mod tests {
     #[test]
     fn no_common_log_index_gives_not_checked() {
         let mut builder = HistoryBuilder::new();
-        builder.sample(1, 1, (1, true), (5, "five"));
-        builder.sample(3, 3, (1, false), (6, "six"));
+        builder.sample(1, 1, 1, true, 5, "five");
+        builder.sample(3, 3, 1, false, 6, "six");
+
         let result = check(&History::new(&builder.events));
         assert!(matches!(result.status, Status::NotChecked { .. }));
     }

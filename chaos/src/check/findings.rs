@@ -8,16 +8,18 @@ use super::verdict::CheckResult;
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let claim = "no plaintext key on any disk or in any log, no panic, and no verification failure";
     let mut result = CheckResult::new("findings", claim, "items inspected");
+
     // Findings about corrupted files have their own checker.
     for finding in history.findings.iter().filter(|finding| finding.checker != DAMAGE) {
         result.count();
-        let what = format!("{}: {}", finding.checker, finding.what);
+        let description = format!("{}: {}", finding.checker, finding.what);
         if finding.bad {
-            result.violate([], what);
+            result.violate([], description);
         } else {
-            result.notes.push(what);
+            result.notes.push(description);
         }
     }
+
     if result.checked == 0 {
         result.not_applicable("the run recorded no findings");
     }
@@ -34,9 +36,11 @@ mod tests {
     fn check_findings(findings: &[(&str, bool)]) -> CheckResult {
         let mut builder = HistoryBuilder::new();
         for (checker, bad) in findings {
-            let (checker, what) = ((*checker).to_owned(), "in node 1's log".to_owned());
+            let checker = (*checker).to_owned();
+            let what = "in node 1's log".to_owned();
             builder.events.push(Event::Finding(Finding { at: 1, checker, bad: *bad, what }));
         }
+
         check(&History::new(&builder.events))
     }
 

@@ -16,6 +16,19 @@ pub(crate) const FINAL: &str = "final";
 /// the harness itself stalled.
 const HARNESS_STALL_THRESHOLD: Micros = 6_000_000;
 
+/// A period of the run.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Interval {
+    pub(crate) from: Micros,
+    pub(crate) to: Micros,
+}
+
+impl Interval {
+    pub(crate) const fn length(self) -> Micros {
+        self.to.saturating_sub(self.from)
+    }
+}
+
 /// An operation: an invocation and its completion.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Record<'a> {
@@ -103,7 +116,7 @@ pub(crate) struct History<'a> {
     pub(crate) phases: Vec<(Micros, &'a str)>,
     /// Intervals in which the harness stalled. Observations from these intervals do not reflect the
     /// servers' latency.
-    pub(crate) stalls: Vec<(Micros, Micros)>,
+    pub(crate) stalls: Vec<Interval>,
     pub(crate) findings: Vec<&'a Finding>,
     /// Membership changes and the memberships that servers reported, in order.
     pub(crate) memberships: Vec<&'a Event>,
@@ -120,6 +133,7 @@ impl<'a> History<'a> {
         for event in events {
             history.index_event(event, &mut open);
         }
+
         history.calls.sort_by_key(|call| (call.at, call.op));
         history.stalls = stalls(&history.calls);
         history.writes = writes(&history.calls, &mut history.problems);
@@ -165,6 +179,7 @@ impl<'a> History<'a> {
                 *at
             }
         };
+
         self.last = self.last.max(at);
     }
 
@@ -173,6 +188,7 @@ impl<'a> History<'a> {
         if open.insert(*op, self.calls.len()).is_some() {
             self.problems.push(format!("call {op} is sent twice"));
         }
+
         self.calls.push(Record {
             op: *op,
             node: *node,
@@ -184,16 +200,18 @@ impl<'a> History<'a> {
         *at
     }
 
-    fn returned(&mut self, done: &'a Return, open: &BTreeMap<OpId, usize>) -> Micros {
-        let call = open.get(&done.op).and_then(|index| self.calls.get_mut(*index));
+    fn returned(&mut self, completion: &'a Return, open: &BTreeMap<OpId, usize>) -> Micros {
+        let call = open.get(&completion.op).and_then(|index| self.calls.get_mut(*index));
         match call {
-            Some(call) if call.returned.is_none() && call.at <= done.at => {
-                call.returned = Some((done.at, &done.outcome));
+            Some(call) if call.returned.is_none() && call.at <= completion.at => {
+                call.returned = Some((completion.at, &completion.outcome));
             }
-            Some(_) => self.problems.push(format!("call {} ends twice or too early", done.op)),
-            None => self.problems.push(format!("call {} ends and was never sent", done.op)),
+            Some(_) => {
+                self.problems.push(format!("call {} ends twice or too early", completion.op))
+            }
+            None => self.problems.push(format!("call {} ends and was never sent", completion.op)),
         }
-        done.at
+        completion.at
     }
 
     /// Returns the start time of the final phase, in which everything is read back.
@@ -223,23 +241,27 @@ impl<'a> History<'a> {
         if self.final_from().is_none() {
             return Some("the run has no final phase".to_owned());
         }
-        let short = nodes < expected_nodes;
-        short.then(|| format!("the final phase read {nodes} of {expected_nodes} servers"))
+
+        let is_incomplete = nodes < expected_nodes;
+        is_incomplete.then(|| format!("the final phase read {nodes} of {expected_nodes} servers"))
     }
 }
 
-fn stalls(calls: &[Record<'_>]) -> Vec<(Micros, Micros)> {
+fn stalls(calls: &[Record<'_>]) -> Vec<Interval> {
     // An audit listing has no overall timeout: it continues as long as data arrives.
     let limited = calls.iter().filter(|call| !matches!(call.call, Call::AuditList));
-    let times = limited.filter_map(|call| Some((call.at, call.returned?.0)));
-    let long = times.filter(|(from, to)| to.saturating_sub(*from) > HARNESS_STALL_THRESHOLD);
-    let mut stalls: Vec<(Micros, Micros)> = Vec::new();
-    for (from, to) in long {
+    let intervals =
+        limited.filter_map(|call| Some(Interval { from: call.at, to: call.returned?.0 }));
+    let long = intervals.filter(|interval| interval.length() > HARNESS_STALL_THRESHOLD);
+
+    let mut stalls: Vec<Interval> = Vec::new();
+    for interval in long {
         match stalls.last_mut() {
-            Some(last) if from <= last.1 => last.1 = last.1.max(to),
-            Some(_) | None => stalls.push((from, to)),
+            Some(last) if interval.from <= last.to => last.to = last.to.max(interval.to),
+            Some(_) | None => stalls.push(interval),
         }
     }
+
     stalls
 }
 
@@ -252,6 +274,7 @@ fn writes<'a>(calls: &[Record<'a>], problems: &mut Vec<String>) -> Vec<Write<'a>
         else {
             continue;
         };
+
         let index = *by_request.entry(*request).or_insert_with(|| {
             writes.push(Write {
                 request: *request,
@@ -269,13 +292,17 @@ fn writes<'a>(calls: &[Record<'a>], problems: &mut Vec<String>) -> Vec<Write<'a>
             writes.len().saturating_sub(1)
         });
         let Some(write) = writes.get_mut(index) else { continue };
+
         if write.digest != sealed_digest || write.expected != *expected || write.key != key {
             problems.push(format!("call {} repeats {request} with other bytes", record.op));
         }
+
         write.calls.push(*record);
         match record.ok() {
             Some((at, Reply::Escrow { version, position, audit, .. })) => {
-                let (version, position, audit) = (*version, *position, *audit);
+                let version = *version;
+                let position = *position;
+                let audit = *audit;
                 let ack = Ack { op: record.op, at, version, position, audit };
                 if write.ack.is_none_or(|known| at < known.at) {
                     write.ack = Some(ack);
@@ -285,5 +312,6 @@ fn writes<'a>(calls: &[Record<'a>], problems: &mut Vec<String>) -> Vec<Write<'a>
             None => write.unknown |= record.refused().is_none(),
         }
     }
+
     writes
 }

@@ -6,38 +6,48 @@ use super::index::History;
 use super::verdict::CheckResult;
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "no two servers lead in the same term, and a former leader never returns to an earlier term";
+    let claim = "no two servers lead in the same term, and a former leader never returns to an \
+         earlier term";
     let mut result = CheckResult::new("leader", claim, "samples of servers");
+
     let mut leaders: BTreeMap<u64, u64> = BTreeMap::new();
-    let mut led: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut last_led_terms: BTreeMap<u64, u64> = BTreeMap::new();
     let mut samples: Vec<_> = history.samples.iter().collect();
     samples.sort_by_key(|sample| sample.at);
+
     for sample in samples {
         let Some(status) = &sample.status else { continue };
-        let (node, term) = (sample.node, status.term);
+        let node = sample.node;
+        let term = status.term;
         result.count();
+
         // A disk copy has the term of its time, and must have left that term when it has caught up.
-        if let Some(before) = led.get(&node).filter(|before| **before > term && !status.copied) {
+        if let Some(before) =
+            last_led_terms.get(&node).filter(|before| **before > term && !status.copied)
+        {
             // A leader has persisted its vote, so a lower term means that the vote was lost.
             result.violate(
                 [],
                 format!("node {node} led in term {before} and is in term {term} later"),
             );
         }
+
         if !status.leads {
             continue;
         }
-        led.insert(node, term);
+        last_led_terms.insert(node, term);
         let other = *leaders.entry(term).or_insert(node);
         if other != node {
             result.violate([], format!("node {other} and node {node} both lead in term {term}"));
         }
     }
+
     let terms = leaders.len();
     result.notes.push(format!("{terms} terms with a leader were seen"));
     if terms == 0 {
         result.not_checked("no sample shows a leader".to_owned());
     }
+
     result
 }
 
@@ -49,12 +59,12 @@ mod tests {
 
     fn check_with_sample(node: u64, term: u64, leads: bool) -> CheckResult {
         let mut builder = HistoryBuilder::new();
-        builder.sample(1, 1, (3, true), (1, ""));
-        builder.sample(2, 2, (3, false), (1, ""));
-        builder.sample(3, 2, (4, true), (1, ""));
+        builder.sample(1, 1, 3, true, 1, "");
+        builder.sample(2, 2, 3, false, 1, "");
+        builder.sample(3, 2, 4, true, 1, "");
         // The old leader has not yet learnt of the new term.
-        builder.sample(4, 1, (3, true), (1, ""));
-        builder.sample(5, node, (term, leads), (1, ""));
+        builder.sample(4, 1, 3, true, 1, "");
+        builder.sample(5, node, term, leads, 1, "");
         check(&History::new(&builder.events))
     }
 
@@ -76,7 +86,8 @@ mod tests {
     #[test]
     fn run_without_an_observed_leader_gives_not_checked() {
         let mut builder = HistoryBuilder::new();
-        builder.sample(1, 1, (3, false), (1, ""));
+        builder.sample(1, 1, 3, false, 1, "");
+
         let result = check(&History::new(&builder.events));
         assert!(matches!(result.status, Status::NotChecked { .. }));
     }

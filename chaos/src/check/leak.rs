@@ -24,29 +24,33 @@ const DESCRIPTOR_SLACK: u64 = 256;
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let claim = "memory and descriptors of the servers do not grow without bound";
     let mut result = CheckResult::new("leak", claim, "server process lifetimes");
+
     for life in lifetimes(history) {
         let (Some(first), Some(last)) = (life.first(), life.last()) else { continue };
         if life.len() < MIN_SAMPLES || last.at.saturating_sub(first.at) < MIN_LIFETIME {
             continue;
         }
+
         result.count();
         let node = first.node;
         let rss: Vec<_> = life.iter().filter_map(|sample| sample.rss).collect();
         let open: Vec<_> = life.iter().filter_map(|sample| sample.descriptors).collect();
-        for (values, slack, what) in
+
+        for (values, slack, unit) in
             [(rss, MEMORY_SLACK_BYTES, "bytes of memory"), (open, DESCRIPTOR_SLACK, "descriptors")]
         {
             let Some([early, middle, late]) = thirds(&values) else { continue };
             let limit = early.saturating_mul(2).saturating_add(slack);
             let grows_still = late.saturating_sub(middle) > slack / 4;
             let end = values.rchunks(TRAILING_SAMPLES).next().and_then(median);
-            let kept = end.is_some_and(|end| end > limit);
-            if late > limit && grows_still && kept {
-                let what = format!("node {node} went from {early} to {middle} to {late} {what}");
-                result.violate([], what);
+            let stays_high = end.is_some_and(|end| end > limit);
+            if late > limit && grows_still && stays_high {
+                let problem = format!("node {node} went from {early} to {middle} to {late} {unit}");
+                result.violate([], problem);
             }
         }
     }
+
     if result.checked == 0 {
         result.not_applicable("no server ran for a minute without a restart");
     }
@@ -59,9 +63,9 @@ fn lifetimes<'a>(history: &History<'a>) -> Vec<Vec<&'a Sample>> {
     let mut lifetimes = Vec::new();
     for sample in &history.samples {
         let life = open.entry(sample.node).or_default();
-        let before = life.last().and_then(|last| last.rss).unwrap_or(0);
+        let previous_rss = life.last().and_then(|last| last.rss).unwrap_or(0);
         // A restart between two samples appears as a drop in RSS.
-        let restarted = sample.rss.is_none_or(|rss| rss < before / 2);
+        let restarted = sample.rss.is_none_or(|rss| rss < previous_rss / 2);
         if restarted && !life.is_empty() {
             lifetimes.push(std::mem::take(life));
         }
@@ -69,6 +73,7 @@ fn lifetimes<'a>(history: &History<'a>) -> Vec<Vec<&'a Sample>> {
             life.push(sample);
         }
     }
+
     lifetimes.extend(open.into_values());
     lifetimes
 }
@@ -98,7 +103,8 @@ mod tests {
     fn life(rss: impl Fn(u64) -> Option<u64>, descriptors: impl Fn(u64) -> u64) -> CheckResult {
         let mut builder = HistoryBuilder::new();
         for at in 0..90 {
-            let (rss, descriptors) = (rss(at), Some(descriptors(at)));
+            let rss = rss(at);
+            let descriptors = Some(descriptors(at));
             let at = at * 1_000_000;
             builder.events.push(Event::Sample(Sample {
                 at,
@@ -108,6 +114,7 @@ mod tests {
                 descriptors,
             }));
         }
+
         check(&History::new(&builder.events))
     }
 

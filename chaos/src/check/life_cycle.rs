@@ -39,12 +39,14 @@ pub(crate) fn is_life_cycle_action(action: &str) -> bool {
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "every acknowledged life-cycle command has its own audit record, and no key of a lost device is disclosed without an approval";
+    let claim = "every acknowledged life-cycle command has its own audit record, and no key of a \
+         lost device is disclosed without an approval";
     let mut result = CheckResult::new("life-cycle", claim, "commands and disclosures");
     if !history.calls.iter().any(|call| matches!(call.call, Call::LifeCycle { .. })) {
         result.not_applicable("no life-cycle command was sent");
         return result;
     }
+
     check_lost_marks(history, &mut result);
     match longest(history) {
         Some(chain) => {
@@ -53,6 +55,7 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         }
         None => result.not_checked("the audit log could not be read".to_owned()),
     }
+
     if result.checked == 0 {
         result.not_checked("no life-cycle command was acknowledged".to_owned());
     }
@@ -67,9 +70,16 @@ pub(super) struct Searches {
     invoked: Vec<(Micros, u64)>,
 }
 
+/// The sequence numbers of the audit records that enclose a call's record.
+pub(super) struct RecordBounds {
+    pub(super) before: u64,
+    pub(super) after: u64,
+}
+
 impl Searches {
     pub(super) fn new(history: &History<'_>) -> Self {
-        let (mut completed, mut invoked) = (Vec::new(), Vec::new());
+        let mut completed = Vec::new();
+        let mut invoked = Vec::new();
         for call in &history.calls {
             if let Some((end, Reply::Find { audit, .. })) = call.ok() {
                 completed.push((end, *audit));
@@ -77,24 +87,32 @@ impl Searches {
             }
         }
         completed.sort_unstable();
-        let (mut highest, mut lowest) = (0, u64::MAX);
+
+        let mut highest = 0;
+        let mut lowest = u64::MAX;
         for (_, record) in &mut completed {
             highest = highest.max(*record);
             *record = highest;
         }
+
         for (_, record) in invoked.iter_mut().rev() {
             lowest = lowest.min(*record);
             *record = lowest;
         }
+
         Self { completed, invoked }
     }
 
     /// Returns the records between which the record of a call from `from` to `to` must lie.
-    pub(super) fn around(&self, from: Micros, to: Micros) -> (u64, u64) {
+    pub(super) fn around(&self, from: Micros, to: Micros) -> RecordBounds {
         let before = self.completed.partition_point(|(at, _)| *at < from).checked_sub(1);
         let before = before.and_then(|index| self.completed.get(index));
         let after = self.invoked.get(self.invoked.partition_point(|(at, _)| *at <= to));
-        (before.map_or(0, |search| search.1), after.map_or(u64::MAX, |search| search.1))
+
+        RecordBounds {
+            before: before.map_or(0, |(_, record)| *record),
+            after: after.map_or(u64::MAX, |(_, record)| *record),
+        }
     }
 }
 
@@ -108,6 +126,7 @@ fn check_records(history: &History<'_>, records: &[&Audit], result: &mut CheckRe
             unmatched.entry(record.action.as_str()).or_default().insert(record.sequence);
         }
     }
+
     let searches = Searches::new(history);
     for call in &history.calls {
         let (Call::LifeCycle { command }, Some((end, Reply::LifeCycle { pending }))) =
@@ -115,8 +134,9 @@ fn check_records(history: &History<'_>, records: &[&Audit], result: &mut CheckRe
         else {
             continue;
         };
+
         let action = if *pending { "change-propose" } else { command.action() };
-        let (before, after) = searches.around(call.at, end);
+        let RecordBounds { before, after } = searches.around(call.at, end);
         let candidates = unmatched.entry(action).or_default();
         let next = candidates.range(before.saturating_add(1)..).next().copied();
         let is_matched = next.is_some_and(|next| next < after && candidates.remove(&next));
@@ -153,6 +173,7 @@ fn check_lost_marks(history: &History<'_>, result: &mut CheckResult) {
     // For each lost device, the call that marked it and the time of the acknowledgement.
     let mut lost: BTreeMap<Uuid, (OpId, Micros)> = BTreeMap::new();
     let mut refusals = 0_u64;
+
     for call in &history.calls {
         match call.call {
             Call::LifeCycle { command: LifeCycleCommand::MarkLost(device) } => {
@@ -166,6 +187,7 @@ fn check_lost_marks(history: &History<'_>, result: &mut CheckResult) {
                 let Some((marked, _)) = mark.filter(|(_, since)| *since < call.at) else {
                     continue;
                 };
+
                 refusals = refusals.saturating_add(u64::from(call.refused().is_some()));
                 result.require(call.ok().is_none(), &[*marked, call.op], || {
                     format!("key {protector} of a lost device was disclosed without an approval")
@@ -174,6 +196,7 @@ fn check_lost_marks(history: &History<'_>, result: &mut CheckResult) {
             _ => {}
         }
     }
+
     result.notes.push(format!("{refusals} disclosures of a lost device's key were refused"));
 }
 
@@ -233,6 +256,7 @@ mod tests {
         let command = LifeCycleCommand::MarkLost(DEVICE);
         builder.call(60, 61, Call::LifeCycle { command }, unknown());
         builder.call(70, 71, disclose(1, 1), disclosed(1, 1, 11));
+
         assert_eq!(checked(&builder).status, Status::Held);
     }
 
@@ -250,6 +274,7 @@ mod tests {
     fn two_commands_cannot_share_a_record() {
         let mut builder = lost_and_found(unknown(), &ACTIONS);
         send(&mut builder, 60, LifeCycleCommand::MarkLost(DEVICE), false);
+
         assert_first_violation(&checked(&builder), "no device-lost record");
     }
 
@@ -258,14 +283,16 @@ mod tests {
         for (place, is_held) in [(0, false), (2, true), (4, false)] {
             let mut builder = HistoryBuilder::new();
             for (at, audit) in [(1, 2), (20, 4)] {
-                let found = Reply::Find { keys: vec![], audit, position: at_index(audit) };
+                let reply = Reply::Find { keys: vec![], audit, position: at_index(audit) };
                 let find = Call::Find { request: id(1), query: String::new() };
-                builder.call(at, at + 1, find, ok(found));
+                builder.call(at, at + 1, find, ok(reply));
             }
             send(&mut builder, 10, LifeCycleCommand::Retire(DEVICE), false);
+
             let mut actions = ["find"; 5];
             actions[place] = "device-retire";
             list(&mut builder, &actions);
+
             assert_eq!(checked(&builder).status == Status::Held, is_held, "{place}");
         }
     }

@@ -41,8 +41,8 @@ pub(crate) enum RegisterAction {
     Write { expected: u32, protector: Uuid },
     /// A read that returned this state.
     Read(Register),
-    /// A refusal for a version mismatch; the write `of` had not taken effect.
-    Stale { expected: u32, of: Option<usize> },
+    /// A refusal for a version mismatch; `refused_write` had not taken effect.
+    Stale { expected: u32, refused_write: Option<usize> },
     /// At least one write of each group in `some` had taken effect, and no write in `none`.
     Effects { some: Vec<Vec<usize>>, none: Vec<usize> },
 }
@@ -70,18 +70,18 @@ pub(crate) enum SearchResult {
 }
 
 /// Returns the register after an operation, or `None` if the operation cannot be linearized next.
-fn apply(what: &RegisterAction, register: Register, done: &OpSet) -> Option<Register> {
-    match what {
+fn apply(action: &RegisterAction, register: Register, done: &OpSet) -> Option<Register> {
+    match action {
         RegisterAction::Write { expected, protector } => (register.version == *expected)
             .then(|| Register { version: expected.saturating_add(1), protector: *protector }),
         RegisterAction::Read(answer) => (register == *answer).then_some(register),
-        RegisterAction::Stale { expected, of } => {
-            let had_effect = of.is_some_and(|write| done.has(write));
+        RegisterAction::Stale { expected, refused_write } => {
+            let had_effect = refused_write.is_some_and(|write| done.has(write));
             (register.version != *expected && !had_effect).then_some(register)
         }
         RegisterAction::Effects { some, none } => {
-            let all = some.iter().all(|group| group.iter().any(|write| done.has(*write)));
-            (all && !none.iter().any(|write| done.has(*write))).then_some(register)
+            let has_required = some.iter().all(|group| group.iter().any(|write| done.has(*write)));
+            (has_required && !none.iter().any(|write| done.has(*write))).then_some(register)
         }
     }
 }
@@ -93,21 +93,21 @@ struct OpSet {
 }
 
 impl OpSet {
-    fn of(operations: usize) -> Self {
+    fn empty(operations: usize) -> Self {
         Self { words: vec![0; operations.div_ceil(64)] }
     }
 
-    const fn word_and_mask(at: usize) -> (usize, u64) {
-        (at / 64, 1 << (at % 64))
+    const fn word_and_mask(index: usize) -> (usize, u64) {
+        (index / 64, 1 << (index % 64))
     }
 
-    fn has(&self, at: usize) -> bool {
-        let (word, bit) = Self::word_and_mask(at);
+    fn has(&self, index: usize) -> bool {
+        let (word, bit) = Self::word_and_mask(index);
         self.words.get(word).is_some_and(|word| word & bit != 0)
     }
 
-    fn flip(&mut self, at: usize) {
-        let (word, bit) = Self::word_and_mask(at);
+    fn flip(&mut self, index: usize) {
+        let (word, bit) = Self::word_and_mask(index);
         if let Some(word) = self.words.get_mut(word) {
             *word ^= bit;
         }
@@ -129,7 +129,14 @@ struct EventList {
     next: Vec<usize>,
     previous: Vec<usize>,
     /// Positions of each operation's invocation and completion in the list.
-    positions: Vec<(usize, Option<usize>)>,
+    positions: Vec<Positions>,
+}
+
+/// The indices of an operation's items in an [`EventList`].
+#[derive(Clone, Copy)]
+struct Positions {
+    call: usize,
+    end: Option<usize>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -139,29 +146,39 @@ enum Item {
     End,
 }
 
+/// An operation's invocation or completion.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Moment {
+    at: Micros,
+    is_end: bool,
+    op: usize,
+}
+
 impl EventList {
     fn new(ops: &[Op]) -> Self {
         let mut moments = Vec::with_capacity(ops.len().saturating_mul(2));
         for (index, op) in ops.iter().enumerate() {
             // At equal times, invocations sort first. The two operations then overlap, which
             // permits more orders.
-            moments.push((op.call, 0_u8, index));
-            moments.extend(op.end.map(|end| (end, 1, index)));
+            moments.push(Moment { at: op.call, is_end: false, op: index });
+            moments.extend(op.end.map(|at| Moment { at, is_end: true, op: index }));
         }
         moments.sort_unstable();
-        let mut places = vec![(0, None); ops.len()];
+
+        let mut positions = vec![Positions { call: 0, end: None }; ops.len()];
         let mut items = vec![Item::Head];
-        for (_, kind, op) in moments {
+        for Moment { is_end, op, .. } in moments {
             let at = items.len();
-            items.push(if kind == 0 { Item::Call(op) } else { Item::End });
-            if let Some(place) = places.get_mut(op) {
-                if kind == 0 { place.0 = at } else { place.1 = Some(at) }
+            items.push(if is_end { Item::End } else { Item::Call(op) });
+            if let Some(position) = positions.get_mut(op) {
+                if is_end { position.end = Some(at) } else { position.call = at }
             }
         }
+
         let length = items.len();
         let next = (0..length).map(|at| (at + 1) % length).collect();
         let previous = (0..length).map(|at| (at + length - 1) % length).collect();
-        Self { items, next, previous, positions: places }
+        Self { items, next, previous, positions }
     }
 
     fn after(&self, at: usize) -> usize {
@@ -182,16 +199,17 @@ impl EventList {
     }
 
     fn take(&mut self, op: usize) {
-        let Some(&(call, end)) = self.positions.get(op) else { return };
+        let Some(&Positions { call, end }) = self.positions.get(op) else { return };
         for at in [Some(call), end].into_iter().flatten() {
             self.link(self.before(at), self.after(at));
         }
     }
 
     fn put_back(&mut self, op: usize) {
-        let Some(&(call, end)) = self.positions.get(op) else { return };
+        let Some(&Positions { call, end }) = self.positions.get(op) else { return };
         for at in [end, Some(call)].into_iter().flatten() {
-            let (left, right) = (self.before(at), self.after(at));
+            let left = self.before(at);
+            let right = self.after(at);
             self.link(left, at);
             self.link(at, right);
         }
@@ -209,16 +227,24 @@ impl EventList {
     }
 }
 
+/// The longest valid prefix that a search has found, as reported in [`SearchResult::Nothing`].
+struct LongestPrefix {
+    placed: usize,
+    register: Register,
+    next: Vec<usize>,
+}
+
 /// Searches for an order of the operations that is consistent with the register model and with real
 /// time.
 pub(crate) fn search(ops: &[Op], steps: u64) -> SearchResult {
     let mut list = EventList::new(ops);
-    let mut done = OpSet::of(ops.len());
+    let mut done = OpSet::empty(ops.len());
     let mut register = Register::EMPTY;
     let mut stack: Vec<(usize, Register)> = Vec::new();
     let mut seen = BTreeSet::new();
-    let mut furthest = (0, register, list.candidates());
+    let mut furthest = LongestPrefix { placed: 0, register, next: list.candidates() };
     let mut at = list.after(0);
+
     for _ in 0..steps {
         match list.items.get(at) {
             // No completion is left, so the remaining operations may never have taken effect.
@@ -231,31 +257,36 @@ pub(crate) fn search(ops: &[Op], steps: u64) -> SearchResult {
                         stack.push((op, register));
                         register = after;
                         list.take(op);
-                        if stack.len() > furthest.0 {
-                            furthest = (stack.len(), register, Vec::new());
+                        if stack.len() > furthest.placed {
+                            furthest =
+                                LongestPrefix { placed: stack.len(), register, next: Vec::new() };
                         }
                         at = list.after(0);
                         continue;
                     }
                     done.flip(op);
                 }
+
                 at = list.after(at);
             }
             Some(Item::End) => {
-                if stack.len() == furthest.0 && furthest.2.is_empty() {
-                    furthest.2 = list.candidates();
+                if stack.len() == furthest.placed && furthest.next.is_empty() {
+                    furthest.next = list.candidates();
                 }
+
+                // An operation completed before it could be placed, so the last choice is undone.
                 let Some((op, before)) = stack.pop() else {
-                    let (placed, register, next) = furthest;
+                    let LongestPrefix { placed, register, next } = furthest;
                     return SearchResult::Nothing { placed, register, next };
                 };
                 list.put_back(op);
                 done.flip(op);
                 register = before;
-                at = list.after(list.positions.get(op).map_or(0, |place| place.0));
+                at = list.after(list.positions.get(op).map_or(0, |position| position.call));
             }
         }
     }
+
     SearchResult::Undecided
 }
 
@@ -267,42 +298,49 @@ fn check_with(history: &History<'_>, steps: u64) -> CheckResult {
     let claim =
         "every volume behaves like one register that changes by compare-and-set, in real time";
     let mut result = CheckResult::new("linear", claim, "operations on volumes");
+
     let mut undecided = Vec::new();
     for volume in volumes(history) {
-        for (op, what) in &volume.impossible {
-            result.violate([*op], what.clone());
+        for (op, problem) in &volume.impossible {
+            result.violate([*op], problem.clone());
         }
+
         result.checked = result.checked.saturating_add(volume.ops.len() as u64);
         match search(&volume.ops, steps) {
             SearchResult::Linearizable => {}
             SearchResult::Undecided => undecided.push(volume.id.to_string()),
             SearchResult::Nothing { placed, register, next } => {
                 let stuck: Vec<_> = next.iter().filter_map(|at| volume.ops.get(*at)).collect();
-                let of = volume.ops.len();
-                let (id, version) = (volume.id, register.version);
+                let total = volume.ops.len();
+                let id = volume.id;
+                let version = register.version;
                 let descriptions: Vec<_> = stuck.iter().map(|op| describe_op(op)).collect();
+
                 result.violate(
                     stuck.iter().map(|op| op.id),
                     format!(
-                        "volume {id}: no order of its {of} operations explains the responses; after {placed} of them it holds \
-                         version {version}, and none of these can be next: {}",
+                        "volume {id}: no order of its {total} operations explains the responses; \
+                         after {placed} of them it holds version {version}, and none of these \
+                         can be next: {}",
                         descriptions.join("; ")
                     ),
                 );
             }
         }
     }
+
     if let Some(first) = undecided.first() {
         let count = undecided.len();
         result.undecided(format!(
             "{count} volumes were undecided after {steps} steps, for example {first}"
         ));
     }
+
     result
 }
 
 fn describe_op(op: &Op) -> String {
-    let what = match &op.action {
+    let description = match &op.action {
         RegisterAction::Write { expected, .. } => format!("escrow of version {}", expected + 1),
         RegisterAction::Read(answer) => format!("read of version {}", answer.version),
         RegisterAction::Stale { expected, .. } => {
@@ -312,7 +350,8 @@ fn describe_op(op: &Op) -> String {
             format!("a response that includes {} keys and lacks {}", some.len(), none.len())
         }
     };
-    format!("call {} ({what})", op.id)
+
+    format!("call {} ({description})", op.id)
 }
 
 #[cfg(test)]

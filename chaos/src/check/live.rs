@@ -12,14 +12,18 @@ pub(crate) const WRITE_AFTER_HEAL_TIMEOUT: Micros = 10_000_000;
 pub(crate) const CATCH_UP_TIMEOUT: Micros = 60_000_000;
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "a write is acknowledged within 10 s of each heal, and every server catches up within 60 s of the last";
+    let claim = "a write is acknowledged within 10 s of each heal, and every server catches up \
+         within 60 s of the last";
     let mut result = CheckResult::new("live", claim, "heals and servers");
+
     let windows = windows(history);
-    let heals: Vec<_> = windows.iter().filter(|w| w.healed && w.installed()).collect();
+    let heals: Vec<_> =
+        windows.iter().filter(|window| window.healed && window.installed()).collect();
     let Some(last) = heals.iter().map(|window| window.to).max() else {
         result.not_applicable("no fault was healed");
         return result;
     };
+
     let acks = acks(history);
     let mut not_judged = 0_u64;
     for heal in &heals {
@@ -29,31 +33,37 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
             result.count();
             continue;
         }
-        let others = windows.iter().filter(|w| w.number != heal.number && w.may_have_effect());
+
+        let others = windows
+            .iter()
+            .filter(|window| window.number != heal.number && window.may_have_effect());
         let disturbed = others.clone().any(|window| window.overlaps(heal.to, until));
-        let asked = history.calls.iter().any(|call| {
+        let was_write_sent = history.calls.iter().any(|call| {
             matches!(call.call, Call::Escrow { .. }) && call.at >= heal.to && call.at < until
         });
-        let stalled = history.stalls.iter().any(|(from, to)| *from < until && heal.to < *to);
-        if disturbed || stalled || !asked || history.last < until {
+        let stalled = history.stalls.iter().any(|stall| stall.from < until && heal.to < stall.to);
+        if disturbed || stalled || !was_write_sent || history.last < until {
             not_judged = not_judged.saturating_add(1);
             continue;
         }
+
         result.count();
-        let what = format!(
+        let problem = format!(
             "no write was acknowledged within 10 s of the heal of {} (fault {}) at {:.1} s",
             heal.kind,
             heal.number,
             seconds(heal.to)
         );
-        result.violate([], what);
+        result.violate([], problem);
     }
+
     if not_judged > 0 {
         let note = format!(
             "{not_judged} heals were followed by another fault, by no write, or by a harness stall"
         );
         result.notes.push(note);
     }
+
     check_caught_up(history, last, &mut result);
     result
 }
@@ -62,28 +72,34 @@ fn check_caught_up(history: &History<'_>, healed: Micros, result: &mut CheckResu
     let before_heal = history.samples.iter().filter(|sample| sample.at <= healed);
     let target = before_heal.filter_map(|sample| Some(sample.status.as_ref()?.applied)).max();
     let until = healed.saturating_add(CATCH_UP_TIMEOUT);
-    let after: Vec<_> = history.samples.iter().filter(|s| s.at > healed && s.at <= until).collect();
+    let after: Vec<_> =
+        history.samples.iter().filter(|sample| sample.at > healed && sample.at <= until).collect();
+
     let mut nodes = history.final_nodes();
     if nodes.is_empty() {
         nodes = history.begin.map(|begin| begin.nodes.clone()).unwrap_or_default();
     }
     let target = target.unwrap_or(0);
+
     for node in nodes {
         result.count();
-        let mut of_node = after.iter().filter(|sample| sample.node == node);
-        let best = of_node.clone().filter_map(|s| Some(s.status.as_ref()?.applied)).max();
+        let mut node_samples = after.iter().filter(|sample| sample.node == node);
+        let best =
+            node_samples.clone().filter_map(|sample| Some(sample.status.as_ref()?.applied)).max();
         if best.is_some_and(|applied| applied >= target) {
             continue;
         }
-        if of_node.next().is_none() {
+
+        if node_samples.next().is_none() {
             result.not_checked(format!("node {node} was not sampled after the last heal"));
             continue;
         }
-        let what = format!(
+
+        let problem = format!(
             "node {node} did not catch up within 60 s of the last heal: at index {} of {target}",
             best.map_or_else(|| "nothing".to_owned(), |applied| applied.to_string())
         );
-        result.violate([], what);
+        result.violate([], problem);
     }
 }
 
@@ -111,15 +127,15 @@ mod tests {
     fn run(answered: Option<Micros>, index: u64) -> HistoryBuilder {
         let mut builder = HistoryBuilder::new();
         builder.call(SECOND, 2 * SECOND, escrow(1, 0), receipt(1, 1, 1));
-        builder.fault(1, "kill", &[1], (10 * SECOND, 20 * SECOND));
-        builder.sample(15 * SECOND, 2, (1, true), (7, ""));
+        builder.fault(1, "kill", &[1], 10 * SECOND, 20 * SECOND);
+        builder.sample(15 * SECOND, 2, 1, true, 7, "");
         match answered {
             Some(at) => builder.call(at - SECOND, at, escrow(2, 1), receipt(2, 2, 2)),
             None => builder.call(21 * SECOND, 25 * SECOND, escrow(2, 1), unknown()),
         };
         for node in [1, 2, 3] {
             let index = if node == 3 { index } else { 9 };
-            builder.sample(50 * SECOND, node, (1, true), (index, ""));
+            builder.sample(50 * SECOND, node, 1, true, index, "");
         }
         builder
     }
@@ -144,10 +160,14 @@ mod tests {
     #[test]
     fn heal_followed_by_another_fault_is_not_judged() {
         let mut builder = run(None, 7);
-        builder.fault(2, "pause", &[2], (24 * SECOND, 26 * SECOND));
+        builder.fault(2, "pause", &[2], 24 * SECOND, 26 * SECOND);
+
         let result = result(&builder);
         let late = "within 10 s of the heal of kill";
-        assert!(!result.violations.iter().any(|v| v.what.contains(late)), "{result:?}");
+        assert!(
+            !result.violations.iter().any(|violation| violation.what.contains(late)),
+            "{result:?}"
+        );
         assert!(result.notes[0].contains("2 heals"), "{result:?}");
     }
 

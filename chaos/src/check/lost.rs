@@ -43,8 +43,10 @@ struct Listing {
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "every server lists every acknowledged key version at the end unless it was deliberately deleted, and discloses the correct recovery key";
+    let claim = "every server lists every acknowledged key version at the end unless it was \
+         deliberately deleted, and discloses the correct recovery key";
     let mut result = CheckResult::new("lost", claim, "acknowledged versions through each server");
+
     let mut keys: BTreeMap<Key, Escrowed<'_>> = BTreeMap::new();
     let from = history.final_from().unwrap_or(u64::MAX);
     let deletions = deleted_keys(history);
@@ -55,20 +57,24 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
             keys.insert((write.protector, ack.version), key);
         }
     }
+
     // The servers that were read are checked even if others were not.
-    if let Some(why) = history.final_phase_problem() {
-        result.not_checked(why);
+    if let Some(reason) = history.final_phase_problem() {
+        result.not_checked(reason);
     }
     if keys.is_empty() {
         result.not_checked("no escrow was acknowledged".to_owned());
         return result;
     }
+
     let mut opened_anywhere: BTreeSet<Key> = BTreeSet::new();
     for node in history.final_nodes() {
-        let calls = history.final_calls().filter(|(by, _)| *by == node).map(|(_, call)| call);
-        let seen = FinalReads::new(calls, &keys, &mut result);
-        let missing = check_listed(node, &keys, &seen, &mut result);
-        let opened = seen.opened.len();
+        let calls =
+            history.final_calls().filter(|(reader, _)| *reader == node).map(|(_, call)| call);
+        let reads = FinalReads::new(calls, &keys, &mut result);
+        let missing = check_listed(node, &keys, &reads, &mut result);
+
+        let opened = reads.opened.len();
         result
             .notes
             .push(format!("node {node}: {opened} of {} versions were disclosed", keys.len()));
@@ -77,10 +83,13 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         } else if missing > 0 {
             result.not_checked(format!("{missing} versions were not queried through node {node}"));
         }
-        opened_anywhere.extend(seen.opened);
+        opened_anywhere.extend(reads.opened);
     }
-    let all = keys.len();
-    result.notes.push(format!("{} of {all} versions were disclosed in all", opened_anywhere.len()));
+
+    let total = keys.len();
+    result
+        .notes
+        .push(format!("{} of {total} versions were disclosed in all", opened_anywhere.len()));
     result
 }
 
@@ -98,7 +107,7 @@ impl FinalReads {
         keys: &BTreeMap<Key, Escrowed<'_>>,
         result: &mut CheckResult,
     ) -> Self {
-        let mut seen =
+        let mut reads =
             Self { lists: BTreeMap::new(), finds: BTreeMap::new(), opened: BTreeSet::new() };
         for call in calls {
             match (call.call, call.returned) {
@@ -107,52 +116,57 @@ impl FinalReads {
                     let volume =
                         query.strip_prefix("volume ").and_then(|ids| ids.split(' ').nth(1));
                     if let Some(volume) = volume.and_then(|id| id.parse().ok()) {
-                        seen.lists.entry(volume).or_default().push(listing);
+                        reads.lists.entry(volume).or_default().push(listing);
                     } else if let Ok(protector) = query.parse() {
-                        seen.finds.entry(protector).or_default().push(listing);
+                        reads.finds.entry(protector).or_default().push(listing);
                     }
                 }
                 (Call::Disclose { protector, version, .. }, Some((_, outcome))) => {
-                    seen.disclosed(call.op, (*protector, *version), outcome, keys, result);
+                    reads.disclosed(call.op, (*protector, *version), outcome, keys, result);
                 }
                 _ => {}
             }
         }
-        seen
+
+        reads
     }
 
     fn disclosed(
         &mut self,
         op: OpId,
-        asked: Key,
+        requested: Key,
         outcome: &Outcome,
         keys: &BTreeMap<Key, Escrowed<'_>>,
         result: &mut CheckResult,
     ) {
-        let Some(escrowed) = keys.get(&asked) else { return };
-        let (protector, version) = asked;
+        let Some(escrowed) = keys.get(&requested) else { return };
+        let (protector, version) = requested;
+
         match outcome {
             Outcome::Ok { reply: Reply::Disclose { key, version: answered, audit, .. } } => {
                 result.count();
+
                 if escrowed.is_deleted_before(*audit) {
-                    let what =
+                    let problem =
                         format!("version {version} of {protector} was deleted and disclosed");
-                    result.violate([escrowed.op, op], what);
+                    result.violate([escrowed.op, op], problem);
                 }
+
                 if key != escrowed.key || *answered != version {
-                    let what = format!(
+                    let problem = format!(
                         "version {version} of {protector} discloses another key than was escrowed"
                     );
-                    result.violate([escrowed.op, op], what);
+                    result.violate([escrowed.op, op], problem);
                 }
-                self.opened.insert(asked);
+
+                self.opened.insert(requested);
             }
             Outcome::Refused { reason, .. }
                 if reason == "UNKNOWN_KEY" && escrowed.deleted.is_none() =>
             {
-                let what =
+                let problem =
                     format!("version {version} of {protector} was acknowledged and is not known");
-                result.violate([escrowed.op, op], what);
+                result.violate([escrowed.op, op], problem);
             }
             Outcome::Ok { .. } | Outcome::Refused { .. } | Outcome::Unknown { .. } => {}
         }
@@ -179,30 +193,34 @@ fn listing_of(op: OpId, outcome: &Outcome) -> Option<Listing> {
 fn check_listed(
     node: u64,
     keys: &BTreeMap<Key, Escrowed<'_>>,
-    seen: &FinalReads,
+    reads: &FinalReads,
     result: &mut CheckResult,
 ) -> u64 {
     let mut missing = 0_u64;
     for (key, escrowed) in keys {
         result.count();
-        let asked = seen.lists.get(&escrowed.volume).into_iter().chain(seen.finds.get(&key.0));
+
+        let listings = reads.lists.get(&escrowed.volume).into_iter().chain(reads.finds.get(&key.0));
         let mut queried = false;
-        for listing in asked.flatten() {
+        for listing in listings.flatten() {
             queried = true;
-            let what = match (listing.keys.contains(key), escrowed.is_deleted_before(listing.audit))
-            {
-                (false, false) => format!("was acknowledged, and node {node} does not list it"),
-                (true, true) => format!("was deleted, and node {node} still lists it"),
-                (true, false) | (false, true) => continue,
-            };
+            let mismatch =
+                match (listing.keys.contains(key), escrowed.is_deleted_before(listing.audit)) {
+                    (false, false) => format!("was acknowledged, and node {node} does not list it"),
+                    (true, true) => format!("was deleted, and node {node} still lists it"),
+                    (true, false) | (false, true) => continue,
+                };
+
             let (protector, version) = key;
-            let what = format!("version {version} of {protector} {what}");
-            result.violate([escrowed.op, listing.op], what);
+            let problem = format!("version {version} of {protector} {mismatch}");
+            result.violate([escrowed.op, listing.op], problem);
         }
-        if !queried && !seen.opened.contains(key) {
+
+        if !queried && !reads.opened.contains(key) {
             missing = missing.saturating_add(1);
         }
     }
+
     missing
 }
 
@@ -222,13 +240,14 @@ mod tests {
         builder.call(1, 2, escrow(1, 0), receipt(1, 1, 5));
         builder.call(3, 4, escrow(2, 1), receipt(2, 2, 6));
         builder.call(5, 6, escrow(3, 2), unknown());
+
         builder.phase(10, "final");
         for node in nodes {
             let find =
                 Call::Find { request: id(0x4001), query: format!("volume {DEVICE} {VOLUME}") };
-            let found = Reply::Find { keys: keys.to_vec(), audit: 9, position: at_index(9) };
-            builder.call_on(Some(*node), (20, 21), find, ok(found));
-            builder.call_on(Some(*node), (22, 23), disclose(2, 2), opened.clone());
+            let reply = Reply::Find { keys: keys.to_vec(), audit: 9, position: at_index(9) };
+            builder.call_on(Some(*node), 20, 21, find, ok(reply));
+            builder.call_on(Some(*node), 22, 23, disclose(2, 2), opened.clone());
         }
         builder
     }
@@ -280,7 +299,7 @@ mod tests {
 
     /// Builds a history whose searches have record 9, and whose audit log has an approved deletion
     /// and, as record `at`, the deletion of the key `number` in `version`.
-    fn run_with_deletion(keys: &[Key], (number, version): (u128, u32), at: u64) -> HistoryBuilder {
+    fn run_with_deletion(keys: &[Key], number: u128, version: u32, at: u64) -> HistoryBuilder {
         let mut builder = run(&[1, 2, 3], keys, &disclosed(2, 2, 8));
         let records = vec![
             record(1, "deletion-schedule", id(1), 0, 0),
@@ -293,20 +312,23 @@ mod tests {
 
     #[test]
     fn version_is_listed_until_its_deletion_and_not_afterwards() {
-        for builder in
-            [run_with_deletion(&BOTH[1..], (1, 1), 3), run_with_deletion(&BOTH, (1, 1), 10)]
+        for builder in [run_with_deletion(&BOTH[1..], 1, 1, 3), run_with_deletion(&BOTH, 1, 1, 10)]
         {
             let result = check(&History::new(&builder.events));
             assert_eq!(result.status, Status::Held, "{result:?}");
         }
-        assert_violation(&run_with_deletion(&BOTH, (1, 1), 3), "node 1 still lists it");
-        assert_violation(&run_with_deletion(&BOTH[1..], (1, 1), 10), "does not list it");
+
+        assert_violation(&run_with_deletion(&BOTH, 1, 1, 3), "node 1 still lists it");
+        assert_violation(&run_with_deletion(&BOTH[1..], 1, 1, 10), "does not list it");
     }
 
     #[test]
     fn deletion_of_another_id_or_version_excuses_nothing() {
-        for other in [(1, 2), (3, 1)] {
-            assert_violation(&run_with_deletion(&BOTH[1..], other, 3), "does not list it");
+        for (number, version) in [(1, 2), (3, 1)] {
+            assert_violation(
+                &run_with_deletion(&BOTH[1..], number, version, 3),
+                "does not list it",
+            );
         }
     }
 
@@ -314,19 +336,21 @@ mod tests {
     fn deletion_without_an_approval_excuses_nothing() {
         let mut builder = run(&[1, 2, 3], &BOTH[1..], &disclosed(2, 2, 8));
         builder.call(30, 31, Call::AuditList, listing(vec![record(1, "key-delete", id(3), 1, 1)]));
+
         assert_violation(&builder, "does not list it");
     }
 
     #[test]
     fn disclosure_of_a_deleted_version_is_detected() {
-        assert_violation(&run_with_deletion(&BOTH[..1], (2, 2), 3), "deleted and disclosed");
+        assert_violation(&run_with_deletion(&BOTH[..1], 2, 2, 3), "deleted and disclosed");
     }
 
     #[test]
     fn device_that_vanished_without_a_deletion_is_detected() {
         let mut builder = run(&[1, 2, 3], &BOTH, &disclosed(2, 2, 8));
         let find = Call::Find { request: id(0x4002), query: format!("volume {DEVICE} {VOLUME}") };
-        builder.call_on(Some(2), (30, 31), find, refused("UNKNOWN_DEVICE"));
+        builder.call_on(Some(2), 30, 31, find, refused("UNKNOWN_DEVICE"));
+
         assert_violation(&builder, "node 2 does not list it");
     }
 

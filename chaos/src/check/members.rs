@@ -19,16 +19,18 @@ enum ExpectedRole {
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "acknowledged membership changes persist; with one server faulty each completes in time; without a majority none is acknowledged";
+    let claim = "acknowledged membership changes persist; with one server faulty each completes \
+         in time; without a majority none is acknowledged";
     let mut result = CheckResult::new("members", claim, "changes and reported memberships");
-    let first = history.begin.map(|begin| begin.nodes.as_slice()).unwrap_or_default();
+
+    let initial_nodes = history.begin.map(|begin| begin.nodes.as_slice()).unwrap_or_default();
     let mut known: BTreeMap<u64, ExpectedRole> =
-        first.iter().map(|id| (*id, ExpectedRole::Voter)).collect();
+        initial_nodes.iter().map(|id| (*id, ExpectedRole::Voter)).collect();
     let mut slowest = 0;
     for event in &history.memberships {
         match event {
             Event::Change(change) => {
-                in_time(change, &mut result);
+                check_outcome(change, &mut result);
                 apply_change(change, &mut known);
                 if change.failed.is_none() {
                     slowest = slowest.max(change.until.saturating_sub(change.at));
@@ -38,25 +40,29 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
             _ => {}
         }
     }
+
     if slowest > 0 {
         result.notes.push(format!("the slowest change took {:.2} s", seconds(slowest)));
     }
     if result.checked == 0 {
         result.not_applicable("no change was asked for");
     }
+
     result
 }
 
-fn in_time(event: &ChangeEvent, result: &mut CheckResult) {
+fn check_outcome(event: &ChangeEvent, result: &mut CheckResult) {
     let ChangeEvent { at, until, change, expect, attempts, failed } = event;
     let from = seconds(*at);
+
     match (expect, failed) {
         (Expect::Made { within_ms }, failed) => {
             let took = until.saturating_sub(*at);
             let in_time = failed.is_none() && took <= within_ms.saturating_mul(1000);
             result.require(in_time, &[], || {
                 format!(
-                    "{change:?} was not made within {} s of {from:.1} s, asked for {attempts} times: {}",
+                    "{change:?} was not made within {} s of {from:.1} s, asked for {attempts} \
+                     times: {}",
                     within_ms / 1000,
                     failed.as_deref().unwrap_or("it was late")
                 )
@@ -71,21 +77,22 @@ fn in_time(event: &ChangeEvent, result: &mut CheckResult) {
 }
 
 fn apply_change(event: &ChangeEvent, known: &mut BTreeMap<u64, ExpectedRole>) {
-    let (id, now) = match event.change {
+    let (id, role) = match event.change {
         Change::AddLearner(id) => (id, ExpectedRole::Learner),
         Change::Promote(id) => (id, ExpectedRole::Voter),
         Change::Remove(id) => (id, ExpectedRole::Removed),
         Change::Transfer(_) => return,
     };
-    let before = known.get(&id).copied();
+
+    let previous = known.get(&id).copied();
     // A retried change may have taken effect long before, and a removed server stays removed.
-    let now = match (before, now) {
+    let role = match (previous, role) {
         (Some(ExpectedRole::Removed), _) => ExpectedRole::Removed,
         _ if event.failed.is_some() => ExpectedRole::Indeterminate,
         (Some(ExpectedRole::Voter), ExpectedRole::Learner) => ExpectedRole::Voter,
-        (_, now) => now,
+        (_, role) => role,
     };
-    known.insert(id, now);
+    known.insert(id, role);
 }
 
 fn check_membership(
@@ -95,18 +102,22 @@ fn check_membership(
 ) {
     let Members { at, by, voters, learners } = members;
     let at = seconds(*at);
-    for (id, known) in known {
-        let (votes, learns) = (voters.contains(id), learners.contains(id));
-        let holds = match known {
+
+    for (id, role) in known {
+        let votes = voters.contains(id);
+        let learns = learners.contains(id);
+        let holds = match role {
             ExpectedRole::Voter => votes,
             ExpectedRole::Learner => votes || learns,
             ExpectedRole::Removed => !votes && !learns,
             ExpectedRole::Indeterminate => true,
         };
+
         result.require(holds, &[], || {
             format!(
-                "node {id} was acknowledged to be {}, but at {at:.1} s node {by} reports: voters {voters:?}, learners {learners:?}",
-                match known {
+                "node {id} was acknowledged to be {}, but at {at:.1} s node {by} reports: voters \
+                 {voters:?}, learners {learners:?}",
+                match role {
                     ExpectedRole::Voter => "a voter",
                     ExpectedRole::Learner => "a learner",
                     ExpectedRole::Removed | ExpectedRole::Indeterminate => "removed",
@@ -114,9 +125,11 @@ fn check_membership(
             )
         });
     }
+
     for id in voters.iter().chain(learners).filter(|id| !known.contains_key(id)) {
-        let what = format!("node {id} is a member at {at:.1} s by node {by}, and was never added");
-        result.violate([], what);
+        let problem =
+            format!("node {id} is a member at {at:.1} s by node {by}, and was never added");
+        result.violate([], problem);
     }
 }
 
@@ -137,7 +150,8 @@ mod tests {
         let mut builder = HistoryBuilder::new();
         for (change, expect, done) in changes {
             let failed = (!done).then(|| "no leader".to_owned());
-            let (change, expect) = (*change, *expect);
+            let change = *change;
+            let expect = *expect;
             builder.events.push(Event::Change(ChangeEvent {
                 at: 1_000_000,
                 until: 2_000_000,
@@ -147,20 +161,23 @@ mod tests {
                 failed,
             }));
         }
-        let (voters, learners) = (voters.to_vec(), learners.to_vec());
+
+        let voters = voters.to_vec();
+        let learners = learners.to_vec();
         builder.events.push(Event::Members(Members { at: 3_000_000, by: 1, voters, learners }));
         check(&History::new(&builder.events))
     }
 
     #[test]
     fn persistent_changes_pass() {
-        let all =
+        let acknowledged =
             [(AddLearner(4), MADE, true), (Promote(4), MADE, true), (Transfer(2), MADE, true)];
-        let result = changes(&all, &[1, 2, 3, 4], &[]);
+        let result = changes(&acknowledged, &[1, 2, 3, 4], &[]);
         assert_eq!(result.status, Status::Held, "{result:?}");
-        let none = [(AddLearner(4), Expect::NotMade, false)];
+
+        let unacknowledged = [(AddLearner(4), Expect::NotMade, false)];
         for learners in [&[][..], &[4]] {
-            let result = changes(&none, &[1, 2, 3], learners);
+            let result = changes(&unacknowledged, &[1, 2, 3], learners);
             assert_eq!(result.status, Status::Held, "nobody knows whether it was made: {result:?}");
         }
     }
@@ -191,8 +208,10 @@ mod tests {
             &changes(&[(Promote(4), MADE, false)], &[1, 2, 3], &[]),
             "not made within 30 s",
         );
+
         let late = Expect::Made { within_ms: 900 };
         assert_first_violation(&changes(&[(Remove(3), late, true)], &[1, 2], &[]), "it was late");
+
         let hopeless = [(Remove(3), Expect::NotMade, true)];
         assert_first_violation(&changes(&hopeless, &[1, 2], &[]), "without a majority");
     }

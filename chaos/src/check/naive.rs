@@ -15,6 +15,7 @@ fn extend(ops: &[Op], order: &mut Vec<usize>) -> bool {
     if left.iter().all(|at| ops[*at].end.is_none()) {
         return true;
     }
+
     for next in &left {
         // An operation that completed before this one was invoked must come first.
         let too_early =
@@ -22,29 +23,32 @@ fn extend(ops: &[Op], order: &mut Vec<usize>) -> bool {
         if too_early {
             continue;
         }
+
         order.push(*next);
         if replay(ops, order) && extend(ops, order) {
             return true;
         }
         order.pop();
     }
+
     false
 }
 
 /// Returns true if every operation in `order` is consistent with the register model.
 fn replay(ops: &[Op], order: &[usize]) -> bool {
-    let mut held = Register::EMPTY;
+    let mut register = Register::EMPTY;
     let mut written = BTreeSet::new();
     order.iter().all(|at| match &ops[*at].action {
         RegisterAction::Write { expected, protector } => {
-            let fits = held.version == *expected;
-            held = Register { version: expected + 1, protector: *protector };
+            let fits = register.version == *expected;
+            register = Register { version: expected + 1, protector: *protector };
             written.insert(*at);
             fits
         }
-        RegisterAction::Read(answer) => *answer == held,
-        RegisterAction::Stale { expected, of } => {
-            held.version != *expected && of.is_none_or(|write| !written.contains(&write))
+        RegisterAction::Read(answer) => *answer == register,
+        RegisterAction::Stale { expected, refused_write } => {
+            register.version != *expected
+                && refused_write.is_none_or(|write| !written.contains(&write))
         }
         RegisterAction::Effects { some, none } => {
             some.iter().all(|group| group.iter().any(|write| written.contains(write)))

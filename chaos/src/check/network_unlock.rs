@@ -8,61 +8,84 @@ use holdfast_core::domain::limits;
 
 use super::chain::longest;
 use super::index::{History, Record};
-use super::life_cycle::Searches;
+use super::life_cycle::{RecordBounds, Searches};
 use super::verdict::CheckResult;
 use super::windows::{FaultWindow, windows};
-use crate::history::{Audit, Call, Micros, Reply, UnlockOperation};
+use crate::history::{Audit, Call, Micros, OpId, Reply, Revocation, UnlockOperation};
 
 /// Maximum age of the record that covers an answer, with a second for the drift between the
 /// servers' wall clock and the harness's monotonic clock.
 const MAX_RECORD_AGE: Micros = (limits::UNLOCK_ANSWER_WINDOW_MS + 1000) * 1000;
 
-/// An answered request, with the time of the answer and the binding.
-type Answer<'a> = (&'a Record<'a>, Micros, &'a str);
+/// An answered request.
+struct Answer<'a> {
+    call: &'a Record<'a>,
+    /// Time of the answer.
+    end: Micros,
+    binding: &'a str,
+}
+
+/// The first acknowledged revocation of a binding.
+struct AcknowledgedRevocation<'a> {
+    end: Micros,
+    op: OpId,
+    by: &'a Revocation,
+}
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "no request for network unlock that began after an acknowledged revocation is answered, and every answer is correct and has an audit record";
+    let claim = "no request for network unlock that began after an acknowledged revocation is \
+         answered, and every answer is correct and has an audit record";
     let mut result = CheckResult::new("network-unlock", claim, "conditions on requests");
     if !history.calls.iter().any(|call| matches!(call.call, Call::Unlock { .. })) {
         result.not_applicable("the run had no workload for network unlock");
         return result;
     }
-    let (mut revoked, mut answers) = (BTreeMap::new(), Vec::new());
-    let (mut late, mut refused) = (0_u64, 0_u64);
+
+    let mut revoked = BTreeMap::new();
+    let mut answers = Vec::new();
+    let mut late = 0_u64;
+    let mut refused = 0_u64;
     for call in &history.calls {
         let Call::Unlock { operation } = call.call else { continue };
         if let (UnlockOperation::Revoke { binding, by }, Some((end, _))) = (operation, call.ok()) {
-            revoked.entry(binding).or_insert((end, call.op, by));
+            revoked.entry(binding).or_insert(AcknowledgedRevocation { end, op: call.op, by });
         }
+
         let UnlockOperation::Request { server, binding, expected } = operation else { continue };
-        if let Some((_, op, by)) = revoked.get(binding).filter(|(end, ..)| *end < call.at) {
+        let earlier = revoked.get(binding).filter(|revocation| revocation.end < call.at);
+        if let Some(AcknowledgedRevocation { op, by, .. }) = earlier {
             late += 1;
             refused += u64::from(call.refused().is_some());
             result.require(call.ok().is_none(), &[*op, call.op], || {
                 format!("{server} answered for binding {binding} after its revocation ({by:?})")
             });
         }
+
         if let Some((end, Reply::UnlockAnswer { point })) = call.ok() {
-            answers.push((call, end, binding.as_str()));
+            answers.push(Answer { call, end, binding: binding.as_str() });
             result.require(point == expected, &[call.op], || {
                 format!("{server} answered for binding {binding} with a wrong point")
             });
         }
     }
+
     match longest(history) {
         Some(chain) => check_records(history, &answers, &chain.records, &mut result),
         None => result.not_checked("the audit log could not be read".to_owned()),
     }
+
     result.notes.push(format!(
         "{} answers; {late} requests after {} revocations, of which {refused} were refused",
         answers.len(),
         revoked.len()
     ));
+
     if answers.is_empty() {
         result.not_checked("no request was answered".to_owned());
     } else if refused == 0 {
         result.not_checked("no server responded to a request after a revocation".to_owned());
     }
+
     result
 }
 
@@ -75,14 +98,20 @@ fn check_records(
     result: &mut CheckResult,
 ) {
     let mut sequences: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    for record in records.iter().filter(|it| it.action == "network-unlock" && it.outcome == "ok") {
+    for record in
+        records.iter().filter(|record| record.action == "network-unlock" && record.outcome == "ok")
+    {
         sequences.entry(&record.binding).or_default().push(record.sequence);
     }
-    let (searches, faults) = (Searches::new(history), windows(history));
-    for (call, end, binding) in answers {
-        let (before, after) = searches.around(earliest_record(call.at, &faults), *end);
-        let mut own = sequences.get(binding).into_iter().flatten();
-        result.require(own.any(|record| before < *record && *record < after), &[call.op], || {
+
+    let searches = Searches::new(history);
+    let faults = windows(history);
+    for Answer { call, end, binding } in answers {
+        let RecordBounds { before, after } =
+            searches.around(earliest_record(call.at, &faults), *end);
+        let mut candidates = sequences.get(binding).into_iter().flatten();
+        let is_covered = candidates.any(|record| before < *record && *record < after);
+        result.require(is_covered, &[call.op], || {
             format!("an answer for binding {binding} has no audit record that covers it")
         });
     }
@@ -107,7 +136,7 @@ mod tests {
     };
     use super::super::verdict::Status;
     use super::*;
-    use crate::history::{Outcome, Revocation};
+    use crate::history::Outcome;
 
     const SECOND: Micros = 1_000_000;
 
@@ -122,7 +151,8 @@ mod tests {
     }
 
     fn revoke(builder: &mut HistoryBuilder, second: u64, binding: &str, outcome: Outcome) {
-        let (binding, by) = (binding.to_owned(), Revocation::MarkLost);
+        let binding = binding.to_owned();
+        let by = Revocation::MarkLost;
         let operation = UnlockOperation::Revoke { binding, by };
         builder.call(second * SECOND, (second + 2) * SECOND, Call::Unlock { operation }, outcome);
     }
@@ -136,9 +166,9 @@ mod tests {
     fn history(first: Outcome, audit: Audit, revoked: u64, last: Outcome) -> HistoryBuilder {
         let mut builder = HistoryBuilder::new();
         ask(&mut builder, 1, first);
-        let found = Reply::Find { keys: vec![], audit: 3, position: at_index(3) };
+        let reply = Reply::Find { keys: vec![], audit: 3, position: at_index(3) };
         let find = Call::Find { request: id(1), query: String::new() };
-        builder.call(5 * SECOND, 5 * SECOND, find, ok(found));
+        builder.call(5 * SECOND, 5 * SECOND, find, ok(reply));
         revoke(&mut builder, revoked, "a", ok(Reply::UnlockCommand));
         ask(&mut builder, revoked + 3, last);
         builder.call(99 * SECOND, 99 * SECOND, Call::AuditList, listing(vec![audit]));
@@ -165,6 +195,7 @@ mod tests {
         revoke(&mut builder, 10, "a", unknown());
         revoke(&mut builder, 10, "b", ok(Reply::UnlockCommand));
         ask(&mut builder, 21, answer("right"));
+
         assert_eq!(checked(&builder).status, Status::Held);
     }
 
@@ -196,8 +227,9 @@ mod tests {
             (47, "all-clocks-behind", Status::Violated),
         ] {
             let mut builder = revoked_at(90);
-            builder.fault(1, fault, &[1, 2, 3], (20 * SECOND, 30 * SECOND));
+            builder.fault(1, fault, &[1, 2, 3], 20 * SECOND, 30 * SECOND);
             ask(&mut builder, second, answer("right"));
+
             assert_eq!(checked(&builder).status, status, "{second}");
         }
     }

@@ -13,12 +13,14 @@ use crate::history::{Call, OpId, Reply};
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let claim = "a request that is sent again has one effect, and every receipt for it is the same";
     let mut result = CheckResult::new("once", claim, "request ids");
+
     for write in &history.writes {
         check_receipts(write, &mut result);
     }
     check_unique_effects(history, &mut result);
     check_first_disclosures(history, &mut result);
-    records(history, &mut result);
+    check_success_records(history, &mut result);
+
     if result.checked == 0 {
         result.not_checked("there is no request".to_owned());
     }
@@ -28,21 +30,24 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
 fn check_receipts(write: &Write<'_>, result: &mut CheckResult) {
     result.count();
     let Some(ack) = write.ack else { return };
+
     for call in &write.calls {
         let Some((_, Reply::Escrow { version, position, audit, sealed_digest })) = call.ok() else {
             continue;
         };
+
         let same = (*version, *position, *audit) == (ack.version, ack.position, ack.audit);
         if !same {
-            let what = format!(
+            let problem = format!(
                 "two receipts for request {} differ: version {} at {}, and version {version} at {}",
                 write.request, ack.version, ack.position.index, position.index
             );
-            result.violate([ack.op, call.op], what);
+            result.violate([ack.op, call.op], problem);
         }
+
         if sealed_digest != write.digest {
-            let what = format!("the receipt for {} names other sealed bytes", write.request);
-            result.violate([call.op], what);
+            let problem = format!("the receipt for {} names other sealed bytes", write.request);
+            result.violate([call.op], problem);
         }
     }
 }
@@ -53,13 +58,15 @@ fn check_unique_effects(history: &History<'_>, result: &mut CheckResult) {
     let mut audits: BTreeMap<u64, OpId> = BTreeMap::new();
     for write in &history.writes {
         let Some(ack) = write.ack else { continue };
+
         if let Some(other) = versions.insert((write.volume, ack.version), ack.op) {
-            let what = format!(
+            let problem = format!(
                 "two requests were both acknowledged as version {} of volume {}",
                 ack.version, write.volume
             );
-            result.violate([other, ack.op], what);
+            result.violate([other, ack.op], problem);
         }
+
         if let Some(other) = audits.insert(ack.audit, ack.op) {
             result.violate([other, ack.op], format!("two requests share record {}", ack.audit));
         }
@@ -77,39 +84,45 @@ fn check_first_disclosures(history: &History<'_>, result: &mut CheckResult) {
         if *repeated {
             continue;
         }
+
         result.count();
         if let Some((other, _)) = first.insert(*request, (call.op, *version)) {
-            let what = format!("disclosure {request} was charged twice");
-            result.violate([other, call.op], what);
+            let problem = format!("disclosure {request} was charged twice");
+            result.violate([other, call.op], problem);
         }
     }
 }
 
 /// Checks that the audit log has at most one success record for each request.
-fn records(history: &History<'_>, result: &mut CheckResult) {
+fn check_success_records(history: &History<'_>, result: &mut CheckResult) {
     let Some(chain) = longest(history) else { return };
-    let mut done: BTreeMap<(&str, &str), Vec<u64>> = BTreeMap::new();
+
+    let mut successes: BTreeMap<(&str, &str), Vec<u64>> = BTreeMap::new();
     for record in chain.records {
         let counts = matches!(record.action.as_str(), "escrow" | "disclose" | "find")
             || is_life_cycle_action(&record.action);
         if record.outcome == "ok" && counts && !record.request.is_empty() {
             let key = (record.action.as_str(), record.request.as_str());
-            let sequences = done.entry(key).or_default();
+            let sequences = successes.entry(key).or_default();
             // A proposal of a setting is directly followed by a record of the value.
             let is_value = record.action == "change-propose"
                 && record.device.is_empty()
                 && sequences.last().is_some_and(|last| last + 1 == record.sequence);
-            sequences.extend((!is_value).then_some(record.sequence));
+            if !is_value {
+                sequences.push(record.sequence);
+            }
         }
     }
-    for ((action, request), records) in &done {
+
+    for ((action, request), records) in &successes {
         if let [first, second, ..] = records.as_slice() {
             let ops = history.writes.iter().filter(|write| write.request.to_string() == **request);
             let ops: Vec<_> = ops.flat_map(Write::ops).collect();
-            let what = format!(
-                "the {action} of request {request} took effect more than once: records {first} and {second}"
+            let problem = format!(
+                "the {action} of request {request} took effect more than once: records {first} \
+                 and {second}"
             );
-            result.violate(ops, what);
+            result.violate(ops, problem);
         }
     }
 }
@@ -129,6 +142,7 @@ mod tests {
         builder.call(3, 4, escrow(1, 0), receipt(1, 1, 5));
         builder.call(5, 6, escrow(1, 0), receipt(1, 1, 5));
         builder.call(7, 8, disclose(1, 1), disclosed(1, 1, 6));
+
         let mut repeat = record(3, "disclose", id(0x3001), 1, 1);
         repeat.outcome = "repeated".to_owned();
         let records = vec![

@@ -20,6 +20,15 @@ pub(crate) struct VolumeOps {
     pub(crate) impossible: Vec<(OpId, String)>,
 }
 
+/// What a response shows about the writes of one volume.
+#[derive(Default)]
+struct Constraints {
+    /// Groups of writes; at least one write of each group had taken effect.
+    present: Vec<Vec<usize>>,
+    /// Writes that had not taken effect.
+    absent: Vec<usize>,
+}
+
 struct Builder<'h, 'a> {
     history: &'h History<'a>,
     volumes: BTreeMap<Uuid, VolumeOps>,
@@ -43,12 +52,14 @@ pub(crate) fn volumes(history: &History<'_>) -> Vec<VolumeOps> {
         by_prefix: BTreeMap::new(),
         by_volume: BTreeMap::new(),
     };
+
     for (index, write) in history.writes.iter().enumerate() {
         builder.write(index, write);
     }
     for record in &history.calls {
         builder.record(record);
     }
+
     builder.volumes.into_values().map(sort_by_invocation).collect()
 }
 
@@ -69,36 +80,42 @@ impl Builder<'_, '_> {
         if !protectors.contains(&write.protector) {
             protectors.push(write.protector);
         }
+
         self.by_volume.entry(write.volume).or_default().push(index);
         let device = self.devices.entry(write.device).or_default();
         if !device.contains(&write.volume) {
             device.push(write.volume);
         }
+
         let volume = self.volume(write.volume);
-        let mut of = None;
+        let mut op_index = None;
         if write.ack.is_some() || write.unknown {
-            of = Some(volume.ops.len());
-            let what =
+            op_index = Some(volume.ops.len());
+            let action =
                 RegisterAction::Write { expected: write.expected, protector: write.protector };
             let last = write.calls.last().map_or(0, |call| call.op);
             let (id, end) = write.ack.map_or((last, None), |ack| (ack.op, Some(ack.at)));
-            volume.ops.push(Op { id, call: write.first, end, action: what });
+            volume.ops.push(Op { id, call: write.first, end, action });
         }
+
         if let Some(ack) = write.ack.filter(|ack| ack.version != write.version()) {
-            let what = format!(
+            let problem = format!(
                 "a receipt names version {} where version {} was due",
                 ack.version,
                 write.version()
             );
-            volume.impossible.push((ack.op, what));
+            volume.impossible.push((ack.op, problem));
         }
+
         for call in &write.calls {
             if let Some((end, "STALE_VERSION")) = call.refused() {
-                let what = RegisterAction::Stale { expected: write.expected, of };
-                volume.ops.push(Op { id: call.op, call: call.at, end: Some(end), action: what });
+                let action =
+                    RegisterAction::Stale { expected: write.expected, refused_write: op_index };
+                volume.ops.push(Op { id: call.op, call: call.at, end: Some(end), action });
             }
         }
-        self.op_indices.push(of);
+
+        self.op_indices.push(op_index);
     }
 
     fn record(&mut self, record: &Record<'_>) {
@@ -107,22 +124,24 @@ impl Builder<'_, '_> {
                 self.read(record, end, *device, volumes);
             }
             (Call::Disclose { protector, version, .. }, Some((end, reply)), _) => {
-                self.disclosed(record, end, (*protector, *version), reply);
+                self.disclosed(record, end, *protector, *version, reply);
             }
             (Call::Disclose { protector, version, .. }, _, Some((end, "UNKNOWN_KEY"))) => {
                 let history = self.history;
-                let of_id = self.by_protector.get(protector).cloned().unwrap_or_default();
-                let asked = |write: &Write<'_>| *version == 0 || write.version() == *version;
-                let none = of_id.into_iter();
-                let none = none.filter(|at| history.writes.get(*at).is_some_and(asked)).collect();
-                self.effects(record, end, Vec::new(), none);
+                let indices = self.by_protector.get(protector).cloned().unwrap_or_default();
+                let is_requested = |write: &Write<'_>| *version == 0 || write.version() == *version;
+                let absent = indices
+                    .into_iter()
+                    .filter(|at| history.writes.get(*at).is_some_and(is_requested))
+                    .collect();
+                self.effects(record, end, Vec::new(), absent);
             }
             (Call::Find { query, .. }, Some((end, Reply::Find { keys, .. })), _) => {
                 self.found(record, end, query, keys);
             }
             (Call::Find { query, .. }, _, Some((end, "UNKNOWN_VOLUME" | "UNKNOWN_DEVICE"))) => {
-                let none = self.matching_writes(query);
-                self.effects(record, end, Vec::new(), none);
+                let absent = self.matching_writes(query);
+                self.effects(record, end, Vec::new(), absent);
             }
             (
                 Call::Escrow { .. }
@@ -149,19 +168,21 @@ impl Builder<'_, '_> {
     ) {
         let answer: BTreeMap<_, _> =
             answer.iter().map(|(id, version, key)| (*id, (*version, *key))).collect();
+
         let ids = self.devices.get(&device).cloned().unwrap_or_default();
         for (id, (version, _)) in &answer {
             if *version > 0 && !ids.contains(id) {
-                let what =
+                let problem =
                     format!("volume {id} has version {version}, but nothing was escrowed for it");
-                self.volume(*id).impossible.push((record.op, what));
+                self.volume(*id).impossible.push((record.op, problem));
             }
         }
+
         for id in ids {
-            let held = answer.get(&id).filter(|(version, _)| *version > 0);
-            let (version, protector) = held.copied().unwrap_or((0, Uuid::nil()));
-            let what = RegisterAction::Read(Register { version, protector });
-            let op = Op { id: record.op, call: record.at, end: Some(end), action: what };
+            let current = answer.get(&id).filter(|(version, _)| *version > 0);
+            let (version, protector) = current.copied().unwrap_or((0, Uuid::nil()));
+            let action = RegisterAction::Read(Register { version, protector });
+            let op = Op { id: record.op, call: record.at, end: Some(end), action };
             self.volume(id).ops.push(op);
         }
     }
@@ -170,30 +191,35 @@ impl Builder<'_, '_> {
         &mut self,
         record: &Record<'_>,
         end: Micros,
-        (protector, requested): (Uuid, u32),
+        protector: Uuid,
+        requested: u32,
         reply: &Reply,
     ) {
         let Reply::Disclose { key, version, repeated, .. } = reply else { return };
-        let of_id = self.by_protector.get(&protector).cloned().unwrap_or_default();
+
+        let writes = self.by_protector.get(&protector).cloned().unwrap_or_default();
         let history = self.history;
-        let of_id: Vec<_> =
-            of_id.iter().filter_map(|at| Some((*at, history.writes.get(*at)?))).collect();
-        let same = of_id.iter().filter(|(_, write)| write.version() == *version);
-        let some: Vec<_> = same.filter(|(_, write)| write.key == key).map(|(at, _)| *at).collect();
-        let other = requested != 0 && requested != *version;
-        if some.is_empty() || other {
-            let what = format!(
-                "key id {protector}: disclosed version {version} is not one that was escrowed with this recovery key"
+        let writes: Vec<_> =
+            writes.iter().filter_map(|at| Some((*at, history.writes.get(*at)?))).collect();
+
+        let same = writes.iter().filter(|(_, write)| write.version() == *version);
+        let matching: Vec<_> =
+            same.filter(|(_, write)| write.key == key).map(|(at, _)| *at).collect();
+        let is_wrong_version = requested != 0 && requested != *version;
+        if matching.is_empty() || is_wrong_version {
+            let problem = format!(
+                "key id {protector}: disclosed version {version} is not one that was escrowed \
+                 with this recovery key"
             );
             // Use the nil volume if nothing was escrowed under this key ID.
-            let volume = of_id.first().map_or(Uuid::nil(), |(_, write)| write.volume);
-            self.volume(volume).impossible.push((record.op, what));
+            let volume = writes.first().map_or(Uuid::nil(), |(_, write)| write.volume);
+            self.volume(volume).impossible.push((record.op, problem));
         } else {
-            let newer = of_id.iter().filter(|(_, write)| write.version() > *version);
+            let newer = writes.iter().filter(|(_, write)| write.version() > *version);
             // A retry returns the version that was the newest at the first attempt.
-            let newest = requested == 0 && !repeated;
-            let none = newer.map(|(at, _)| *at).filter(|_| newest).collect();
-            self.effects(record, end, vec![some], none);
+            let wants_newest = requested == 0 && !repeated;
+            let absent = newer.map(|(at, _)| *at).filter(|_| wants_newest).collect();
+            self.effects(record, end, vec![matching], absent);
         }
     }
 
@@ -203,6 +229,7 @@ impl Builder<'_, '_> {
         if let Some(volume) = parsed.and_then(|id| id.parse::<Uuid>().ok()) {
             return self.by_volume.get(&volume).cloned().unwrap_or_default();
         }
+
         let protectors = match query.parse::<Uuid>() {
             Ok(protector) => vec![protector],
             Err(_) => self.by_prefix.get(query).cloned().unwrap_or_default(),
@@ -213,29 +240,31 @@ impl Builder<'_, '_> {
 
     fn found(&mut self, record: &Record<'_>, end: Micros, query: &str, keys: &[(Uuid, u32)]) {
         let history = self.history;
-        let asked = self.matching_writes(query);
-        let asked: Vec<_> =
-            asked.iter().filter_map(|at| Some((*at, history.writes.get(*at)?))).collect();
-        let mut some = Vec::new();
+        let queried = self.matching_writes(query);
+        let queried: Vec<_> =
+            queried.iter().filter_map(|at| Some((*at, history.writes.get(*at)?))).collect();
+
+        let mut present = Vec::new();
         for key in keys {
             let matching =
-                asked.iter().filter(|(_, write)| (write.protector, write.version()) == *key);
+                queried.iter().filter(|(_, write)| (write.protector, write.version()) == *key);
             let matching: Vec<_> = matching.map(|(at, _)| *at).collect();
             if matching.is_empty() {
-                let what =
+                let problem =
                     format!("lists version {} of {}, which was never escrowed", key.1, key.0);
-                let volume = asked.first().map_or(Uuid::nil(), |(_, write)| write.volume);
-                self.volume(volume).impossible.push((record.op, what));
+                let volume = queried.first().map_or(Uuid::nil(), |(_, write)| write.volume);
+                self.volume(volume).impossible.push((record.op, problem));
             } else {
-                some.push(matching);
+                present.push(matching);
             }
         }
-        let whole = keys.len() < MAX_SEARCH_RESULTS;
-        let lacking = asked
-            .iter()
-            .filter(|(_, write)| whole && !keys.contains(&(write.protector, write.version())));
-        let none = lacking.map(|(at, _)| *at).collect();
-        self.effects(record, end, some, none);
+
+        let is_complete = keys.len() < MAX_SEARCH_RESULTS;
+        let lacking = queried.iter().filter(|(_, write)| {
+            is_complete && !keys.contains(&(write.protector, write.version()))
+        });
+        let absent = lacking.map(|(at, _)| *at).collect();
+        self.effects(record, end, present, absent);
     }
 
     /// Adds an operation to each volume that a response constrains. Constraints that follow from
@@ -244,32 +273,36 @@ impl Builder<'_, '_> {
         &mut self,
         record: &Record<'_>,
         end: Micros,
-        some: Vec<Vec<usize>>,
-        none: Vec<usize>,
+        present: Vec<Vec<usize>>,
+        absent: Vec<usize>,
     ) {
         let history = self.history;
-        let mut by_volume: BTreeMap<Uuid, (Vec<Vec<usize>>, Vec<usize>)> = BTreeMap::new();
-        for group in some {
+        let mut by_volume: BTreeMap<Uuid, Constraints> = BTreeMap::new();
+
+        for group in present {
             let known = group.iter().filter_map(|at| history.writes.get(*at));
             let Some(first) = known.clone().next() else { continue };
             let mut acks = known.filter_map(|write| write.ack);
             if acks.any(|ack| ack.at < record.at) {
                 continue;
             }
+
             let places = group.iter().filter_map(|at| *self.op_indices.get(*at)?).collect();
-            by_volume.entry(first.volume).or_default().0.push(places);
+            by_volume.entry(first.volume).or_default().present.push(places);
         }
-        for at in none {
+
+        for at in absent {
             let Some(write) = history.writes.get(at).filter(|write| write.first <= end) else {
                 continue;
             };
             if let Some(Some(place)) = self.op_indices.get(at) {
-                by_volume.entry(write.volume).or_default().1.push(*place);
+                by_volume.entry(write.volume).or_default().absent.push(*place);
             }
         }
-        for (id, (some, none)) in by_volume {
-            let what = RegisterAction::Effects { some, none };
-            let op = Op { id: record.op, call: record.at, end: Some(end), action: what };
+
+        for (id, Constraints { present, absent }) in by_volume {
+            let action = RegisterAction::Effects { some: present, none: absent };
+            let op = Op { id: record.op, call: record.at, end: Some(end), action };
             self.volume(id).ops.push(op);
         }
     }
@@ -279,16 +312,20 @@ impl Builder<'_, '_> {
 fn sort_by_invocation(mut volume: VolumeOps) -> VolumeOps {
     let mut order: Vec<usize> = (0..volume.ops.len()).collect();
     order.sort_by_key(|at| volume.ops.get(*at).map(|op| op.call));
+
     let mut moved = vec![0; order.len()];
     for (new, old) in order.iter().enumerate() {
         if let Some(place) = moved.get_mut(*old) {
             *place = new;
         }
     }
+
     let renamed = |at: &mut usize| *at = moved.get(*at).copied().unwrap_or(*at);
     for op in &mut volume.ops {
         match &mut op.action {
-            RegisterAction::Stale { of, .. } => of.iter_mut().for_each(renamed),
+            RegisterAction::Stale { refused_write, .. } => {
+                refused_write.iter_mut().for_each(renamed)
+            }
             RegisterAction::Effects { some, none } => {
                 some.iter_mut().flatten().for_each(renamed);
                 none.iter_mut().for_each(renamed);
@@ -296,6 +333,7 @@ fn sort_by_invocation(mut volume: VolumeOps) -> VolumeOps {
             RegisterAction::Write { .. } | RegisterAction::Read(_) => {}
         }
     }
+
     volume.ops.sort_by_key(|op| op.call);
     volume
 }

@@ -134,12 +134,14 @@ pub(crate) fn figures(history: &History<'_>) -> RunStats {
         latency: latency(history, &faults),
         ..RunStats::default()
     };
+
     let seconds = usize::try_from(history.last / 1_000_000).unwrap_or(0).saturating_add(1);
     // Limit the allocation in case the history contains a bogus timestamp.
     figures.seconds = vec![SecondCounts::default(); seconds.min(200_000)];
     for call in &history.calls {
         count(call, &mut figures);
     }
+
     let acks = acknowledged(history);
     let mut write_gaps: BTreeMap<String, Vec<Micros>> = BTreeMap::new();
     for fault in &faults {
@@ -155,15 +157,18 @@ pub(crate) fn figures(history: &History<'_>) -> RunStats {
             write_gaps.entry(fault.kind.clone()).or_default().push(gap);
         }
     }
+
     figures.gaps = gaps(history);
     for (kind, count) in &mut figures.counts {
-        let longest = |what| {
-            let gaps = figures.gaps.iter().filter(|gap| gap.kind == *kind && gap.what == what);
+        let longest = |class| {
+            let gaps = figures.gaps.iter().filter(|gap| gap.kind == *kind && gap.what == class);
             gaps.map(Gap::length).max()
         };
-        (count.escrow, count.disclose) = (longest("escrow"), longest("disclose"));
+        count.escrow = longest("escrow");
+        count.disclose = longest("disclose");
         count.write_gaps = Distribution::of(write_gaps.remove(kind).unwrap_or_default());
     }
+
     figures.gaps.sort_by_key(|gap| std::cmp::Reverse(gap.length()));
     figures.gaps.truncate(MAX_REPORTED_GAPS);
     figures.faults = faults;
@@ -178,6 +183,7 @@ fn count(call: &Record<'_>, figures: &mut RunStats) {
             *number = number.saturating_add(1);
         }
     };
+
     let outcome = match call.returned {
         Some((_, Outcome::Ok { .. })) => {
             add(second.and_then(|second| second.ok.get_mut(kind(call.call))));
@@ -194,6 +200,7 @@ fn count(call: &Record<'_>, figures: &mut RunStats) {
             2
         }
     };
+
     if let Some(count) = figures.outcomes.get_mut(outcome) {
         *count = count.saturating_add(1);
     }
@@ -204,16 +211,18 @@ fn latency(history: &History<'_>, faults: &[FaultWindow]) -> Vec<Latency> {
     let last = faults.iter().map(|fault| fault.to).max().unwrap_or(history.last);
     let end = history.final_from().unwrap_or(history.last);
     let parts = [("before", 0, first), ("during", first, last), ("after", last, end)];
+
     let mut latencies = Vec::new();
     for (part, from, to) in parts {
-        for what in ["escrow", "all"] {
+        for class in ["escrow", "all"] {
             let calls = history.calls.iter().filter(|call| call.at >= from && call.at < to);
-            let calls = calls.filter(|call| what == "all" || kind(call.call) == 0);
+            let calls = calls.filter(|call| class == "all" || kind(call.call) == 0);
             let times = calls.filter_map(|call| Some(call.ok()?.0.saturating_sub(call.at)));
             let Distribution { count, p50, p99, max } = Distribution::of(times.collect());
-            latencies.push(Latency { part, what, count, p50, p99, max });
+            latencies.push(Latency { part, what: class, count, p50, p99, max });
         }
     }
+
     latencies
 }
 
@@ -263,10 +272,12 @@ mod tests {
         let mut builder = HistoryBuilder::new();
         acknowledged_at(&mut builder, &[1000, 2000, 2300, 5000, 5100, 9000, 9700, 12_000]);
         builder.call(2_400_000, 3_000_000, escrow(99, 0), unknown());
-        builder.fault(1, "kill-leader", &[1], (2_200_000, 5_050_000));
-        builder.fault(2, "kill-leader", &[2], (9_100_000, 9_200_000));
-        builder.fault(3, "kill-all", &[1, 2, 3], (5_500_000, 8_000_000));
+        builder.fault(1, "kill-leader", &[1], 2_200_000, 5_050_000);
+        builder.fault(2, "kill-leader", &[2], 9_100_000, 9_200_000);
+        builder.fault(3, "kill-all", &[1, 2, 3], 5_500_000, 8_000_000);
+
         let figures = figures(&History::new(&builder.events));
+
         let gaps = |kind: &str| figures.counts[kind].write_gaps;
         let spread = |count, p50, p99, max| Distribution { count, p50, p99, max };
         assert_eq!(gaps("kill-leader"), spread(2, 700_000, 700_000, 2_700_000));
@@ -282,10 +293,12 @@ mod tests {
         acknowledged_at(&mut builder, &times);
         for number in 1..=30 {
             let from = number * 10_000_000;
-            builder.fault(number, "kill-leader", &[1], (from, from + 5_000_000));
+            builder.fault(number, "kill-leader", &[1], from, from + 5_000_000);
         }
-        builder.fault(31, "transfer", &[1], (310_050_000, 310_200_000));
+        builder.fault(31, "transfer", &[1], 310_050_000, 310_200_000);
+
         let figures = figures(&History::new(&builder.events));
+
         assert_eq!(figures.gaps.len(), MAX_REPORTED_GAPS);
         assert!(figures.gaps.iter().all(|gap| gap.kind != "transfer"));
         assert!(figures.counts["transfer"].escrow.is_some());

@@ -124,18 +124,20 @@ impl HistoryBuilder {
 
     /// Adds an operation from `from` to `to` that is not pinned to a node.
     pub(crate) fn call(&mut self, from: Micros, to: Micros, call: Call, outcome: Outcome) -> OpId {
-        self.call_on(None, (from, to), call, outcome)
+        self.call_on(None, from, to, call, outcome)
     }
 
     pub(crate) fn call_on(
         &mut self,
         node: Option<u64>,
-        (at, until): (Micros, Micros),
+        at: Micros,
+        until: Micros,
         call: Call,
         outcome: Outcome,
     ) -> OpId {
         let op = self.next;
         self.next += 1;
+
         self.events.push(Event::Invoke(Invoke { at, op, client: op, node, browser: false, call }));
         self.events.push(Event::Return(Return { at: until, op, outcome }));
         op
@@ -150,11 +152,14 @@ impl HistoryBuilder {
         number: u64,
         kind: &str,
         nodes: &[u64],
-        (from, to): (Micros, Micros),
+        from: Micros,
+        to: Micros,
     ) {
         let effect = Effect::Installed { seen: "seen".to_owned() };
         for (step, at) in [(FaultStep::Install, from), (FaultStep::Heal, to)] {
-            let (kind, nodes, effect) = (kind.to_owned(), nodes.to_vec(), effect.clone());
+            let kind = kind.to_owned();
+            let nodes = nodes.to_vec();
+            let effect = effect.clone();
             let target = format!("{nodes:?}");
             self.events.push(Event::Fault(FaultEvent {
                 at,
@@ -174,8 +179,10 @@ impl HistoryBuilder {
         &mut self,
         at: Micros,
         node: u64,
-        (term, leads): (u64, bool),
-        (applied, digest): (u64, &str),
+        term: u64,
+        leads: bool,
+        applied: u64,
+        digest: &str,
     ) {
         let status = NodeStatus {
             term,
@@ -187,6 +194,7 @@ impl HistoryBuilder {
             digest: digest.to_owned(),
             divergence: String::new(),
         };
+
         self.events.push(Event::Sample(Sample {
             at,
             node,

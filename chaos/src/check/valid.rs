@@ -16,6 +16,7 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let claim =
         "the run had enough load, every chosen fault took effect, and its history is complete";
     let mut result = CheckResult::new("valid", claim, "conditions");
+
     for problem in &history.problems {
         result.violate([], format!("the history is damaged: {problem}"));
     }
@@ -23,28 +24,32 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     result.require(history.end.is_some(), &[], || {
         "the run was cut off: there is no last line".to_owned()
     });
-    for (from, to) in &history.stalls {
-        let what = format!(
-            "the harness itself stalled between {:.1} s and {:.1} s: the machine is too busy for it",
-            seconds(*from),
-            seconds(*to)
+
+    for stall in &history.stalls {
+        let problem = format!(
+            "the harness itself stalled between {:.1} s and {:.1} s: the machine is too busy for \
+             it",
+            seconds(stall.from),
+            seconds(stall.to)
         );
-        result.violate([], what);
+        result.violate([], problem);
     }
+
     let windows = windows(history);
     let chosen = history.begin.map(|begin| begin.faults.as_slice()).unwrap_or_default();
     for kind in chosen {
         let seen = windows.iter().any(|window| window.kind == *kind && window.installed());
         result.require(seen, &[], || format!("the chosen fault {kind} never took effect"));
     }
-    load(history, windows.first().map(|window| window.from), &mut result);
+
+    check_load(history, windows.first().map(|window| window.from), &mut result);
     result
 }
 
-fn load(history: &History<'_>, first_fault: Option<Micros>, result: &mut CheckResult) {
+fn check_load(history: &History<'_>, first_fault: Option<Micros>, result: &mut CheckResult) {
     let end = first_fault.or_else(|| history.final_from()).unwrap_or(history.last);
     let mut answers = history.calls.iter().filter_map(|call| Some(call.ok()?.0));
-    let before = answers.clone().filter(|at| *at < end).count();
+    let answered = answers.clone().filter(|at| *at < end).count();
     let from = answers.by_ref().min().unwrap_or(end).min(end);
     let time = end.saturating_sub(from);
     if time < MIN_LOAD_WINDOW {
@@ -53,10 +58,14 @@ fn load(history: &History<'_>, first_fault: Option<Micros>, result: &mut CheckRe
         });
         return;
     }
-    let rate = f64::from(u32::try_from(before).unwrap_or(u32::MAX)) / seconds(time);
+
+    let rate = f64::from(u32::try_from(answered).unwrap_or(u32::MAX)) / seconds(time);
     result.notes.push(format!("{rate:.0} acknowledged operations a second before the first fault"));
     result.require(rate >= MIN_OPS_PER_SECOND, &[], || {
-        format!("{rate:.0} acknowledged operations a second before the first fault, {MIN_OPS_PER_SECOND:.0} are required")
+        format!(
+            "{rate:.0} acknowledged operations a second before the first fault, \
+             {MIN_OPS_PER_SECOND:.0} are required"
+        )
     });
 }
 
@@ -77,12 +86,14 @@ mod tests {
         if let Some(Event::Begin(begin)) = builder.events.first_mut() {
             begin.faults = vec!["pause".to_owned()];
         }
+
         for number in 0..2 * rate {
             let at = number * SECOND / rate;
             let call = Call::Report { request: id(number.into()), device: DEVICE };
             builder.call(at, at + 1, call, ok(Reply::Report));
         }
-        builder.fault(1, kind, &[1], (2 * SECOND, 3 * SECOND));
+
+        builder.fault(1, kind, &[1], 2 * SECOND, 3 * SECOND);
         builder.events.push(Event::End { at: 4 * SECOND });
         builder
     }
@@ -107,6 +118,7 @@ mod tests {
     #[test]
     fn selected_fault_without_effect_is_detected() {
         assert_violation(&run(101, "kill"), "pause never took effect");
+
         let mut builder = run(101, "pause");
         for event in &mut builder.events {
             if let Event::Fault(fault) = event {
@@ -121,10 +133,12 @@ mod tests {
         let mut builder = run(101, "pause");
         builder.events.pop();
         assert_violation(&builder, "cut off");
+
         let mut builder = run(101, "pause");
         let first = builder.events[2].clone();
         builder.events.push(first);
         assert_violation(&builder, "ends twice");
+
         let mut builder = run(101, "pause");
         builder.events.remove(0);
         assert_violation(&builder, "no begin event");
@@ -135,6 +149,7 @@ mod tests {
         let mut builder = run(101, "pause");
         let call = Call::Report { request: id(1), device: DEVICE };
         builder.call(SECOND, 8 * SECOND, call, ok(Reply::Report));
+
         assert_violation(&builder, "stalled between 1.0 s and 8.0 s");
     }
 

@@ -89,40 +89,40 @@ impl CheckResult {
     }
 
     /// Records a violation.
-    pub(crate) fn violate(&mut self, ops: impl IntoIterator<Item = OpId>, what: String) {
+    pub(crate) fn violate(&mut self, ops: impl IntoIterator<Item = OpId>, problem: String) {
         self.status = Status::Violated;
         self.violated = self.violated.saturating_add(1);
         if self.violations.len() < MAX_STORED_VIOLATIONS {
-            self.violations.push(Violation { ops: ops.into_iter().collect(), what });
+            self.violations.push(Violation { ops: ops.into_iter().collect(), what: problem });
         }
     }
 
     /// Counts one checked item, and records a violation unless `holds` is true.
-    pub(crate) fn require(&mut self, holds: bool, ops: &[OpId], what: impl FnOnce() -> String) {
+    pub(crate) fn require(&mut self, holds: bool, ops: &[OpId], problem: impl FnOnce() -> String) {
         self.count();
         if !holds {
-            self.violate(ops.iter().copied(), what());
+            self.violate(ops.iter().copied(), problem());
         }
     }
 
     /// Marks the property as not checked. An earlier violation takes precedence.
-    pub(crate) fn not_checked(&mut self, why: String) {
+    pub(crate) fn not_checked(&mut self, reason: String) {
         if self.status != Status::Violated {
-            self.status = Status::NotChecked { why };
+            self.status = Status::NotChecked { why: reason };
         }
     }
 
     /// Marks the property as not applicable, unless another status is already set.
-    pub(crate) fn not_applicable(&mut self, why: &str) {
+    pub(crate) fn not_applicable(&mut self, reason: &str) {
         if self.status == Status::Held {
-            self.status = Status::NotApplicable { why: why.to_owned() };
+            self.status = Status::NotApplicable { why: reason.to_owned() };
         }
     }
 
     /// Marks the property as undecided. An earlier violation takes precedence.
-    pub(crate) fn undecided(&mut self, why: String) {
+    pub(crate) fn undecided(&mut self, reason: String) {
         if self.status != Status::Violated {
-            self.status = Status::Undecided { why };
+            self.status = Status::Undecided { why: reason };
         }
     }
 }
@@ -148,7 +148,7 @@ impl Verdict {
         let mut reasons = BTreeMap::new();
         let mut judgement = Judgement::Green;
         for result in &results {
-            let (severity, why) = match &result.status {
+            let (severity, reason) = match &result.status {
                 Status::Held | Status::NotApplicable { .. } => continue,
                 Status::Violated => {
                     let is_validity = VALIDITY_CHECKERS.contains(&result.name);
@@ -156,15 +156,17 @@ impl Verdict {
                     let first = result.violations.first().map(|violation| violation.what.as_str());
                     (severity, format!("{}; {} in all", first.unwrap_or_default(), result.violated))
                 }
-                Status::Undecided { why } | Status::NotChecked { why } => {
-                    (Judgement::Invalid, why.clone())
+                Status::Undecided { why: reason } | Status::NotChecked { why: reason } => {
+                    (Judgement::Invalid, reason.clone())
                 }
             };
+
             judgement = judgement.max(severity);
-            reasons.insert((std::cmp::Reverse(severity), result.name), why);
+            reasons.insert((std::cmp::Reverse(severity), result.name), reason);
         }
+
         let reasons = reasons.into_iter();
-        let reasons = reasons.map(|((_, name), why)| format!("{name}: {why}")).collect();
+        let reasons = reasons.map(|((_, name), reason)| format!("{name}: {reason}")).collect();
         Self { judgement, reasons, begin: begin.cloned(), results, figures }
     }
 

@@ -61,7 +61,7 @@ pub(crate) fn windows(history: &History<'_>) -> Vec<FaultWindow> {
     for fault in &history.faults {
         match fault.step {
             FaultStep::Install => {
-                let (effect, why) = effect(fault);
+                let (effect, detail) = effect(fault);
                 let window = FaultWindow {
                     number: fault.number,
                     kind: fault.kind.clone(),
@@ -72,7 +72,7 @@ pub(crate) fn windows(history: &History<'_>) -> Vec<FaultWindow> {
                     to: if effect == SKIPPED { fault.until } else { history.last.max(fault.until) },
                     healed: effect == SKIPPED,
                     effect,
-                    why,
+                    why: detail,
                 };
                 windows.insert(fault.number, window);
             }
@@ -86,6 +86,7 @@ pub(crate) fn windows(history: &History<'_>) -> Vec<FaultWindow> {
             }
         }
     }
+
     let mut windows: Vec<_> = windows.into_values().collect();
     windows.sort_by_key(|window| (window.from, window.number));
     windows

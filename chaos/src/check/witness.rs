@@ -25,11 +25,13 @@ struct Entry {
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let claim = "log positions follow real time, and reads see every entry before their index";
     let mut result = CheckResult::new("witness", claim, "log positions");
+
     let entries = entries(history);
     check_unique_positions(&entries, &mut result);
     let reads = reads(history);
     check_real_time_order(&entries, &reads, &mut result);
     check_read_contents(history, &mut result);
+
     if result.checked == 0 {
         result.not_checked("nothing was acknowledged".to_owned());
     }
@@ -62,15 +64,17 @@ fn check_unique_positions(entries: &[Entry], result: &mut CheckResult) {
             result.violate([known.op, entry.op], format!("two entries lie at log index {index}"));
         }
     }
+
     let mut last: Option<&Entry> = None;
     for entry in by_index.values() {
         if let Some(last) = last.filter(|last| last.position.term > entry.position.term) {
-            let (index, term) = (entry.position.index, entry.position.term);
-            let what = format!(
+            let index = entry.position.index;
+            let term = entry.position.term;
+            let problem = format!(
                 "log index {index} is of term {term}, but an earlier one is of term {}",
                 last.position.term
             );
-            result.violate([last.op, entry.op], what);
+            result.violate([last.op, entry.op], problem);
         }
         last = Some(entry);
     }
@@ -104,16 +108,18 @@ enum Moment<'m> {
 fn check_real_time_order(entries: &[Entry], reads: &[Read], result: &mut CheckResult) {
     let mut moments = Vec::new();
     for entry in entries {
-        moments.push((entry.from, 0_u8, Moment::Invoked(entry.op, entry.position.index)));
-        moments.push((entry.to, 1, Moment::Acknowledged(entry)));
+        moments.push((entry.from, Moment::Invoked(entry.op, entry.position.index)));
+        moments.push((entry.to, Moment::Acknowledged(entry)));
     }
     for read in reads {
         // A read at exactly the acknowledged index sees that entry.
-        moments.push((read.from, 0, Moment::Invoked(read.op, read.index.saturating_add(1))));
+        moments.push((read.from, Moment::Invoked(read.op, read.index.saturating_add(1))));
     }
-    moments.sort_by_key(|(at, order, _)| (*at, *order));
+    // At equal times, invocations sort first.
+    moments.sort_by_key(|(at, moment)| (*at, matches!(moment, Moment::Acknowledged(_))));
+
     let mut highest: Option<&Entry> = None;
-    for (_, _, moment) in moments {
+    for (_, moment) in moments {
         match moment {
             Moment::Acknowledged(entry) => {
                 if highest.is_none_or(|known| known.position.index < entry.position.index) {
@@ -123,19 +129,26 @@ fn check_real_time_order(entries: &[Entry], reads: &[Read], result: &mut CheckRe
             Moment::Invoked(op, index) => {
                 result.count();
                 if let Some(known) = highest.filter(|known| known.position.index >= index) {
-                    let what = format!(
-                        "call {op} was sent after call {} had been acknowledged at log index {}, but its own log position is earlier",
+                    let problem = format!(
+                        "call {op} was sent after call {} had been acknowledged at log index {}, \
+                         but its own log position is earlier",
                         known.op, known.position.index
                     );
-                    result.violate([known.op, op], what);
+                    result.violate([known.op, op], problem);
                 }
             }
         }
     }
 }
 
-/// Acknowledged versions of each volume by log index: version, key ID and operation.
-type Versions = BTreeMap<Uuid, BTreeMap<u64, (u32, Uuid, OpId)>>;
+/// A version of a volume, and the operation that acknowledged it.
+struct AcknowledgedVersion {
+    version: u32,
+    op: OpId,
+}
+
+/// Acknowledged versions of each volume by log index.
+type Versions = BTreeMap<Uuid, BTreeMap<u64, AcknowledgedVersion>>;
 
 fn check_read_contents(history: &History<'_>, result: &mut CheckResult) {
     let mut volumes: Versions = BTreeMap::new();
@@ -143,14 +156,17 @@ fn check_read_contents(history: &History<'_>, result: &mut CheckResult) {
     let mut keys: BTreeMap<Uuid, BTreeMap<u32, (u64, OpId)>> = BTreeMap::new();
     for write in &history.writes {
         let Some(ack) = write.ack else { continue };
+
         let known = volumes.entry(write.volume).or_default();
         if known.is_empty() {
             devices.entry(write.device).or_default().push(write.volume);
         }
-        known.insert(ack.position.index, (ack.version, write.protector, ack.op));
-        let of_id = keys.entry(write.protector).or_default();
-        of_id.insert(ack.version, (ack.position.index, ack.op));
+        known.insert(ack.position.index, AcknowledgedVersion { version: ack.version, op: ack.op });
+
+        let versions = keys.entry(write.protector).or_default();
+        versions.insert(ack.version, (ack.position.index, ack.op));
     }
+
     for call in &history.calls {
         match (call.call, call.ok()) {
             (
@@ -158,18 +174,19 @@ fn check_read_contents(history: &History<'_>, result: &mut CheckResult) {
                 Some((_, Reply::Device { volumes: answer, index, .. })),
             ) if *index > 0 => {
                 let ids = devices.get(device).map(Vec::as_slice).unwrap_or_default();
-                read(call, answer, *index, (ids, &volumes), result);
+                check_read(call, answer, *index, ids, &volumes, result);
             }
             (Call::Find { .. }, Some((_, Reply::Find { keys: answer, position, .. }))) => {
                 for (protector, version) in answer {
-                    let known = keys.get(protector).and_then(|of_id| of_id.get(version));
+                    let known = keys.get(protector).and_then(|versions| versions.get(version));
                     result.count();
-                    if let Some((index, op)) = known.filter(|known| known.0 > position.index) {
-                        let what = format!(
-                            "a search at log index {} knows version {version} of {protector}, which lies at {index}",
+                    if let Some((index, op)) = known.filter(|(index, _)| *index > position.index) {
+                        let problem = format!(
+                            "a search at log index {} knows version {version} of {protector}, \
+                             which lies at {index}",
                             position.index
                         );
-                        result.violate([*op, call.op], what);
+                        result.violate([*op, call.op], problem);
                     }
                 }
             }
@@ -178,25 +195,30 @@ fn check_read_contents(history: &History<'_>, result: &mut CheckResult) {
     }
 }
 
-fn read(
+fn check_read(
     call: &Record<'_>,
     answer: &[(Uuid, u32, Uuid)],
     index: u64,
-    (ids, volumes): (&[Uuid], &Versions),
+    ids: &[Uuid],
+    volumes: &Versions,
     result: &mut CheckResult,
 ) {
     for id in ids {
         let Some(versions) = volumes.get(id) else { continue };
-        let answered = answer.iter().find(|(volume, ..)| volume == id).map_or(0, |found| found.1);
+        let answered =
+            answer.iter().find(|(volume, ..)| volume == id).map_or(0, |(_, version, _)| *version);
+
         result.count();
         // Unacknowledged writes may lie in between, so the response may be newer than the last
         // acknowledged version.
         let before = versions.range(..=index).next_back();
-        if let Some((at, (version, _, op))) = before.filter(|(_, known)| known.0 > answered) {
-            let what = format!(
-                "a read at log index {index} finds version {answered} of volume {id}, but version {version} lies at {at}"
+        let missed = before.filter(|(_, known)| known.version > answered);
+        if let Some((at, AcknowledgedVersion { version, op })) = missed {
+            let problem = format!(
+                "a read at log index {index} finds version {answered} of volume {id}, but version \
+                 {version} lies at {at}"
             );
-            result.violate([*op, call.op], what);
+            result.violate([*op, call.op], problem);
         }
         // A newer version is allowed: entries are applied while the records are read, and the index
         // is taken at the start of the read.
@@ -230,8 +252,9 @@ mod tests {
     fn assert_violation(builder: &HistoryBuilder, words: &str) {
         let result = check(&History::new(&builder.events));
         assert_eq!(result.status, Status::Violated);
-        let messages: Vec<_> = result.violations.iter().map(|v| v.what.as_str()).collect();
-        assert!(messages.iter().any(|what| what.contains(words)), "{messages:?}");
+        let messages: Vec<_> =
+            result.violations.iter().map(|violation| violation.what.as_str()).collect();
+        assert!(messages.iter().any(|message| message.contains(words)), "{messages:?}");
     }
 
     #[test]
@@ -278,6 +301,7 @@ mod tests {
         let mut builder = valid_history();
         builder.call(20, 21, disclose(1, 1), disclosed(1, 1, 12));
         assert_violation(&builder, "two entries lie at log index 12");
+
         let mut builder = valid_history();
         let position = Position { term: 0, index: 14 };
         let reply = Reply::Find { keys: vec![], audit: 1, position };

@@ -33,6 +33,7 @@ impl Programs {
                 }
             }
         };
+
         check(&programs.server)?;
         Ok(programs)
     }
@@ -42,6 +43,7 @@ fn check(server: &Path) -> anyhow::Result<()> {
     let output = Command::new(server).arg("--version").output();
     let output = output.with_context(|| server.display().to_string())?;
     let version = String::from_utf8_lossy(&output.stdout).into_owned();
+
     let injected = version.contains("INJECTED BUGS");
     anyhow::ensure!(injected, "{} has no injected bugs: {}", server.display(), version.trim());
     Ok(())
@@ -70,11 +72,11 @@ fn cargo_build() -> anyhow::Result<Programs> {
 /// Returns the executable that cargo's JSON messages report for a target.
 fn executable(messages: &str, name: &str) -> Option<PathBuf> {
     let messages = messages.lines().filter_map(|line| serde_json::from_str(line).ok());
-    let mut found = messages.filter_map(|message: serde_json::Value| {
+    let mut executables = messages.filter_map(|message: serde_json::Value| {
         let named = message.pointer("/target/name")?.as_str()? == name;
         message.get("executable")?.as_str().filter(|_| named).map(PathBuf::from)
     });
-    found.next_back()
+    executables.next_back()
 }
 
 #[cfg(test)]
@@ -88,6 +90,7 @@ mod tests {
 {"reason":"compiler-artifact","target":{"name":"other"},"executable":"/t/other"}
 no json
 {"reason":"build-finished","success":true}"#;
+
         assert_eq!(executable(messages, "holdfast"), Some(PathBuf::from("/t/holdfast")));
         assert_eq!(executable(messages, "simulation"), None);
     }

@@ -30,20 +30,30 @@ pub(super) fn run(
         .stdout(file.try_clone()?)
         .stderr(file)
         .kill_on_drop(true);
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let ended = runtime.block_on(async {
         let mut child =
             command.spawn().with_context(|| format!("running {}", program.display()))?;
         // A hung child is killed when it is dropped.
-        tokio::time::timeout(SEED_TIMEOUT, child.wait()).await.ok().transpose().context("waiting")
+        match tokio::time::timeout(SEED_TIMEOUT, child.wait()).await {
+            Ok(status) => status.map(Some).context("waiting"),
+            Err(_) => Ok(None),
+        }
     })?;
+
     let text = std::fs::read_to_string(output_path)?;
     Ok(match (ended, parse_result(&text)) {
-        (Some(_), Some(seen)) => seen,
+        (Some(_), Some(result)) => result,
         (ended, _) => {
             let name = if ended.is_some() { "crash" } else { "hang" };
-            let what = text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default();
-            SeedResult { checkers: vec![name.to_owned()], what: what.to_owned(), operations: 0 }
+            let last_line =
+                text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default();
+            SeedResult {
+                checkers: vec![name.to_owned()],
+                what: last_line.to_owned(),
+                operations: 0,
+            }
         }
     })
 }
@@ -51,19 +61,22 @@ pub(super) fn run(
 /// Parses the `SIMULATED` line of a run's output. Returns `None` if there is no such line.
 fn parse_result(text: &str) -> Option<SeedResult> {
     let line = text.lines().find_map(|line| line.split_once("SIMULATED ").map(|(_, rest)| rest))?;
-    let (fields, what) = line.split_once("; ")?;
+    let (fields, outcome) = line.split_once("; ")?;
+
     let counted = fields.split(' ').filter_map(|word| word.split_once('='));
     let counts: std::collections::BTreeMap<&str, &str> = counted.collect();
     let count = |name| counts.get(name).and_then(|times| times.parse::<u64>().ok()).unwrap_or(0);
-    let checker = what.strip_prefix('[').and_then(|rest| rest.split_once(']'));
+
+    let checker = outcome.strip_prefix('[').and_then(|rest| rest.split_once(']'));
     let checkers = match checker {
         Some((checker, _)) => vec![checker.to_owned()],
-        None if what == "all is well" => Vec::new(),
+        None if outcome == "all is well" => Vec::new(),
         None => vec!["unknown".to_owned()],
     };
+
     Some(SeedResult {
         checkers,
-        what: what.to_owned(),
+        what: outcome.to_owned(),
         operations: count("escrows") + count("disclosures"),
     })
 }
@@ -76,11 +89,13 @@ mod tests {
     fn checker_and_operation_count_are_parsed_from_seed_output() {
         let line = |end: &str| {
             format!(
-                "x\ntest one ... SIMULATED seed=3 hash=0 wall=1s escrows=9 disclosures=2 kills=1; {end}\n"
+                "x\ntest one ... SIMULATED seed=3 hash=0 wall=1s escrows=9 disclosures=2 kills=1; \
+                 {end}\n"
             )
         };
-        let seen = parse_result(&line("[lost] n1 lost; all")).unwrap();
-        assert_eq!((seen.checkers, seen.operations), (vec!["lost".to_owned()], 11));
+
+        let result = parse_result(&line("[lost] n1 lost; all")).unwrap();
+        assert_eq!((result.checkers, result.operations), (vec!["lost".to_owned()], 11));
         assert_eq!(parse_result(&line("all is well")).unwrap().checkers, [""; 0]);
         assert_eq!(parse_result(&line("something")).unwrap().checkers, ["unknown"]);
         assert_eq!(parse_result("panicked"), None);

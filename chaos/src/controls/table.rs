@@ -28,12 +28,23 @@ pub enum Harness {
 /// The first seed of a simulation.
 const FIRST_SIMULATION_SEED: u64 = 3;
 
+/// The consecutive seeds that a control may use.
+#[derive(Debug, Clone, Copy)]
+pub struct SeedRange {
+    /// The first seed.
+    pub first: u64,
+    /// Maximum number of seeds.
+    pub count: u64,
+}
+
 impl Harness {
     /// Returns the first seed and the maximum number of seeds.
-    pub const fn seeds(&self) -> (u64, u64) {
+    pub const fn seeds(&self) -> SeedRange {
         match self {
-            Self::Simulation { seeds, .. } => (FIRST_SIMULATION_SEED, *seeds),
-            Self::Chaos { seeds, .. } => (1, *seeds),
+            Self::Simulation { seeds, .. } => {
+                SeedRange { first: FIRST_SIMULATION_SEED, count: *seeds }
+            }
+            Self::Chaos { seeds, .. } => SeedRange { first: 1, count: *seeds },
         }
     }
 
@@ -113,6 +124,7 @@ mod tests {
         let mut looked_for: Vec<InjectedBug> = CONTROLS.iter().map(|control| control.bug).collect();
         looked_for.dedup();
         assert_eq!(looked_for, InjectedBug::ALL);
+
         for control in CONTROLS {
             assert!(!control.expected.is_empty());
             if let Harness::Chaos { faults, .. } = control.harness {
@@ -128,6 +140,7 @@ mod tests {
             let start = format!("| `{}` |", control.bug.name());
             let row = text.lines().find(|line| line.starts_with(&start));
             let row = row.unwrap_or_else(|| panic!("no row {start}"));
+
             assert!(row.contains(control.bug.does()), "{row}");
             let named = control.expected.iter().any(|checker| row.contains(checker));
             assert!(named, "{row} names none of {:?}", control.expected);

@@ -41,5 +41,6 @@ pub(crate) fn enable_controllers() -> anyhow::Result<()> {
             );
         }
     }
+
     Ok(())
 }

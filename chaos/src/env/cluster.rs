@@ -23,12 +23,12 @@ impl World {
     pub(crate) fn client_at(
         &self,
         addresses: &str,
-        who: &str,
+        user: &str,
         limit: Duration,
     ) -> anyhow::Result<Client> {
-        let (certificate, key) = self.credentials.operator(who);
+        let files = self.credentials.operator(user);
         let mut options = ClientOptions::new(addresses, self.credentials.client_ca())?
-            .with_identity(certificate, key)
+            .with_identity(files.cert, files.key)
             .with_deadline(limit);
         options.attempt = options.attempt.min(limit);
         Ok(Client::open(options)?)
@@ -36,14 +36,15 @@ impl World {
 
     /// Returns all client addresses, separated by commas.
     pub fn endpoints(&self) -> String {
-        let all: Vec<_> = self.servers().iter().map(|s| s.addresses.client.clone()).collect();
-        all.join(",")
+        let addresses: Vec<_> =
+            self.servers().iter().map(|server| server.addresses.client.clone()).collect();
+        addresses.join(",")
     }
 
     /// Returns the portal address for each client address.
     pub fn portals(&self) -> Portals {
-        let all = self.all().map(|server| &server.addresses);
-        all.map(|addresses| (addresses.client.clone(), addresses.portal.clone())).collect()
+        let servers = self.all().map(|server| &server.addresses);
+        servers.map(|addresses| (addresses.client.clone(), addresses.portal.clone())).collect()
     }
 
     /// Returns an administrator client for all servers.
@@ -63,10 +64,11 @@ impl World {
 
     /// Runs the `holdfast` CLI as the named user.
     pub async fn holdfast_as(&self, name: &str, args: &[&str]) -> anyhow::Result<String> {
-        let (cert, key) = self.credentials.operator(name);
-        let texts =
-            [&self.credentials.client_ca(), &cert, &key].map(|path| path.display().to_string());
+        let files = self.credentials.operator(name);
+        let texts = [&self.credentials.client_ca(), &files.cert, &files.key]
+            .map(|path| path.display().to_string());
         let [ca, cert, key] = texts;
+
         let addresses = self.endpoints();
         let common = ["--addr", &addresses, "--cacert", &ca, "--cert", &cert, "--key", &key];
         call(&self.plan.program.display().to_string(), &[&common, args].concat()).await
@@ -92,6 +94,7 @@ impl World {
         for server in self.servers() {
             self.start(server).await?;
         }
+
         let pki = self.credentials.pki().display().to_string();
         let specs: Vec<_> = self.servers().iter().map(Self::spec).collect();
         let mut args = vec!["cluster", "init", "--pki", &pki, "--admin", ADMINISTRATOR];
@@ -99,11 +102,13 @@ impl World {
             args.extend(["--node", spec]);
         }
         self.holdfast(&args).await?;
-        for (who, role) in
+
+        for (user, role) in
             [(HELP_DESK, "help-desk"), (AUDITOR, "auditor"), (READER, "report-reader")]
         {
-            self.holdfast(&["user", "grant", who, role]).await?;
+            self.holdfast(&["user", "grant", user, role]).await?;
         }
+
         self.wait_healthy().await
     }
 
@@ -124,19 +129,21 @@ impl World {
                 let Ok(status) = self.administrator_of(server)?.status(false).await else {
                     continue;
                 };
-                let own = own_status(&status);
-                if let Some(own) = own.filter(|own| own.role == LEADER)
-                    && best.is_none_or(|(term, _)| own.term > term)
+                let member = own_status(&status);
+                if let Some(member) = member.filter(|member| member.role == LEADER)
+                    && best.is_none_or(|(term, _)| member.term > term)
                 {
-                    best = Some((own.term, server));
+                    best = Some((member.term, server));
                 }
             }
+
             if let Some((_, server)) = best {
                 return Ok(server);
             }
             if Instant::now() >= deadline {
                 bail!("there is no leader after {limit:?}");
             }
+
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -147,15 +154,16 @@ impl World {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         let client = self.administrator()?;
         loop {
-            let why = match client.status(true).await {
+            let problem = match client.status(true).await {
                 Ok(status) => match health_problem(&status, &self.ids()) {
                     None => return Ok(()),
-                    Some(why) => why,
+                    Some(problem) => problem,
                 },
                 Err(error) => error.to_string(),
             };
+
             if Instant::now() >= deadline {
-                bail!("not healthy after {RECOVERY_TIMEOUT:?}: {why}");
+                bail!("not healthy after {RECOVERY_TIMEOUT:?}: {problem}");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -167,10 +175,10 @@ pub(crate) const LEADER: i32 = v1::MemberRole::Leader as i32;
 
 /// Returns the responding server's own entry in a status response.
 pub(crate) fn own_status(status: &v1::GetStatusResponse) -> Option<&v1::MemberStatus> {
-    let own = |member: &&v1::MemberStatus| {
+    let is_responder = |member: &&v1::MemberStatus| {
         member.node.as_ref().is_some_and(|node| node.node_id == status.node_id)
     };
-    status.members.iter().find(own)
+    status.members.iter().find(is_responder)
 }
 
 /// Maximum number of entries that a healthy member may lag behind while writes continue.
@@ -187,24 +195,30 @@ fn health_problem(status: &v1::GetStatusResponse, ids: &[u64]) -> Option<String>
     if status.leader_id == 0 {
         return Some("there is no leader".to_owned());
     }
+
     let furthest = status.members.iter().map(|member| member.applied_index).max().unwrap_or(0);
     for id in ids {
-        let named = |m: &&v1::MemberStatus| m.node.as_ref().is_some_and(|n| n.node_id == *id);
+        let named = |member: &&v1::MemberStatus| {
+            member.node.as_ref().is_some_and(|node| node.node_id == *id)
+        };
         match status.members.iter().find(named) {
             None => return Some(format!("node {id} is not a member")),
-            Some(m) if !m.reachable => return Some(format!("node {id}: {}", m.error)),
-            Some(m) if !m.voter => return Some(format!("node {id} has no vote")),
-            Some(m) if m.applied_index + MAX_LAG_ENTRIES < furthest => {
-                return Some(format!("node {id} is at {} of {furthest}", m.applied_index));
+            Some(member) if !member.reachable => {
+                return Some(format!("node {id}: {}", member.error));
             }
-            Some(m) if m.lagging => return Some(format!("node {id} is catching up")),
-            Some(m) if m.faults.iter().any(needs_attention) => {
-                return Some(format!("node {id}: {:?}", m.faults));
+            Some(member) if !member.voter => return Some(format!("node {id} has no vote")),
+            Some(member) if member.applied_index + MAX_LAG_ENTRIES < furthest => {
+                return Some(format!("node {id} is at {} of {furthest}", member.applied_index));
+            }
+            Some(member) if member.lagging => return Some(format!("node {id} is catching up")),
+            Some(member) if member.faults.iter().any(needs_attention) => {
+                return Some(format!("node {id}: {:?}", member.faults));
             }
             Some(_) => {}
         }
     }
-    let all = status.members.iter().filter_map(|member| member.node.as_ref());
-    let surplus = all.map(|node| node.node_id).find(|id| !ids.contains(id));
+
+    let nodes = status.members.iter().filter_map(|member| member.node.as_ref());
+    let surplus = nodes.map(|node| node.node_id).find(|id| !ids.contains(id));
     surplus.map(|id| format!("node {id} is still a member"))
 }

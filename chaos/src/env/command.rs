@@ -39,6 +39,7 @@ pub fn call_blocking(program: &str, args: &[&str], input: &str) -> anyhow::Resul
     if let Some(mut stdin) = child.stdin.take() {
         stdin.write_all(input.as_bytes()).with_context(|| format!("input of {program}"))?;
     }
+
     let output = child.wait_with_output().with_context(|| format!("waiting for {program}"))?;
     checked_stdout(program, args, &output)
 }
@@ -51,6 +52,7 @@ pub async fn call(program: &str, args: &[&str]) -> anyhow::Result<String> {
 /// Like [`call`], but writes `input` to the program's stdin.
 pub async fn call_with(program: &str, args: &[&str], input: &str) -> anyhow::Result<String> {
     use tokio::io::AsyncWriteExt as _;
+
     let mut command = tokio::process::Command::new(program);
     command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child =
@@ -59,6 +61,7 @@ pub async fn call_with(program: &str, args: &[&str], input: &str) -> anyhow::Res
         let written = stdin.write_all(input.as_bytes()).await;
         written.with_context(|| format!("input of {program}"))?;
     }
+
     let output = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await;
     let output = output.with_context(|| format!("{program} {}", args.join(" ")))?;
     checked_stdout(program, args, &output.with_context(|| format!("waiting for {program}"))?)

@@ -33,6 +33,7 @@ impl Disk {
     pub fn create(image: PathBuf, point: PathBuf, mebibytes: u64) -> anyhow::Result<Self> {
         std::fs::create_dir_all(&point).with_context(|| point.display().to_string())?;
         create_sparse_file(&image, mebibytes << 20)?;
+
         let path = image.to_string_lossy().into_owned();
         let disk = Self { images: Mutex::new(vec![image]), mount_point: point };
         call_blocking("mkfs.ext4", &[&MKFS_ARGS[..], &[&path]].concat(), "")?;
@@ -62,6 +63,7 @@ impl Disk {
     pub fn fill(&self) -> anyhow::Result<u64> {
         let path = self.mount_point.join(FILLER);
         let file = File::create(&path).with_context(|| path.display().to_string())?;
+
         let mut length = 0_u64;
         let mut step = 1_u64 << 30;
         while step >= 4096 {
@@ -70,6 +72,7 @@ impl Disk {
                 Err(_) => step /= 2,
             }
         }
+
         let left = statvfs(&self.mount_point).context("statvfs")?.f_bavail;
         anyhow::ensure!(left < 64, "{left} blocks are left");
         Ok(length)
@@ -98,6 +101,7 @@ impl Disk {
         if is_mounted(&self.mount_point) {
             call("umount", &[&point]).await?;
         }
+
         let image = self.unshared_image(true).await?;
         call("mount", &["-o", "loop", &image, &point]).await.map(drop)
     }
@@ -106,6 +110,7 @@ impl Disk {
     pub async fn replace(&self) -> anyhow::Result<()> {
         let point = self.point_text();
         call("umount", &[&point]).await?;
+
         let image = self.unshared_image(false).await?;
         call("mkfs.ext4", &[&MKFS_ARGS[..], &[&image]].concat()).await?;
         call("mount", &["-o", "loop", &image, &point]).await.map(drop)
@@ -123,6 +128,7 @@ impl Disk {
             anyhow::bail!("a disk without a file");
         };
         let text = image.to_string_lossy().into_owned();
+
         let deadline = Instant::now() + Duration::from_secs(2);
         while has_loop(image) {
             if Instant::now() > deadline {
@@ -133,6 +139,7 @@ impl Disk {
                 } else {
                     create_sparse_file(&next, std::fs::metadata(image)?.len())?;
                 }
+
                 tracing::info!(
                     "{text} is still mounted in another namespace; using {next_text} instead"
                 );
@@ -141,6 +148,7 @@ impl Disk {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+
         Ok(text)
     }
 }
@@ -193,5 +201,6 @@ pub fn unmount_all_below(out: &Path) -> Vec<anyhow::Error> {
             problems.extend(call_blocking("umount", &["-l", &point], "").err());
         }
     }
+
     problems
 }

@@ -10,22 +10,23 @@ use anyhow::Context as _;
 /// Returns a directory's entries sorted by name, or nothing if it cannot be read.
 pub fn entries(dir: &Path) -> Vec<PathBuf> {
     let Ok(read) = std::fs::read_dir(dir) else { return Vec::new() };
-    let mut found: Vec<_> = read.filter_map(|entry| Some(entry.ok()?.path())).collect();
-    found.sort();
-    found
+    let mut paths: Vec<_> = read.filter_map(|entry| Some(entry.ok()?.path())).collect();
+    paths.sort();
+    paths
 }
 
 /// Returns all regular files under a directory, recursively.
 pub fn all_below(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
+    let mut paths = Vec::new();
     for path in entries(dir) {
         match std::fs::symlink_metadata(&path) {
-            Ok(meta) if meta.is_dir() => found.extend(all_below(&path)),
-            Ok(meta) if meta.is_file() => found.push(path),
+            Ok(meta) if meta.is_dir() => paths.extend(all_below(&path)),
+            Ok(meta) if meta.is_file() => paths.push(path),
             Ok(_) | Err(_) => {}
         }
     }
-    found
+
+    paths
 }
 
 /// Writes a file and syncs it.
@@ -52,5 +53,6 @@ pub fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
         }
         std::thread::park_timeout(Duration::from_millis(5));
     }
+
     true
 }

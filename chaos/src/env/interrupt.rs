@@ -12,14 +12,17 @@ pub struct Interrupt(watch::Receiver<u32>);
 impl Interrupt {
     /// Starts listening for signals on a dedicated thread.
     pub fn listen() -> anyhow::Result<Self> {
-        let (count, counted) = watch::channel(0_u32);
+        let (count, receiver) = watch::channel(0_u32);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+
         let signals = {
             let _inside = runtime.enter();
             [signal(SignalKind::interrupt()), signal(SignalKind::terminate())]
         };
         let [int, term] = signals;
-        let (mut int, mut term) = (int.context("SIGINT")?, term.context("SIGTERM")?);
+        let mut int = int.context("SIGINT")?;
+        let mut term = term.context("SIGTERM")?;
+
         let listen = async move {
             loop {
                 tokio::select! {
@@ -29,9 +32,10 @@ impl Interrupt {
                 count.send_modify(|count| *count = count.saturating_add(1));
             }
         };
+
         let thread = std::thread::Builder::new().name("signals".to_owned());
         thread.spawn(move || runtime.block_on(listen)).context("a thread for signals")?;
-        Ok(Self(counted))
+        Ok(Self(receiver))
     }
 
     /// Returns true if a termination signal was received.
@@ -47,8 +51,8 @@ impl Interrupt {
 
     /// Completes once `times` termination signals have been received.
     pub async fn times(&self, times: u32) {
-        let mut counted = self.0.clone();
-        if counted.wait_for(|count| *count >= times).await.is_err() {
+        let mut receiver = self.0.clone();
+        if receiver.wait_for(|count| *count >= times).await.is_err() {
             // There is no listener, so no signal will ever arrive.
             std::future::pending::<()>().await;
         }

@@ -27,7 +27,11 @@ impl LogLine {
             Some(serde_json::Value::String(text)) => Some(text),
             _ => None,
         };
-        let (level, message, time) = (take("level")?, take("message")?, take("timestamp")?);
+
+        let level = take("level")?;
+        let message = take("message")?;
+        let time = take("timestamp")?;
+
         fields.retain(|name, _| !COMMON_FIELDS.contains(&name.as_str()));
         Some(Self { level, message, time, fields })
     }
@@ -60,6 +64,7 @@ mod tests {
     fn line_is_parsed_into_message_fields_and_time() {
         let text = r#"{"timestamp":"2026-11-24T23:30:00.5Z","level":"WARN","message":"low disk space for the WAL; rejecting writes","event":"wal.disk_low","free_bytes":7,"target":"holdfast_replication::storage"}"#;
         let line = LogLine::parse(text).unwrap();
+
         assert_eq!(
             line.to_string(),
             "WARN low disk space for the WAL; rejecting writes event=wal.disk_low free_bytes=7"

@@ -42,6 +42,13 @@ pub enum MemberState {
     Voter,
 }
 
+/// The node IDs of a replaced server and of its successor.
+#[derive(Debug, Clone, Copy)]
+pub struct Replacement {
+    pub old: u64,
+    pub new: u64,
+}
+
 fn spec(server: &Server) -> v1::NodeSpec {
     v1::NodeSpec {
         node_id: server.id(),
@@ -102,6 +109,7 @@ impl World {
             Expect::Made { within_ms } => Duration::from_millis(within_ms),
             Expect::NotMade => NO_QUORUM_TIMEOUT,
         };
+
         let began = Instant::now();
         let mut attempts = 0_u32;
         let mut last_error = "there was no response".to_owned();
@@ -127,8 +135,10 @@ impl World {
         let failed = (!done).then_some(last_error);
         let expect = if expect == Expect::NotMade { expect } else { made_within(limit) };
         tracing::debug!("{change:?}: {failed:?} after {attempts} attempts, {:?}", began.elapsed());
+
         self.record(|recorder| {
-            let (at, until) = (recorder.at(began), recorder.now());
+            let at = recorder.at(began);
+            let until = recorder.now();
             Event::Change(ChangeEvent { at, until, change, expect, attempts, failed })
         });
         Ok(done)
@@ -141,6 +151,7 @@ impl World {
         let mut previous = None;
         while began.elapsed() < *limit {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
+
             // A status that is unavailable shows no progress.
             let status = self.status(Duration::ZERO).await.ok();
             let position = status.and_then(|status| CatchUpPosition::of(&status, id));
@@ -194,21 +205,25 @@ impl World {
     pub async fn restore(&self, server: &Server, backup: &Path) -> anyhow::Result<u64> {
         let old = self.ids();
         let id = self.wipe(server).await?;
+
         let [backup, config] =
             [backup.to_owned(), server.config_path()].map(|path| path.display().to_string());
         self.holdfast(&["backup", "restore", &backup, "--keep-node-id", "--config", &config])
             .await?;
         self.start(server).await?;
+
         let began = Instant::now();
         self.confirm_restore().await?;
         // This server is the restored cluster's only member.
         for change in old.into_iter().map(Change::Remove).chain([Change::Promote(id)]) {
             self.record(|recorder| {
-                let (at, until) = (recorder.at(began), recorder.now());
+                let at = recorder.at(began);
+                let until = recorder.now();
                 let expect = expectation(change);
                 Event::Change(ChangeEvent { at, until, change, expect, attempts: 1, failed: None })
             });
         }
+
         self.holdfast(&["root-key", "unseal", "--auto"]).await?;
         Ok(id)
     }
@@ -224,6 +239,7 @@ impl World {
                 Ok(()) | Err(_) => {}
             },
         }
+
         let id = self.next_id.fetch_add(1, Ordering::SeqCst);
         server.id.store(id, Ordering::SeqCst);
         self.credentials.provision(server, &self.settings)?;
@@ -238,12 +254,12 @@ impl World {
 
     /// Replaces a permanently lost server with a new one that has an unused node ID and an empty
     /// disk.
-    pub async fn replace(&self, server: &Server) -> anyhow::Result<(u64, u64)> {
+    pub async fn replace(&self, server: &Server) -> anyhow::Result<Replacement> {
         let old = server.id();
         let new = self.reprovision(server).await?;
         let replaced = self.admit(new).await? && self.change(Change::Remove(old)).await?;
         anyhow::ensure!(replaced, "node {new} could not replace node {old}");
-        Ok((old, new))
+        Ok(Replacement { old, new })
     }
 
     /// Returns a node's role according to a status response.
@@ -273,6 +289,7 @@ impl World {
             };
             anyhow::ensure!(admitted, "host {} did not rejoin the cluster", server.host);
         }
+
         let spare = self.spare();
         let state = Self::member_state(&self.status(CHANGE_TIMEOUT).await?, spare.id());
         // Until its first use, the spare has the node ID that the first replacement receives.
@@ -280,6 +297,7 @@ impl World {
             let removed = self.change(Change::Remove(spare.id())).await?;
             anyhow::ensure!(removed, "node {} is still a member", spare.id());
         }
+
         spare.kill().await
     }
 
@@ -294,7 +312,10 @@ impl World {
                 let status = self.administrator_of(server)?.status(false).await;
                 reports.extend(status.ok().map(|status| members(server.id(), &status)));
             }
-            let agreed = reports.iter().all(|m| m.voters == expected && m.learners.is_empty());
+
+            let agreed = reports
+                .iter()
+                .all(|report| report.voters == expected && report.learners.is_empty());
             if (agreed && reports.len() == expected.len()) || Instant::now() >= deadline {
                 for members in reports {
                     self.record(|recorder| {
@@ -303,20 +324,22 @@ impl World {
                 }
                 return Ok(());
             }
+
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
 fn members(by: u64, status: &v1::GetStatusResponse) -> Members {
-    let with = |voter: bool| {
-        let all = status.members.iter().filter(|member| member.voter == voter);
+    let node_ids = |voter: bool| {
+        let members = status.members.iter().filter(|member| member.voter == voter);
         let mut ids: Vec<_> =
-            all.filter_map(|member| Some(member.node.as_ref()?.node_id)).collect();
+            members.filter_map(|member| Some(member.node.as_ref()?.node_id)).collect();
         ids.sort_unstable();
         ids
     };
-    Members { at: 0, by, voters: with(true), learners: with(false) }
+
+    Members { at: 0, by, voters: node_ids(true), learners: node_ids(false) }
 }
 
 #[cfg(test)]
@@ -332,6 +355,7 @@ mod tests {
             incoming_snapshot: Some(v1::IncomingSnapshot { done_bytes, ..Default::default() }),
             ..Default::default()
         };
+
         let status = v1::GetStatusResponse { members: vec![leader, learner], ..Default::default() };
         CatchUpPosition::of(&status, 4)
     }

@@ -28,6 +28,7 @@ pub fn missing_reason() -> Option<String> {
     if find("dnsmasq").is_none() {
         return Some("no program dnsmasq (Debian package dnsmasq-base)".to_owned());
     }
+
     // systemd-resolved is reached through a socket file, so it would answer for every host.
     let sources = std::fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default();
     let uses_resolved =
@@ -52,6 +53,7 @@ pub(super) fn start(
             "",
         )?;
     }
+
     let [nsenter, namespace] = network.enter();
     let mut command = Command::new(&nsenter);
     command.arg(&namespace).arg(find("dnsmasq").context("no program dnsmasq")?);
@@ -60,8 +62,10 @@ pub(super) fn start(
     command
         .args(records.iter().map(|(host, ip)| format!("--host-record={},{ip}", host_name(*host))));
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
+
     let pid = command.spawn().context("running dnsmasq")?.id();
     registry.register_process(pid);
+
     let query = [namespace.as_str(), "getent", "ahostsv4", &host_name(1)];
     let answers = files::wait_until(START_TIMEOUT, || call_blocking(&nsenter, &query, "").is_ok());
     anyhow::ensure!(answers, "the name server in {} does not answer", network.namespace);

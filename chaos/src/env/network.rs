@@ -54,9 +54,11 @@ impl Switch {
     pub fn create(registry: &Registry) -> anyhow::Result<Self> {
         let bridge = registry.name("b");
         call_blocking("ip", &["netns", "add", &bridge], "")?;
-        let up = |args: &[&str]| call_blocking("ip", &[&["-n", &bridge][..], args].concat(), "");
-        up(&["link", "add", "br0", "type", "bridge"])?;
-        up(&["link", "set", "br0", "up"])?;
+
+        let ip = |args: &[&str]| call_blocking("ip", &[&["-n", &bridge][..], args].concat(), "");
+        ip(&["link", "add", "br0", "type", "bridge"])?;
+        ip(&["link", "set", "br0", "up"])?;
+
         let clients = Network { namespace: registry.name("c"), address: address(CLIENT_OCTET) };
         let switch = Self { bridge, clients };
         switch.plug(&switch.clients, CLIENT_OCTET)?;
@@ -74,6 +76,7 @@ impl Switch {
     fn plug(&self, network: &Network, number: u8) -> anyhow::Result<()> {
         let name = network.namespace.as_str();
         call_blocking("ip", &["netns", "add", name], "")?;
+
         let port = format!("v{number}");
         let subnet = format!("{}/24", network.address);
         let bridge = ["-n", self.bridge.as_str()];
@@ -91,6 +94,7 @@ impl Switch {
         for (namespace_args, step) in steps {
             call_blocking("ip", &[namespace_args, step].concat(), "")?;
         }
+
         Ok(())
     }
 

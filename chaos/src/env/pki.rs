@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use holdfast_cli::pki::{Pki, Subject, Term};
+use holdfast_client::IdentityFiles;
 use holdfast_core::domain::{NodeId, Timestamp};
 use uuid::Uuid;
 
@@ -33,12 +34,16 @@ impl TestPki {
     pub fn create(program: &Path, dir: PathBuf) -> anyhow::Result<Self> {
         let credentials = Self { program: program.display().to_string(), dir };
         std::fs::create_dir_all(&credentials.dir).context("a directory for certificates")?;
-        let (pki, root_key) = (text(&credentials.pki()), text(&credentials.root_key()));
+
+        let pki = text(&credentials.pki());
+        let root_key = text(&credentials.root_key());
         credentials.holdfast(&["cert", "init-pki", "--no-ca-passphrase", "--dir", &pki])?;
         credentials.holdfast(&["root-key", "generate", "--out", &root_key])?;
+
         for name in [ADMINISTRATOR, HELP_DESK, AUDITOR, READER] {
             credentials.issue_operator(name)?;
         }
+
         Ok(credentials)
     }
 
@@ -47,7 +52,8 @@ impl TestPki {
     }
 
     fn issue(&self, command: &[&str]) -> anyhow::Result<String> {
-        let (pki, out) = (text(&self.pki()), text(&self.dir));
+        let pki = text(&self.pki());
+        let out = text(&self.dir);
         self.holdfast(&[command, &["--dir", &pki, "--out", &out]].concat())
     }
 
@@ -66,40 +72,49 @@ impl TestPki {
     }
 
     /// Returns the paths of an operator's certificate and private key.
-    pub fn operator(&self, name: &str) -> (PathBuf, PathBuf) {
+    pub fn operator(&self, name: &str) -> IdentityFiles {
         self.pair(&format!("operator-{name}"))
     }
 
     /// Issues an operator's certificate.
-    pub fn issue_operator(&self, name: &str) -> anyhow::Result<(PathBuf, PathBuf)> {
+    pub fn issue_operator(&self, name: &str) -> anyhow::Result<IdentityFiles> {
         self.issue(&["user", "create", name])?;
         Ok(self.operator(name))
     }
 
     /// Issues a device's certificate.
-    pub fn issue_agent(&self, device: Uuid) -> anyhow::Result<(PathBuf, PathBuf)> {
+    pub fn issue_agent(&self, device: Uuid) -> anyhow::Result<IdentityFiles> {
         self.issue(&["cert", "issue", "agent", "--device", &device.to_string()])?;
         Ok(self.pair(&format!("agent-{device}")))
     }
 
-    fn pair(&self, stem: &str) -> (PathBuf, PathBuf) {
-        (self.dir.join(format!("{stem}.pem")), self.dir.join(format!("{stem}.key")))
+    fn pair(&self, stem: &str) -> IdentityFiles {
+        IdentityFiles {
+            cert: self.dir.join(format!("{stem}.pem")),
+            key: self.dir.join(format!("{stem}.key")),
+        }
     }
 
     fn cluster_id(&self) -> anyhow::Result<String> {
         let path = self.pki().join("cluster.json");
-        let read = std::fs::read(&path).with_context(|| path.display().to_string())?;
-        let read: serde_json::Value = serde_json::from_slice(&read)?;
-        Ok(read.get("cluster_id").and_then(|id| id.as_str()).context("no cluster id")?.to_owned())
+        let bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
+        let cluster: serde_json::Value = serde_json::from_slice(&bytes)?;
+        Ok(cluster
+            .get("cluster_id")
+            .and_then(|id| id.as_str())
+            .context("no cluster id")?
+            .to_owned())
     }
 
     /// Replaces a server's certificate and key with ones that were issued at `time`. The CLI cannot
     /// backdate a certificate.
     pub fn reissue_at(&self, server: &Server, time: Timestamp) -> anyhow::Result<()> {
-        let (id, hosts) = (NodeId::new(server.id()), vec![host_of(server).to_owned()]);
+        let id = NodeId::new(server.id());
+        let hosts = vec![host_of(server).to_owned()];
         let pki = Pki::open(&self.pki())?;
         let issued = pki.issue_in_memory(&Subject::Node { id, hosts }, Term::Default, time)?;
-        let (cert, key) = self.pair(&format!("node-{id}"));
+
+        let IdentityFiles { cert, key } = self.pair(&format!("node-{id}"));
         files::write(&key, issued.private_key_pem().as_bytes())?;
         files::write(&cert, issued.certificate_pem.as_bytes())
     }
@@ -108,11 +123,13 @@ impl TestPki {
     pub fn provision(&self, server: &Server, settings: &toml::Table) -> anyhow::Result<()> {
         let id = server.id();
         self.issue(&["cert", "issue", "node", "--id", &id.to_string(), "--host", host_of(server)])?;
-        let (cert, key) = self.pair(&format!("node-{id}"));
+        let IdentityFiles { cert, key } = self.pair(&format!("node-{id}"));
+
         let mut portal = toml::Table::new();
         for (name, value) in [("cert", text(&cert)), ("key", text(&key))] {
             portal.insert(name.to_owned(), value.into());
         }
+
         let mut tls = toml::Table::new();
         for (name, path) in [
             ("node_ca", self.pki().join("node-ca.pem")),
@@ -123,6 +140,7 @@ impl TestPki {
         ] {
             tls.insert(name.to_owned(), text(&path).into());
         }
+
         let mut config = settings.clone();
         config.insert("node_id".to_owned(), i64::try_from(id)?.into());
         for (name, value) in [
@@ -143,6 +161,7 @@ impl TestPki {
         }
         config.insert("tls".to_owned(), tls.into());
         config.insert("portal".to_owned(), portal.into());
+
         files::write(&server.config_path(), config.to_string().as_bytes())
     }
 }

@@ -40,14 +40,30 @@ pub struct Rule {
     pub reset: bool,
     /// Stall new connections from the sending host.
     pub no_new: bool,
-    /// Delay in milliseconds: the minimum, and the maximum additional jitter.
-    pub delay: (u64, u64),
+    /// Minimum delay in milliseconds.
+    pub delay_ms: u64,
+    /// Maximum additional delay in milliseconds.
+    pub jitter_ms: u64,
     /// Bandwidth limit in bytes per second.
     pub rate: Option<u64>,
 }
 
+/// The sending and the receiving host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ends {
+    pub from: u64,
+    pub to: u64,
+}
+
+impl Ends {
+    /// Returns the ends of the opposite direction.
+    pub(crate) const fn reversed(self) -> Self {
+        Self { from: self.to, to: self.from }
+    }
+}
+
 /// Rules by sending and receiving host.
-pub type Rules = BTreeMap<(u64, u64), Rule>;
+pub type Rules = BTreeMap<Ends, Rule>;
 
 /// State shared by all connections.
 #[derive(Debug)]
@@ -103,6 +119,7 @@ impl Proxy {
         let listener = StdListener::bind("127.0.0.1:0").context("a port for the proxy")?;
         listener.set_nonblocking(true).context("a port for the proxy")?;
         let address = listener.local_addr()?.to_string();
+
         locked(&self.ports).push(Port { listener, host, target: target.to_owned(), servers });
         Ok(address)
     }
@@ -126,6 +143,7 @@ impl Proxy {
             };
             tasks.spawn(serve.run(listener));
         }
+
         Ok(())
     }
 
@@ -161,25 +179,27 @@ impl PortServer {
     async fn run(self, listener: TcpListener) {
         let mut listener = Some(listener);
         let mut open = JoinSet::new();
-        let (gone, mut noticed) = watch::channel(0_u64);
+        let (gone, mut gone_receiver) = watch::channel(0_u64);
+
         loop {
             while open.try_join_next().is_some() {}
-            let Some(here) = listener.as_ref() else {
+            let Some(bound) = listener.as_ref() else {
                 // The backend is not listening, so this port stays closed and connections are
                 // refused immediately.
                 if TcpStream::connect(&self.target).await.is_ok() {
                     listener = TcpListener::bind(self.address).await.ok();
-                    noticed.mark_unchanged();
+                    gone_receiver.mark_unchanged();
                 }
                 tokio::time::sleep(BACKEND_POLL_INTERVAL).await;
                 continue;
             };
+
             tokio::select! {
-                accepted = here.accept() => {
+                accepted = bound.accept() => {
                     let Ok((stream, from)) = accepted else { continue };
                     self.connect(stream, from, &gone, &mut open).await;
                 }
-                _ = noticed.changed() => listener = None,
+                _ = gone_receiver.changed() => listener = None,
             }
         }
     }
@@ -194,13 +214,16 @@ impl PortServer {
         let opener = if self.servers {
             let source = Arc::clone(&self.source);
             let address = self.address;
-            let found = tokio::task::spawn_blocking(move || source.host_of(from, address)).await;
-            found.ok().flatten().unwrap_or(CLIENTS)
+            let host = tokio::task::spawn_blocking(move || source.host_of(from, address)).await;
+            host.ok().flatten().unwrap_or(CLIENTS)
         } else {
             CLIENTS
         };
-        let (shared, target, gone) = (Arc::clone(&self.shared), self.target.clone(), gone.clone());
-        let ends = (opener, self.host);
+
+        let shared = Arc::clone(&self.shared);
+        let target = self.target.clone();
+        let gone = gone.clone();
+        let ends = Ends { from: opener, to: self.host };
         open.spawn(async move {
             relay(&shared, stream, Backend { target: &target, gone: &gone }, ends).await;
         });
@@ -235,6 +258,7 @@ mod tests {
                 });
             }
         });
+
         let proxy = Proxy::default();
         let address = proxy.port(2, &target, true).unwrap();
         let source: Arc<dyn Source> = Arc::new(First);
@@ -252,8 +276,8 @@ mod tests {
         }
     }
 
-    fn only(ends: (u64, u64), rule: Rule) -> Rules {
-        Rules::from([(ends, rule)])
+    fn only(from: u64, to: u64, rule: Rule) -> Rules {
+        Rules::from([(Ends { from, to }, rule)])
     }
 
     #[tokio::test]
@@ -261,15 +285,18 @@ mod tests {
         let (proxy, address, _server) = proxied().await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
         assert!(echoes(&mut stream, 60_000).await.unwrap());
-        for cut in [(1, 2), (2, 1)] {
-            proxy.set(only(cut, Rule { hold: true, ..Rule::default() }));
-            assert!(!echoes(&mut stream, 100).await.unwrap(), "{cut:?}");
+
+        for (from, to) in [(1, 2), (2, 1)] {
+            proxy.set(only(from, to, Rule { hold: true, ..Rule::default() }));
+            assert!(!echoes(&mut stream, 100).await.unwrap(), "({from}, {to})");
             assert!(proxy.touched() > 0);
+
             proxy.set(Rules::new());
             let mut held = [0; 4];
             stream.read_exact(&mut held).await.unwrap();
         }
-        proxy.set(only((1, 3), Rule { hold: true, ..Rule::default() }));
+
+        proxy.set(only(1, 3, Rule { hold: true, ..Rule::default() }));
         assert!(echoes(&mut stream, 60_000).await.unwrap(), "another link is cut");
     }
 
@@ -277,11 +304,13 @@ mod tests {
     async fn delay_and_reset_rules_take_effect() {
         let (proxy, address, _server) = proxied().await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
-        proxy.set(only((1, 2), Rule { delay: (80, 10), ..Rule::default() }));
+
+        proxy.set(only(1, 2, Rule { delay_ms: 80, jitter_ms: 10, ..Rule::default() }));
         let before = std::time::Instant::now();
         assert!(echoes(&mut stream, 60_000).await.unwrap());
         assert!(before.elapsed() >= Duration::from_millis(80));
-        proxy.set(only((1, 2), Rule { reset: true, ..Rule::default() }));
+
+        proxy.set(only(1, 2, Rule { reset: true, ..Rule::default() }));
         let mut byte = [0];
         let error = stream.read_exact(&mut byte).await.unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
@@ -292,6 +321,7 @@ mod tests {
         let (_proxy, address, server) = proxied().await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
         assert!(echoes(&mut stream, 60_000).await.unwrap());
+
         server.abort();
         assert_eq!(stream.read(&mut [0]).await.unwrap_or(0), 0, "the connection ends");
         let attempt = TcpStream::connect(&address).await;

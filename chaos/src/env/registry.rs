@@ -44,6 +44,7 @@ pub fn began(pid: u32) -> Option<u64> {
     if fields.next()? == "Z" {
         return None;
     }
+
     // The 22nd field of the line is the 20th after the name.
     fields.nth(18)?.parse().ok()
 }
@@ -65,28 +66,31 @@ impl Registry {
         for problem in sweep(root) {
             tracing::warn!("{problem:#}");
         }
+
         let id: String = Uuid::new_v4().simple().to_string().chars().take(6).collect();
         let dir = root.join(&id);
         std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+
         let pid = std::process::id();
         let entry = Entry { pid, began: began(pid).unwrap_or(0), out: out.to_owned() };
         let text = serde_json::to_vec(&entry)?;
         files::write(&dir.join("run.json"), &text)?;
+
         Ok(Self { id, dir, out: out.to_owned() })
     }
 
     /// Returns a name for a resource outside the run's directory.
-    pub fn name(&self, what: &str) -> String {
-        format!("{PREFIX}{}-{what}", self.id)
+    pub fn name(&self, resource: &str) -> String {
+        format!("{PREFIX}{}-{resource}", self.id)
     }
 
     /// Registers a process that the run started. It need not be unregistered, because dead
     /// processes are recognised.
     pub fn register_process(&self, pid: u32) {
         let Some(began) = began(pid) else { return };
-        let noted =
+        let written =
             files::write(&self.dir.join(format!("{pid}.pid")), began.to_string().as_bytes());
-        if let Err(error) = noted {
+        if let Err(error) = written {
             tracing::warn!("{error:#}");
         }
     }
@@ -108,9 +112,11 @@ fn sweep(root: &Path) -> Vec<anyhow::Error> {
         if began(entry.pid) == Some(entry.began) {
             continue;
         }
+
         let id = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
         problems.extend(clean_up(&dir, &id, &entry.out));
     }
+
     problems
 }
 
@@ -120,16 +126,18 @@ fn clean_up(dir: &Path, id: &str, out: &Path) -> Vec<anyhow::Error> {
     disk::thaw_all_below(out);
     end_processes(dir);
     problems.extend(disk::unmount_all_below(out));
+
     let prefix = format!("{PREFIX}{id}-");
-    let mut called = |program: &str, args: &[&str]| {
+    let mut run = |program: &str, args: &[&str]| {
         problems.extend(call_blocking(program, args, "").err());
     };
     for namespace in files::entries(Path::new("/run/netns")) {
         let name = namespace.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if name.starts_with(&prefix) {
-            called("ip", &["netns", "del", &name]);
+            run("ip", &["netns", "del", &name]);
         }
     }
+
     for group in super::cgroup::hierarchies().iter().flat_map(|root| files::entries(root)) {
         let name = group.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if name.starts_with(&prefix) {
@@ -137,10 +145,12 @@ fn clean_up(dir: &Path, id: &str, out: &Path) -> Vec<anyhow::Error> {
             problems.extend(removed.with_context(|| group.display().to_string()).err());
         }
     }
+
     if problems.is_empty() {
         let removed = std::fs::remove_dir_all(dir);
         problems.extend(removed.with_context(|| dir.display().to_string()).err());
     }
+
     problems
 }
 
@@ -149,19 +159,22 @@ fn end_processes(dir: &Path) {
     let mut killed = Vec::new();
     for file in files::entries(dir).into_iter().filter(|file| file.extension().is_some()) {
         let pid = file.file_stem().and_then(|stem| stem.to_string_lossy().parse::<u32>().ok());
-        let noted = std::fs::read_to_string(&file).ok().and_then(|text| text.parse::<u64>().ok());
-        let (Some(pid), Some(noted)) = (pid, noted) else { continue };
-        if began(pid) != Some(noted) {
+        let start_time =
+            std::fs::read_to_string(&file).ok().and_then(|text| text.parse::<u64>().ok());
+        let (Some(pid), Some(start_time)) = (pid, start_time) else { continue };
+        if began(pid) != Some(start_time) {
             continue;
         }
+
         if let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw)
             && kill_process(target, Signal::KILL).is_ok()
         {
-            killed.push((pid, noted));
+            killed.push((pid, start_time));
         }
     }
+
     files::wait_until(std::time::Duration::from_secs(60), || {
-        killed.iter().all(|(pid, noted)| began(*pid) != Some(*noted))
+        killed.iter().all(|(pid, start_time)| began(*pid) != Some(*start_time))
     });
 }
 
@@ -177,6 +190,7 @@ mod tests {
         let out = tempfile::tempdir().unwrap();
         let living = Registry::open_in(root.path(), out.path()).unwrap();
         let dead = Registry::open_in(root.path(), out.path()).unwrap();
+
         let mut kept = Command::new("sleep").arg("600").spawn().unwrap();
         let mut left = Command::new("sleep").arg("600").spawn().unwrap();
         living.register_process(kept.id());
@@ -189,6 +203,7 @@ mod tests {
         assert!(!left.wait().unwrap().success(), "killed");
         assert!(kept.try_wait().unwrap().is_none(), "still runs");
         assert!(!dead.dir.exists() && living.dir.exists());
+
         for run in [living, next] {
             assert!(run.close().is_empty());
         }
@@ -200,6 +215,7 @@ mod tests {
         let mut child = Command::new("sleep").arg("600").spawn().unwrap();
         let began_at = began(child.id());
         assert!(began_at.is_some() && began_at >= began(std::process::id()));
+
         child.kill().unwrap();
         files::wait_until(std::time::Duration::from_secs(60), || began(child.id()).is_none());
         assert_eq!(began(child.id()), None, "dead, and not yet waited for");

@@ -49,6 +49,15 @@ pub struct Addresses {
     pub unlock: String,
 }
 
+/// The resources that a server's process uses.
+#[derive(Debug, Clone, Copy)]
+pub struct Usage {
+    /// The resident set size, in bytes.
+    pub rss: u64,
+    /// The number of open file descriptors.
+    pub descriptors: u64,
+}
+
 /// A host with a server.
 #[derive(Debug)]
 pub struct Server {
@@ -173,6 +182,7 @@ impl Server {
             words.extend(self.groups.iter().map(|file| file.display().to_string()));
             words.push("--".to_owned());
         }
+
         words.extend(self.network.iter().flat_map(Network::enter));
         words
     }
@@ -186,9 +196,11 @@ impl Server {
         {
             bail!("the server of host {} runs already", self.host);
         }
+
         let path = self.log_path();
         let log = std::fs::OpenOptions::new().create(true).append(true).open(&path);
         let log = log.with_context(|| path.display().to_string())?;
+
         let mut words = self.command_prefix();
         words.push(self.program.display().to_string());
         words.extend(["server", "--exit-with-stdin", "--config"].map(str::to_owned));
@@ -196,6 +208,7 @@ impl Server {
         let (program, arguments) = words.split_first().context("no program")?;
         let mut command = Command::new(program);
         command.args(arguments);
+
         // Only the file may configure the server. The injected bug's variable is not configuration
         // (see `controls`).
         for (name, _) in std::env::vars_os() {
@@ -206,16 +219,19 @@ impl Server {
         // Without root, the proxy must identify the owner of a connection and strace must be able
         // to attach.
         command.env(holdfast_core::hardening::ALLOW_TRACING, "1");
+
         let clock = self.clock.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
         if let Some(file) = clock {
             command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1");
             command.env("FAKETIME_TIMESTAMP_FILE", file);
             command.env("FAKETIME_NO_CACHE", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
+
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
         // Use a separate process group: Ctrl-C in a terminal must reach only the harness, which
         // then stops the servers cleanly.
         command.process_group(0).kill_on_drop(true);
+
         let child = command.spawn().with_context(|| format!("running {program}"))?;
         let pid = child.id().context("the server ended at once")?;
         self.pid.store(pid, Ordering::SeqCst);
@@ -226,8 +242,8 @@ impl Server {
     /// Returns the host's cgroup directory for a controller.
     pub fn group(&self, kind: &str) -> Option<PathBuf> {
         let root = super::cgroup::hierarchy(kind);
-        let found = self.groups.iter().find(|file| file.starts_with(&root))?;
-        found.parent().map(Path::to_owned)
+        let procs_file = self.groups.iter().find(|file| file.starts_with(&root))?;
+        procs_file.parent().map(Path::to_owned)
     }
 
     /// Sends a signal to the server process. Returns false if there is no process.
@@ -259,6 +275,7 @@ impl Server {
     pub async fn ended(&self) -> anyhow::Result<Option<ExitStatus>> {
         let Ok(mut process) = self.process.try_lock() else { return Ok(None) };
         let Some(child) = process.as_mut() else { return Ok(None) };
+
         let ended = child.try_wait().context("a server's state")?;
         if ended.is_some() {
             self.pid.store(0, Ordering::SeqCst);
@@ -284,8 +301,9 @@ impl Server {
         }
     }
 
-    /// Like [`Self::stop`], but abandons a process that has exited and that the kernel cannot remove,
-    /// as systemd does after its timeout. A frozen FUSE mount keeps a process in that state.
+    /// Like [`Self::stop`], but abandons a process that has exited and that the kernel cannot
+    /// remove, as systemd does after its timeout. A frozen FUSE mount keeps a process in that
+    /// state.
     pub async fn stop_or_abandon(&self) -> anyhow::Result<()> {
         let Some(pid) = self.pid() else { return Ok(()) };
         let is_stuck = async {
@@ -295,11 +313,13 @@ impl Server {
             }
             tokio::time::sleep(REAP_TIMEOUT).await;
         };
+
         tokio::select! {
             biased;
             stopped = self.stop() => return stopped,
             () = is_stuck => {}
         }
+
         tracing::warn!("node {} has exited, but its process remains; abandoning it", self.id());
         *self.process.lock().await = None;
         self.pid.store(0, Ordering::SeqCst);
@@ -311,6 +331,7 @@ impl Server {
         if self.pid().is_none() || self.ended().await?.is_some() {
             self.spawn().await?;
         }
+
         let deadline = Instant::now() + limit;
         loop {
             if let Some(status) = self.ended().await? {
@@ -333,13 +354,14 @@ impl Server {
         LogLine::parse(last).map_or_else(|| last.to_owned(), |line| line.to_string())
     }
 
-    /// Returns the process's RSS in bytes and its number of open file descriptors.
-    pub fn usage(&self) -> Option<(u64, u64)> {
+    /// Returns the resources that the process uses.
+    pub fn usage(&self) -> Option<Usage> {
         let pid = self.pid()?;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
         let kibibytes: u64 = line.trim().split(' ').next()?.parse().ok()?;
+
         let descriptors = files::entries(Path::new(&format!("/proc/{pid}/fd"))).len();
-        Some((kibibytes * 1024, u64::try_from(descriptors).ok()?))
+        Some(Usage { rss: kibibytes * 1024, descriptors: u64::try_from(descriptors).ok()? })
     }
 }

@@ -109,6 +109,7 @@ impl World {
     pub fn create(plan: WorldConfig) -> anyhow::Result<Arc<Self>> {
         std::fs::create_dir_all(&plan.out).with_context(|| plan.out.display().to_string())?;
         let registry = Registry::open(&plan.out)?;
+
         match Self::create_parts(&plan, &registry) {
             Ok(WorldParts { credentials, servers, spare, proxy }) => Ok(Arc::new(Self {
                 next_id: AtomicU64::new(plan.nodes + 1),
@@ -135,6 +136,7 @@ impl World {
         let credentials = TestPki::create(&plan.program, plan.out.join("papers"))?;
         let switch = if plan.isolated { Some(Switch::create(registry)?) } else { None };
         let proxy = (!plan.isolated).then(Arc::<Proxy>::default);
+
         let mut servers = Vec::new();
         for host in 1..=plan.nodes + 1 {
             plan.interrupt.check()?;
@@ -147,10 +149,12 @@ impl World {
         if plan.isolated && name_servers::missing_reason().is_none() {
             Self::start_name_servers(registry, &mut servers)?;
         }
+
         let spare = servers.pop().context("no host")?;
         for server in &servers {
             credentials.provision(server, &settings())?;
         }
+
         plan.interrupt.check()?;
         if let Some(switch) = switch {
             switch.join()?;
@@ -163,11 +167,13 @@ impl World {
         let record =
             |server: &Server| Some((server.host, server.network.as_ref()?.address.clone()));
         let records: Vec<_> = servers.iter().filter_map(record).collect();
+
         for server in servers {
             let network = server.network.as_ref().context("a host without a network")?;
             server.name_server = Some(name_servers::start(registry, network, &records)?);
             server.addresses.peer = format!("{}:7402", name_servers::host_name(server.host));
         }
+
         Ok(())
     }
 
@@ -180,10 +186,12 @@ impl World {
     ) -> anyhow::Result<Server> {
         let dir = plan.out.join(format!("host-{host}"));
         std::fs::create_dir_all(dir.join("disk")).context("a host's directory")?;
+
         let network = switch.host(registry, u8::try_from(host)?)?;
         let [client, peer, http, portal, unlock] =
             [7401, 7402, 7403, 7404, 7406].map(|port| format!("{}:{port}", network.address));
-        let (client_listen, peer_listen) = (client.clone(), peer.clone());
+        let client_listen = client.clone();
+        let peer_listen = peer.clone();
         let portal_listen = portal.clone();
         let addresses = Addresses {
             client,
@@ -195,16 +203,19 @@ impl World {
             portal_listen,
             unlock,
         };
+
         let mut server = Server::new(host, addresses, dir.clone(), plan.program.clone());
         server.network = Some(network);
         let image = plan.out.join(format!("host-{host}.img"));
         server.disk = Some(Disk::create(image, dir.join("disk"), DISK_MEBIBYTES)?);
+
         for root in super::cgroup::hierarchies() {
             let group = root.join(registry.name(&format!("{host}")));
             if std::fs::create_dir(&group).is_ok() {
                 server.groups.push(group.join("cgroup.procs"));
             }
         }
+
         Ok(server)
     }
 
@@ -212,13 +223,20 @@ impl World {
     fn process(plan: &WorldConfig, proxy: Option<&Proxy>, host: u64) -> anyhow::Result<Server> {
         let dir = plan.out.join(format!("host-{host}"));
         std::fs::create_dir_all(dir.join("disk")).context("a host's directory")?;
-        let (client_listen, peer_listen, http) = (free_port()?, free_port()?, free_port()?);
-        let (portal_listen, unlock) = (free_port()?, free_port()?);
-        let over = |listen: &String, servers: bool| {
+
+        let client_listen = free_port()?;
+        let peer_listen = free_port()?;
+        let http = free_port()?;
+        let portal_listen = free_port()?;
+        let unlock = free_port()?;
+
+        let proxied = |listen: &String, servers: bool| {
             proxy.map_or_else(|| Ok(listen.clone()), |proxy| proxy.port(host, listen, servers))
         };
-        let (client, peer) = (over(&client_listen, false)?, over(&peer_listen, true)?);
-        let portal = over(&portal_listen, false)?;
+        let client = proxied(&client_listen, false)?;
+        let peer = proxied(&peer_listen, true)?;
+        let portal = proxied(&portal_listen, false)?;
+
         let addresses = Addresses {
             client,
             peer,
@@ -292,6 +310,7 @@ impl World {
         if bad {
             tracing::error!("{checker}: {what}");
         }
+
         self.record(|recorder| {
             let at: Micros = recorder.now();
             Event::Finding(Finding { at, checker: checker.to_owned(), bad, what })
@@ -308,11 +327,13 @@ impl World {
         for server in self.all() {
             server.signal(rustix::process::Signal::CONT);
         }
+
         let mut problems = Vec::new();
         for server in self.all() {
             problems.extend(server.kill().await.err());
         }
         problems.extend(self.close());
+
         match problems.into_iter().next() {
             Some(problem) => Err(problem),
             None => Ok(()),
@@ -335,8 +356,8 @@ impl Drop for World {
 /// Finds the `holdfast` binary next to this executable, in the parent directory (for tests), or on
 /// the `PATH`.
 pub(crate) fn find_server_binary() -> Option<PathBuf> {
-    let own = std::env::current_exe().ok()?;
-    let dirs = own.ancestors().skip(1).take(2);
-    let found = dirs.map(|dir| dir.join("holdfast")).find(|path| path.is_file());
-    found.or_else(|| find("holdfast"))
+    let executable = std::env::current_exe().ok()?;
+    let dirs = executable.ancestors().skip(1).take(2);
+    let sibling = dirs.map(|dir| dir.join("holdfast")).find(|path| path.is_file());
+    sibling.or_else(|| find("holdfast"))
 }

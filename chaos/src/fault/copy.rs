@@ -35,14 +35,16 @@ impl Fault for Freeze {
         Box::pin(async move {
             let (hit, target) = targets(world, self.0, rng).await?;
             for server in &hit {
-                if let Err(why) = backup_writer(world, server, &["freeze", "--for", "60s"]).await {
+                if let Err(error) = backup_writer(world, server, &["freeze", "--for", "60s"]).await
+                {
                     return Ok(Injection::skipped(
                         &hit,
                         target,
-                        format!("the server refused to freeze: {why}"),
+                        format!("the server refused to freeze: {error}"),
                     ));
                 }
             }
+
             Ok(if hit.iter().all(|server| is_frozen(server)) {
                 Injection::observed(&hit, target, "FROZEN is in its data directory")
             } else {
@@ -85,21 +87,25 @@ impl Fault for DiskRollback {
             let Some(server) = hit.first() else {
                 return Ok(Injection::skipped(&hit, target, "there is no follower"));
             };
-            if let Err(why) = backup_writer(world, server, &["freeze", "--for", "60s"]).await {
+
+            if let Err(error) = backup_writer(world, server, &["freeze", "--for", "60s"]).await {
                 return Ok(Injection::skipped(
                     &hit,
                     target,
-                    format!("the server refused to freeze: {why}"),
+                    format!("the server refused to freeze: {error}"),
                 ));
             }
-            let kept = Self::copy_dir(server);
-            copy(&server.data_dir(), &kept).await?;
+
+            let copy_dir = Self::copy_dir(server);
+            copy(&server.data_dir(), &copy_dir).await?;
             backup_writer(world, server, &["thaw"]).await?;
+
             // Let the server acknowledge further entries, which the copy lacks.
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
             mark_at_risk(&hit);
             server.kill().await?;
             Self::put_back(server).await?;
+
             Ok(Injection::observed(
                 &hit,
                 target,
@@ -130,13 +136,16 @@ impl ClusterRollback {
         for server in servers {
             server.signal(Signal::KILL);
         }
-        let (dir, mut logs) = (tempfile::tempdir_in(world.out())?, Vec::new());
+
+        let dir = tempfile::tempdir_in(world.out())?;
+        let mut logs = Vec::new();
         for &server in servers {
             server.kill().await?;
             let to = dir.path().join(server.host.to_string());
             logs.push((Backup::recover(world, server, &to).await?, server));
         }
         logs.sort_by_key(|(end, _)| *end);
+
         let ((_, newest), older) = logs.split_last().context("there is no server")?;
         for (_, server) in older {
             DiskRollback::put_back(server).await?;
@@ -145,6 +154,7 @@ impl ClusterRollback {
             let marker = DiskRollback::copy_dir(newest).join("FROZEN");
             copy(&marker, &newest.data_dir().join("FROZEN")).await?;
         }
+
         for (_, server) in logs.iter().skip(usize::from(self == Self::OneMissing)) {
             world.start(server).await?;
         }
@@ -153,6 +163,7 @@ impl ClusterRollback {
         }
         restart_stopped(world).await?;
         world.leader(super::LEADER_TIMEOUT).await?;
+
         let unseal = ["root-key", "unseal", "--auto"];
         anyhow::ensure!(world.holdfast(&unseal).await.is_err(), "unsealed without a confirmation");
         world.confirm_restore().await?;
@@ -165,13 +176,14 @@ impl Fault for ClusterRollback {
         Box::pin(async move {
             let (hit, target) = targets(world, TargetSelector::All, rng).await?;
             for server in &hit {
-                if let Err(why) = backup_writer(world, server, &["freeze"]).await {
-                    let why = format!("the server refused to freeze: {why}");
-                    return Ok(Injection::skipped(&hit, target, why));
+                if let Err(error) = backup_writer(world, server, &["freeze"]).await {
+                    let reason = format!("the server refused to freeze: {error}");
+                    return Ok(Injection::skipped(&hit, target, reason));
                 }
                 copy(&server.data_dir(), &DiskRollback::copy_dir(server)).await?;
                 backup_writer(world, server, &["thaw"]).await?;
             }
+
             mark_at_risk(&hit);
             self.roll_back(world, &hit).await?;
             Ok(Injection::observed(&hit, target, "the cluster continued from the newest log"))
@@ -181,6 +193,13 @@ impl Fault for ClusterRollback {
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(restart_stopped(world))
     }
+}
+
+/// The position of a log's last entry. Of two logs, the newer one has the greater end.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct LogEnd {
+    term: u64,
+    index: u64,
 }
 
 /// Takes a backup under load, and another from the disk of a killed follower.
@@ -194,6 +213,7 @@ impl Backup {
             ["checkpoint", "backup"].map(|name| dir.join(name).display().to_string());
         world.holdfast_as(AUDITOR, &["audit", "checkpoint", "--out", &checkpoint]).await?;
         world.holdfast(&["backup", "create", "--to", &backup]).await?;
+
         let verified =
             world.backup_command(&["verify", &backup, "--checkpoints", &checkpoint]).await?;
         let missing =
@@ -204,12 +224,15 @@ impl Backup {
 
     /// Creates a backup from a killed server's data directory. Returns the term and index of its
     /// last log entry.
-    async fn recover(world: &World, server: &Server, to: &Path) -> anyhow::Result<(u64, u64)> {
+    async fn recover(world: &World, server: &Server, to: &Path) -> anyhow::Result<LogEnd> {
         let [data, to] = [server.data_dir(), to.to_owned()].map(|path| path.display().to_string());
         let recovered = world.backup_command(&["from-data-dir", &data, "--to", &to]).await?;
         world.backup_command(&["verify", &to]).await?;
+
         let number = |name| recovered.get(name).and_then(serde_json::Value::as_u64);
-        number("log_term").zip(number("log_index")).context("a recovery without a position")
+        let position = number("log_term").zip(number("log_index"));
+        let (term, index) = position.context("a recovery without a position")?;
+        Ok(LogEnd { term, index })
     }
 }
 
@@ -220,18 +243,21 @@ impl Fault for Backup {
             let Some(server) = hit.first() else {
                 return Ok(Injection::skipped(&hit, target, "there is no follower"));
             };
+
             let dir = tempfile::tempdir_in(world.out())?;
             let taken = Self::take(world, dir.path()).await;
+
             mark_at_risk(&hit);
             server.kill().await?;
-            let done = match taken {
+            let outcome = match taken {
                 Ok(()) => Self::recover(world, server, &dir.path().join("disk")).await.map(drop),
                 failed => failed,
             };
-            let what = done.as_ref().err().map(|error| format!("{error:#}"));
-            let whole =
+
+            let problem = outcome.as_ref().err().map(|error| format!("{error:#}"));
+            let success =
                 "the backup is intact, and so is one from the disk of a killed server".to_owned();
-            world.finding("backup", done.is_err(), what.unwrap_or(whole));
+            world.finding("backup", outcome.is_err(), problem.unwrap_or(success));
             Ok(Injection::observed(&hit, target, "it was killed after a backup"))
         })
     }
@@ -251,13 +277,15 @@ impl Fault for Restore {
             let (hit, target) = targets(world, TargetSelector::All, rng).await?;
             mark_at_risk(&hit);
             let mut event = Injection::observed(&hit, target, "");
-            hit.iter().for_each(|server| {
+            for server in &hit {
                 server.signal(Signal::KILL);
-            });
+            }
+
             let dir = tempfile::tempdir_in(world.out())?;
             // As in an election, the higher term wins, then the longer log. That log contains every
             // acknowledged entry, provided that a majority of the disks is usable.
-            let (mut newest, mut unusable) = (((0, 0), PathBuf::new()), Vec::new());
+            let mut newest = (LogEnd::default(), PathBuf::new());
+            let mut unusable = Vec::new();
             for server in &hit {
                 server.kill().await?;
                 let to = dir.path().join(server.host.to_string());
@@ -267,17 +295,24 @@ impl Fault for Restore {
                 }
             }
             anyhow::ensure!(unusable.len() * 2 < hit.len(), "unusable disks: {unusable:?}");
-            for why in unusable {
-                world.finding("backup", true, format!("a healed server's disk is unusable: {why}"));
+
+            for problem in unusable {
+                world.finding(
+                    "backup",
+                    true,
+                    format!("a healed server's disk is unusable: {problem}"),
+                );
             }
+
+            let (LogEnd { term, index }, backup) = newest;
             let (first, others) = hit.split_first().context("there is no server")?;
-            event.nodes.push(world.restore(first, &newest.1).await?);
+            event.nodes.push(world.restore(first, &backup).await?);
             for other in others {
                 let id = world.reprovision(other).await?;
                 anyhow::ensure!(world.admit(id).await?, "node {id} could not join");
                 event.nodes.push(id);
             }
-            let (term, index) = newest.0;
+
             let seen = format!("the cluster was restored to term {term}, log index {index}");
             event.effect = crate::history::Effect::Installed { seen };
             Ok(event)

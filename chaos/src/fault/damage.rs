@@ -50,30 +50,34 @@ struct Batch {
 }
 
 fn batches_of(segment: &Path, bytes: &[u8]) -> Vec<Batch> {
-    let (mut found, mut at) = (Vec::new(), SEGMENT_HEADER_BYTES);
+    let mut batches = Vec::new();
+    let mut at = SEGMENT_HEADER_BYTES;
     while let Some(head) =
         bytes.get(at..at + BATCH_HEADER_BYTES + 1).filter(|head| head.starts_with(MAGIC))
     {
         let length = head.get(4..8).and_then(|length| length.try_into().ok());
-        let Some(length) = length.and_then(|l| usize::try_from(u32::from_le_bytes(l)).ok()) else {
+        let Some(length) = length.and_then(|field| usize::try_from(u32::from_le_bytes(field)).ok())
+        else {
             break;
         };
+
         let kind = head.last().copied().unwrap_or(0);
         let length = BATCH_HEADER_BYTES + length;
-        found.push(Batch { segment: segment.to_owned(), at, length, kind });
+        batches.push(Batch { segment: segment.to_owned(), at, length, kind });
         at += length.next_multiple_of(8);
     }
-    found
+
+    batches
 }
 
 /// Returns all batches of a WAL, in order.
 fn batches(wal: &Path) -> anyhow::Result<Vec<Batch>> {
-    let mut all = Vec::new();
+    let mut batches = Vec::new();
     for segment in files::entries(wal) {
         let bytes = std::fs::read(&segment).with_context(|| segment.display().to_string())?;
-        all.extend(batches_of(&segment, &bytes));
+        batches.extend(batches_of(&segment, &bytes));
     }
-    Ok(all)
+    Ok(batches)
 }
 
 /// Flips a bit in a file and reads it back. Returns a description of the old and new value.
@@ -83,6 +87,7 @@ fn flip(path: &Path, at: usize) -> anyhow::Result<String> {
     let before = *byte;
     *byte ^= 4;
     files::write(path, &bytes)?;
+
     let after = std::fs::read(path)?.get(at).copied();
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     match after {
@@ -94,8 +99,8 @@ fn flip(path: &Path, at: usize) -> anyhow::Result<String> {
 }
 
 fn newest_snapshot(data: &Path) -> Option<PathBuf> {
-    let all = files::entries(&data.join("snapshots"));
-    all.into_iter().rfind(|path| path.extension().is_some_and(|ending| ending == "snap"))
+    let paths = files::entries(&data.join("snapshots"));
+    paths.into_iter().rfind(|path| path.extension().is_some_and(|ending| ending == "snap"))
 }
 
 /// Returns true if the server has published a snapshot.
@@ -104,21 +109,23 @@ pub(super) fn has_snapshot(server: &Server) -> bool {
 }
 
 /// Applies the corruption and describes it. Returns `None` if there is nothing to corrupt.
-fn harm(what: Corruption, data: &Path, rng: &mut StdRng) -> anyhow::Result<Option<String>> {
-    match what {
+fn harm(corruption: Corruption, data: &Path, rng: &mut StdRng) -> anyhow::Result<Option<String>> {
+    match corruption {
         Corruption::Log => {
-            let all = batches(&data.join("wal"))?;
+            let wal_batches = batches(&data.join("wal"))?;
             // Skip the last batches, where corruption could pass for a torn tail.
-            let Some(upper) = all.len().checked_sub(20).filter(|upper| *upper > 0) else {
+            let Some(upper) = wal_batches.len().checked_sub(20).filter(|upper| *upper > 0) else {
                 return Ok(None);
             };
-            let Some(batch) = all.get(rng.random_range(0..upper)) else { return Ok(None) };
+            let Some(batch) = wal_batches.get(rng.random_range(0..upper)) else { return Ok(None) };
             flip(&batch.segment, batch.at + rng.random_range(BATCH_HEADER_BYTES..batch.length))
                 .map(Some)
         }
         Corruption::Vote => {
-            let all = batches(&data.join("wal"))?;
-            let Some(batch) = all.iter().rfind(|batch| batch.kind == VOTE) else { return Ok(None) };
+            let wal_batches = batches(&data.join("wal"))?;
+            let Some(batch) = wal_batches.iter().rfind(|batch| batch.kind == VOTE) else {
+                return Ok(None);
+            };
             flip(&batch.segment, batch.at + BATCH_HEADER_BYTES + 8).map(Some)
         }
         Corruption::Snapshot => {
@@ -127,18 +134,18 @@ fn harm(what: Corruption, data: &Path, rng: &mut StdRng) -> anyhow::Result<Optio
             flip(&path, rng.random_range(64.min(length - 1)..length)).map(Some)
         }
         Corruption::StateStore => {
-            let mut view = files::all_below(&data.join("state"));
-            view.retain(|path| {
+            let mut paths = files::all_below(&data.join("state"));
+            paths.retain(|path| {
                 path.ends_with("db") || path.parent().is_some_and(|dir| dir.ends_with("values"))
             });
-            let Some(path) = view.choose(rng) else { return Ok(None) };
+            let Some(path) = paths.choose(rng) else { return Ok(None) };
             let length = usize::try_from(std::fs::metadata(path)?.len())?;
             flip(path, rng.random_range(0..length)).map(Some)
         }
         Corruption::NoStateStore => {
-            let view = data.join("state");
-            let count = files::all_below(&view).len();
-            std::fs::remove_dir_all(&view).context("deleting the state store")?;
+            let state_dir = data.join("state");
+            let count = files::all_below(&state_dir).len();
+            std::fs::remove_dir_all(&state_dir).context("deleting the state store")?;
             Ok(Some(format!("{count} files of the state store were deleted")))
         }
         Corruption::TornTail => torn_tail(&data.join("wal"), rng),
@@ -147,17 +154,19 @@ fn harm(what: Corruption, data: &Path, rng: &mut StdRng) -> anyhow::Result<Optio
 
 /// Appends the start of a batch with the next number, like a write interrupted by a power failure.
 fn torn_tail(wal: &Path, rng: &mut StdRng) -> anyhow::Result<Option<String>> {
-    let all = batches(wal)?;
-    let Some(last) = all.last() else { return Ok(None) };
+    let wal_batches = batches(wal)?;
+    let Some(last) = wal_batches.last() else { return Ok(None) };
     let mut bytes = std::fs::read(&last.segment)?;
     let Some(mut torn) = bytes.get(last.at..last.at + last.length).map(<[u8]>::to_vec) else {
         return Ok(None);
     };
+
     let number = torn.get(8..16).and_then(|number| number.try_into().ok());
     let number = u64::from_le_bytes(number.context("a batch without a number")?) + 1;
     torn.splice(8..16, number.to_le_bytes());
     // The checksum is that of the copied batch, and the end is missing.
     torn.truncate(rng.random_range(9..torn.len()));
+
     let at = last.at + last.length.next_multiple_of(8);
     if bytes.len() < at + torn.len() {
         return Ok(None);
@@ -178,34 +187,39 @@ impl Damage {
     /// the host ends up as a healthy member if possible, so that this fault does not affect the
     /// evaluation of later ones.
     async fn observe_reaction(&self, world: &World, server: &Server) -> anyhow::Result<Reaction> {
-        let before = server.log_length();
+        let log_offset = server.log_length();
         world.registry().register_process(server.spawn().await?);
+
         let refuses = matches!(self.0, Corruption::Log | Corruption::Vote);
         let ended = if refuses {
             server.wait_ended(RECOVERY_TIMEOUT).await.ok().flatten()
         } else {
-            self.wait_for_message(server, before).await?
+            self.wait_for_message(server, log_offset).await?
         };
-        let lines = server.lines_since(before);
+
+        let lines = server.lines_since(log_offset);
         let code = ended.map(|status| status.code());
-        let answer = judge(self.0, code, &lines);
+        let reaction = judge(self.0, code, &lines);
+
         if refuses || code.is_some() {
-            let (old, new) = world.replace(server).await?;
-            let replaced = format!("; node {new} replaced node {old}");
-            return Ok(answer
+            let replacement = world.replace(server).await?;
+            let replaced = format!("; node {} replaced node {}", replacement.new, replacement.old);
+            return Ok(reaction
                 .map(|logged| logged + &replaced)
                 .map_err(|logged| logged + &replaced));
         }
+
         if let Err(error) = world.wait_healthy().await {
             return Ok(Err(format!(
                 "the cluster did not become healthy: {error:#}; log: {}",
-                reaction_text(&answer)
+                reaction_text(&reaction)
             )));
         }
+
         // The cluster is healthy, but the server must not have crashed in the meantime.
         match server.ended().await? {
             Some(status) => Ok(Err(format!("it ended ({status}): {}", server.last_line()))),
-            None => Ok(answer),
+            None => Ok(reaction),
         }
     }
 
@@ -214,14 +228,15 @@ impl Damage {
     async fn wait_for_message(
         &self,
         server: &Server,
-        before: u64,
+        log_offset: u64,
     ) -> anyhow::Result<Option<std::process::ExitStatus>> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             if let Some(status) = server.ended().await? {
                 return Ok(Some(status));
             }
-            let logged = judge(self.0, None, &server.lines_since(before)).is_ok();
+
+            let logged = judge(self.0, None, &server.lines_since(log_offset)).is_ok();
             if logged || Instant::now() >= deadline {
                 return Ok(None);
             }
@@ -230,8 +245,8 @@ impl Damage {
     }
 }
 
-fn reaction_text(answer: &Reaction) -> &str {
-    match answer {
+fn reaction_text(reaction: &Reaction) -> &str {
+    match reaction {
         Ok(logged) | Err(logged) => logged,
     }
 }
@@ -239,6 +254,8 @@ fn reaction_text(answer: &Reaction) -> &str {
 /// A description of a server's reaction to corruption: `Ok` if it is the documented one.
 type Reaction = Result<String, String>;
 
+/// The exit code of a server that refuses to start.
+const EXIT_START_FAILED: i32 = 1;
 /// The last log message of a server that refuses to start.
 const REFUSAL_MESSAGE: &str = "the server can't start";
 
@@ -266,13 +283,12 @@ const fn expected_messages(harm: Corruption) -> &'static [&'static str] {
 fn judge(harm: Corruption, code: Option<Option<i32>>, lines: &[LogLine]) -> Reaction {
     let last = lines.last().map_or_else(|| "nothing".to_owned(), ToString::to_string);
     match (harm, code) {
-        (Corruption::Log | Corruption::Vote, Some(Some(1))) => {
+        (Corruption::Log | Corruption::Vote, Some(Some(EXIT_START_FAILED))) => {
             let refusal = lines.last().filter(|line| line.message == REFUSAL_MESSAGE);
             let error = refusal.map(|line| line.field("error")).unwrap_or_default();
-            let names_it = expected_messages(harm)
-                .iter()
-                .any(|expected_messages| error.starts_with(expected_messages));
-            if names_it {
+            let names_cause =
+                expected_messages(harm).iter().any(|prefix| error.starts_with(prefix));
+            if names_cause {
                 Ok(format!("it refused to start: {error}"))
             } else {
                 Err(format!("it refused with: {last}"))
@@ -295,24 +311,27 @@ fn judge(harm: Corruption, code: Option<Option<i32>>, lines: &[LogLine]) -> Reac
 impl Fault for Damage {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let whom = if self.0 == Corruption::Snapshot {
+            let selector = if self.0 == Corruption::Snapshot {
                 TargetSelector::WithSnapshot
             } else {
                 TargetSelector::Any
             };
-            let (hit, target) = targets(world, whom, rng).await?;
+            let (hit, target) = targets(world, selector, rng).await?;
             let server = *hit.first().context("no target server")?;
+
             mark_at_risk(&hit);
             self.stop(server).await?;
-            let Some(done) = harm(self.0, &server.data_dir(), rng)? else {
+            let Some(damage) = harm(self.0, &server.data_dir(), rng)? else {
                 return Ok(Injection::skipped(&hit, target, "there is nothing yet to damage"));
             };
+
             let event = Injection::observed(&hit, target, "");
-            let answer =
-                self.observe_reaction(world, server).await.with_context(|| done.clone())?;
-            let seen = format!("{done}; {}", reaction_text(&answer));
-            let what = format!("{:?} at {}: {seen}", self.0, event.target);
-            world.finding("damage", answer.is_err(), what);
+            let reaction =
+                self.observe_reaction(world, server).await.with_context(|| damage.clone())?;
+
+            let seen = format!("{damage}; {}", reaction_text(&reaction));
+            let description = format!("{:?} at {}: {seen}", self.0, event.target);
+            world.finding("damage", reaction.is_err(), description);
             Ok(Injection { effect: crate::history::Effect::Installed { seen }, ..event })
         })
     }
@@ -335,6 +354,7 @@ mod tests {
             batch[BATCH_HEADER_BYTES] = if number == 2 { VOTE } else { 2 };
             bytes.extend(batch);
         }
+
         bytes.resize(bytes.len() + 4096, 0);
         files::write(path, &bytes).unwrap();
     }
@@ -347,10 +367,12 @@ mod tests {
         let path = wal.join("0000000000000000.log");
         segment(&path, 30);
         assert_eq!(batches(&wal).unwrap().len(), 30);
+
         let mut rng = StdRng::seed_from_u64(1);
         let before = std::fs::read(&path).unwrap();
         let torn = harm(Corruption::TornTail, dir.path(), &mut rng).unwrap().unwrap();
         assert!(torn.contains("batch 31"), "{torn}");
+
         let after = std::fs::read(&path).unwrap();
         let end = SEGMENT_HEADER_BYTES + 30 * (BATCH_HEADER_BYTES + 40);
         assert!(after[..end] == before[..end] && after.len() == before.len());
@@ -365,9 +387,11 @@ mod tests {
         let path = wal.join("0000000000000000.log");
         segment(&path, 30);
         let before = std::fs::read(&path).unwrap();
+
         let mut rng = StdRng::seed_from_u64(1);
         harm(Corruption::Vote, dir.path(), &mut rng).unwrap().unwrap();
         let after = std::fs::read(&path).unwrap();
+
         let changed: Vec<_> = (0..before.len()).filter(|at| before[*at] != after[*at]).collect();
         assert_eq!(
             changed,
@@ -380,6 +404,9 @@ mod tests {
             "there is none"
         );
     }
+
+    /// The exit code of a running server that has met a fatal error.
+    const EXIT_FATAL: i32 = 70;
 
     fn logged(message: &str, error: &str) -> LogLine {
         let line = serde_json::json!({
@@ -394,12 +421,13 @@ mod tests {
             logged("x", ""),
             logged(REFUSAL_MESSAGE, "the log is damaged: batch 3 (file a, offset 9)"),
         ];
-        assert!(judge(Corruption::Log, Some(Some(1)), &right).is_ok());
+        assert!(judge(Corruption::Log, Some(Some(EXIT_START_FAILED)), &right).is_ok());
+
         let wrong = [logged(REFUSAL_MESSAGE, "IDENTITY is damaged")];
-        assert!(judge(Corruption::Log, Some(Some(1)), &wrong).is_err());
+        assert!(judge(Corruption::Log, Some(Some(EXIT_START_FAILED)), &wrong).is_err());
         assert!(judge(Corruption::Vote, None, &right).unwrap_err().contains("should refuse"));
         assert!(judge(Corruption::Vote, Some(None), &right).is_err(), "a panic is no answer");
-        assert!(judge(Corruption::Vote, Some(Some(70)), &right).is_err());
+        assert!(judge(Corruption::Vote, Some(Some(EXIT_FATAL)), &right).is_err());
     }
 
     #[test]
@@ -415,7 +443,7 @@ mod tests {
             }
             assert!(judge(harm, None, &[logged("ready to serve", "")]).is_err(), "{harm:?}");
             assert!(
-                judge(harm, Some(Some(1)), &[logged(REFUSAL_MESSAGE, "")]).is_err(),
+                judge(harm, Some(Some(EXIT_START_FAILED)), &[logged(REFUSAL_MESSAGE, "")]).is_err(),
                 "{harm:?}"
             );
         }

@@ -33,15 +33,18 @@ impl Fault for DiskFull {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             let (hit, target) = targets(world, self.0, rng).await?;
+
             let mut taken = 0;
             for server in &hit {
                 taken += server.disk.as_ref().context("no disk of its own")?.fill()?;
             }
+
             let first = *hit.first().context("no target server")?;
             let low = poll_until(DISK_LOW_WINDOW, || async {
                 metric(first, &FaultKind::DiskLow.series(first.id())).await.filter(|low| *low > 0.0)
             })
             .await;
+
             let seen = format!("{} MiB were taken, nothing is left", taken >> 20);
             Ok(Injection::observed(
                 &hit,
@@ -59,6 +62,7 @@ impl Fault for DiskFull {
             for disk in world.servers().iter().filter_map(|server| server.disk.as_ref()) {
                 disk.free()?;
             }
+
             restart_stopped(world).await
         })
     }
@@ -66,7 +70,7 @@ impl Fault for DiskFull {
 
 /// Freezes the file system, so that every write and fsync hangs.
 pub(crate) struct HungDisk {
-    pub(crate) whom: TargetSelector,
+    pub(crate) selector: TargetSelector,
     guard: Option<Child>,
 }
 
@@ -75,8 +79,8 @@ pub(crate) struct HungDisk {
 const AUTO_THAW_SECONDS: &str = "120";
 
 impl HungDisk {
-    pub(crate) const fn new(whom: TargetSelector) -> Self {
-        Self { whom, guard: None }
+    pub(crate) const fn new(selector: TargetSelector) -> Self {
+        Self { selector, guard: None }
     }
 }
 
@@ -93,11 +97,12 @@ fn blocked_threads(pid: u32) -> usize {
 impl Fault for HungDisk {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, self.whom, rng).await?;
+            let (hit, target) = targets(world, self.selector, rng).await?;
             mark_at_risk(&hit);
             let server = *hit.first().context("no target server")?;
             let disk = server.disk.as_ref().context("no disk of its own")?;
             let point = disk.mount_point().display().to_string();
+
             // The guard deliberately outlives this process.
             let mut guard = Command::new("sh");
             guard.args(["-c", "sleep \"$0\"; exec fsfreeze -u \"$1\"", AUTO_THAW_SECONDS, &point]);
@@ -105,6 +110,7 @@ impl Fault for HungDisk {
             let guard = guard.spawn().context("a guard that thaws")?;
             world.registry().register_process(guard.id().unwrap_or(0));
             self.guard = Some(guard);
+
             call("fsfreeze", &["-f", &point]).await?;
             let seen = poll_until(EFFECT_TIMEOUT, || async {
                 Some(blocked_threads(server.pid()?)).filter(|threads| *threads > 0)
@@ -124,9 +130,11 @@ impl Fault for HungDisk {
                 // This fails for a disk that is not frozen, which is all but one.
                 drop(call("fsfreeze", &["-u", &disk.mount_point().display().to_string()]).await);
             }
+
             if let Some(mut guard) = self.guard.take() {
                 guard.kill().await.context("ending the guard")?;
             }
+
             // A server that detected its hung disk may be about to exit; it reports that
             // immediately.
             tokio::time::sleep(Duration::from_millis(300)).await;

@@ -35,13 +35,13 @@ pub(crate) enum SyscallFault {
 /// Injects a system call fault into a server with strace.
 pub(crate) struct Inject {
     syscall_fault: SyscallFault,
-    whom: TargetSelector,
+    selector: TargetSelector,
     strace: Option<Child>,
 }
 
 impl Inject {
-    pub(crate) const fn new(syscall_fault: SyscallFault, whom: TargetSelector) -> Self {
-        Self { syscall_fault, whom, strace: None }
+    pub(crate) const fn new(syscall_fault: SyscallFault, selector: TargetSelector) -> Self {
+        Self { syscall_fault, selector, strace: None }
     }
 
     fn expression(&self, rng: &mut StdRng) -> (&'static str, String) {
@@ -66,11 +66,13 @@ impl Inject {
         rng: &mut StdRng,
     ) -> anyhow::Result<PathBuf> {
         let pid = server.pid().context("it does not run")?;
-        let (call, what) = self.expression(rng);
+        let (call, tampering) = self.expression(rng);
         let trace = server.log_path().with_file_name("strace.txt");
+
         let mut command = Command::new("strace");
         command.args(["-f", "-qq", "-o"]).arg(&trace);
-        command.args(["-e", &format!("trace={call}"), "-e", &format!("inject={call}:{what}")]);
+        command.args(["-e", &format!("trace={call}"), "-e", &format!("inject={call}:{tampering}")]);
+
         // The kill and the delay apply to the whole server. Errors apply only to the WAL, because
         // no behaviour is guaranteed for other files.
         if !matches!(self.syscall_fault, SyscallFault::SlowSync | SyscallFault::KillAtSync) {
@@ -80,6 +82,7 @@ impl Inject {
         }
         command.args(["-p", &pid.to_string()]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+
         let strace = command.kill_on_drop(true).spawn().context("starting strace")?;
         world.registry().register_process(strace.id().unwrap_or(0));
         self.strace = Some(strace);
@@ -90,11 +93,13 @@ impl Inject {
 impl Fault for Inject {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, self.whom, rng).await?;
+            let (hit, target) = targets(world, self.selector, rng).await?;
             mark_at_risk(&hit);
             let server = *hit.first().context("no target server")?;
-            let before = server.log_length();
+
+            let log_offset = server.log_length();
             let trace = self.attach(world, server, rng).await?;
+
             if self.syscall_fault == SyscallFault::SlowSync {
                 let delayed = poll_until(EFFECT_TIMEOUT, || async {
                     let text = std::fs::read_to_string(&trace).unwrap_or_default();
@@ -107,9 +112,11 @@ impl Fault for Inject {
                     None => Injection::unobserved(&hit, target, "no call was delayed"),
                 });
             }
+
             let ended = server.wait_ended(EFFECT_TIMEOUT).await;
-            let lines = server.lines_since(before);
+            let lines = server.lines_since(log_offset);
             let last = lines.last().map(ToString::to_string).unwrap_or_default();
+
             Ok(match ended {
                 Ok(Some(status)) if self.syscall_fault == SyscallFault::KillAtSync => {
                     Injection::observed(&hit, target, format!("ended at an fsync: {status}"))
@@ -130,6 +137,7 @@ impl Fault for Inject {
             if let Some(mut strace) = self.strace.take() {
                 strace.kill().await.context("ending strace")?;
             }
+
             restart_stopped(world).await
         })
     }

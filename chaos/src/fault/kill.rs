@@ -18,15 +18,18 @@ impl Fault for Kill {
         Box::pin(async move {
             let (hit, target) = targets(world, self.0, rng).await?;
             mark_at_risk(&hit);
+
             // Signal all servers before waiting for any.
-            hit.iter().for_each(|server| {
+            for server in &hit {
                 server.signal(Signal::KILL);
-            });
+            }
+
             let mut seen = Vec::new();
             for server in &hit {
                 let ended = server.wait_ended(Duration::from_secs(30)).await?;
                 seen.push(ended.map_or_else(|| "was gone".to_owned(), |status| status.to_string()));
             }
+
             Ok(Injection::observed(&hit, target, format!("ended: {}", seen.join(", "))))
         })
     }
@@ -42,16 +45,17 @@ pub(crate) struct RollingRestart;
 impl Fault for RollingRestart {
     fn install<'a>(&'a mut self, world: &'a World, _: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let all: Vec<_> = world.servers().iter().collect();
-            for server in &all {
+            let servers: Vec<_> = world.servers().iter().collect();
+            for server in &servers {
                 server.set_at_risk(true);
                 server.stop().await?;
                 world.start(server).await?;
                 world.wait_healthy().await?;
                 server.set_at_risk(false);
             }
+
             Ok(Injection::observed(
-                &all,
+                &servers,
                 "all, one after the other",
                 "each ended with code 0 and came back",
             ))
@@ -72,14 +76,16 @@ impl Fault for Transfer {
             let (hit, _) = targets(world, TargetSelector::Follower, rng).await?;
             let old = world.leader(LEADER_TIMEOUT).await?.id();
             let to = hit.first().map_or(0, |server| server.id());
+
             let id = to.to_string();
             world.holdfast(&["cluster", "transfer", &id]).await?;
-            let now = world.leader(LEADER_TIMEOUT).await?.id();
+
+            let leader = world.leader(LEADER_TIMEOUT).await?.id();
             let target = format!("from node {old} to node {to}");
-            Ok(if now == to {
-                Injection::observed(&hit, target, format!("node {now} leads"))
+            Ok(if leader == to {
+                Injection::observed(&hit, target, format!("node {leader} leads"))
             } else {
-                Injection::unobserved(&hit, target, format!("node {now} leads"))
+                Injection::unobserved(&hit, target, format!("node {leader} leads"))
             })
         })
     }

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::env::command::call;
 use crate::env::network::INTERFACE;
-use crate::env::proxy::{CLIENTS, Proxy, Rule, Rules};
+use crate::env::proxy::{CLIENTS, Ends, Proxy, Rule, Rules};
 use crate::env::{Server, World};
 
 /// The kind of degradation.
@@ -77,16 +77,19 @@ pub(super) async fn delay_incoming(
     world: &World,
     server: &Server,
     sources: &str,
-    (base, jitter): (u64, u64),
+    base: u64,
+    jitter: u64,
 ) -> anyhow::Result<Child> {
     let [program, namespace] = network(server)?.enter();
-    let own = own_program().context("this program must have the name holdfast-chaos")?;
+    let executable = own_program().context("this program must have the name holdfast-chaos")?;
     let numbers = [QUEUE.to_owned(), base.to_string(), jitter.to_string()];
+
     let mut command = Command::new(program);
-    command.arg(namespace).arg(own).arg("delay-packets").args(numbers);
+    command.arg(namespace).arg(executable).arg("delay-packets").args(numbers);
     command.stdin(Stdio::null()).kill_on_drop(true);
     let delayer = command.process_group(0).spawn().context("starting the delayer")?;
     world.registry().register_process(delayer.id().unwrap_or(0));
+
     let add = ["iptables-legacy", "-A", "INPUT", "-i", INTERFACE, "-s", sources];
     let rule = ["-p", "tcp", "-j", "NFQUEUE", "--queue-num", QUEUE, "--queue-bypass"];
     run_in_namespace(server, &[add, rule].concat()).await?;
@@ -96,9 +99,9 @@ pub(super) async fn delay_incoming(
 impl Link {
     async fn seen_delayed(server: &Server, before: Duration, base: u64) -> Option<String> {
         poll_until(EFFECT_TIMEOUT, || async {
-            let now = connect_time(server).await.ok()?;
-            let enough = now > before && now >= Duration::from_millis(base);
-            enough.then(|| format!("a connection takes {now:.1?}, it took {before:.1?}"))
+            let current = connect_time(server).await.ok()?;
+            let enough = current > before && current >= Duration::from_millis(base);
+            enough.then(|| format!("a connection takes {current:.1?}, it took {before:.1?}"))
         })
         .await
     }
@@ -106,23 +109,30 @@ impl Link {
 
 /// Returns the path of the `holdfast-chaos` binary, also when called from a test.
 fn own_program() -> Option<std::path::PathBuf> {
-    let own = std::env::current_exe().ok()?;
+    let executable = std::env::current_exe().ok()?;
     let name = "holdfast-chaos";
-    let dirs = own.ancestors().skip(1).take(2);
+    let dirs = executable.ancestors().skip(1).take(2);
     dirs.map(|dir| dir.join(name)).find(|path| path.is_file())
 }
 
 /// Returns the proxy rules that degrade a host's link, or `None` if the proxy cannot emulate the
 /// fault.
 fn rules(degradation: Degradation, host: u64, hosts: &[u64]) -> Option<Rules> {
-    let (to, from) = match degradation {
-        Degradation::Delay => (Rule { delay: (50, 0), ..Rule::default() }, Rule::default()),
-        Degradation::Jitter => (Rule { delay: (5, 100), ..Rule::default() }, Rule::default()),
+    let (incoming, outgoing) = match degradation {
+        Degradation::Delay => (Rule { delay_ms: 50, ..Rule::default() }, Rule::default()),
+        Degradation::Jitter => {
+            (Rule { delay_ms: 5, jitter_ms: 100, ..Rule::default() }, Rule::default())
+        }
         Degradation::Thin => (Rule::default(), Rule { rate: Some(32_000), ..Rule::default() }),
         Degradation::Loss | Degradation::Duplicates => return None,
     };
+
     let others = hosts.iter().copied().filter(|other| *other != host).chain([CLIENTS]);
-    Some(others.flat_map(|other| [((other, host), to), ((host, other), from)]).collect())
+    let both_directions = |other| {
+        let inbound = Ends { from: other, to: host };
+        [(inbound, incoming), (inbound.reversed(), outgoing)]
+    };
+    Some(others.flat_map(both_directions).collect())
 }
 
 impl Link {
@@ -136,8 +146,11 @@ impl Link {
         let host = hit.first().context("no target server")?.host;
         let hosts: Vec<u64> = world.all().map(|server| server.host).collect();
         proxy.set(rules(self.degradation, host, &hosts).context("a proxy can't do that")?);
-        let touched =
-            poll_until(EFFECT_TIMEOUT, || async { Some(proxy.touched()).filter(|n| *n > 0) }).await;
+
+        let touched = poll_until(EFFECT_TIMEOUT, || async {
+            Some(proxy.touched()).filter(|count| *count > 0)
+        })
+        .await;
         Ok(match touched {
             Some(touched) => {
                 Injection::observed(&hit, target, format!("{touched} chunks were delayed"))
@@ -153,9 +166,12 @@ impl Fault for Link {
             if let Some(proxy) = world.proxy() {
                 return self.by_proxy(world, proxy, rng).await;
             }
+
             let (hit, target) = targets(world, TargetSelector::Any, rng).await?;
             let server = *hit.first().context("no target server")?;
-            let counted = |count: Option<u64>| count.map(|n| format!("{n} packets counted"));
+            let counted =
+                |count: Option<u64>| count.map(|count| format!("{count} packets counted"));
+
             let seen = match self.degradation {
                 Degradation::Loss => {
                     load_rules(server, LOSS).await?;
@@ -170,13 +186,9 @@ impl Fault for Link {
                     let add = ["tc", "qdisc", "replace", "dev", INTERFACE, "root", "tbf"];
                     run_in_namespace(server, &[&add[..], &limit].concat()).await?;
                     poll_until(EFFECT_TIMEOUT, || async {
-                        let shown = run_in_namespace(
-                            server,
-                            &["tc", "-s", "qdisc", "show", "dev", INTERFACE],
-                        )
-                        .await
-                        .ok()?;
-                        let over = shown.split("overlimits ").nth(1)?.split(' ').next()?;
+                        let show = ["tc", "-s", "qdisc", "show", "dev", INTERFACE];
+                        let statistics = run_in_namespace(server, &show).await.ok()?;
+                        let over = statistics.split("overlimits ").nth(1)?.split(' ').next()?;
                         let over = over.parse::<u64>().ok().filter(|count| *count > 0)?;
                         Some(format!("{over} packets were throttled"))
                     })
@@ -186,11 +198,12 @@ impl Fault for Link {
                     let (base, jitter) =
                         if self.degradation == Degradation::Delay { (50, 0) } else { (5, 100) };
                     let before = connect_time(server).await?;
-                    let delayer = delay_incoming(world, server, "0.0.0.0/0", (base, jitter));
+                    let delayer = delay_incoming(world, server, "0.0.0.0/0", base, jitter);
                     self.delayer = Some(delayer.await?);
                     Self::seen_delayed(server, before, base).await
                 }
             };
+
             Ok(match seen {
                 Some(seen) => Injection::observed(&hit, target, seen),
                 None => Injection::unobserved(&hit, target, "no packet was touched"),
@@ -203,18 +216,14 @@ impl Fault for Link {
             if let Some(proxy) = world.proxy() {
                 proxy.set(Rules::new());
             }
+
             for server in world.servers().iter().filter(|server| server.network.is_some()) {
                 load_rules(server, CLEAR).await?;
                 match self.degradation {
                     Degradation::Thin => {
                         // This fails on a host without the qdisc, which is all but one.
-                        drop(
-                            run_in_namespace(
-                                server,
-                                &["tc", "qdisc", "del", "dev", INTERFACE, "root"],
-                            )
-                            .await,
-                        );
+                        let delete = ["tc", "qdisc", "del", "dev", INTERFACE, "root"];
+                        drop(run_in_namespace(server, &delete).await);
                     }
                     Degradation::Delay | Degradation::Jitter => {
                         run_in_namespace(server, &["iptables-legacy", "-F", "INPUT"]).await?;
@@ -222,11 +231,13 @@ impl Fault for Link {
                     Degradation::Loss | Degradation::Duplicates => {}
                 }
             }
+
             // Stop the delayer after removing the rules. Without a delayer, packets bypass the
             // queue.
             if let Some(mut delayer) = self.delayer.take() {
                 delayer.kill().await.context("ending the delayer")?;
             }
+
             restart_stopped(world).await
         })
     }
@@ -267,14 +278,16 @@ impl Ord for DelayedPacket {
 
 /// Delays each packet of a netfilter queue. Runs until the process is killed.
 pub fn delay_packets(queue: u16, base: u64, jitter: u64) -> anyhow::Result<()> {
-    let mut from = Queue::open().context("opening a queue of packets")?;
-    from.bind(queue).context("binding it")?;
-    from.set_nonblocking(true);
+    let mut packets = Queue::open().context("opening a queue of packets")?;
+    packets.bind(queue).context("binding it")?;
+    packets.set_nonblocking(true);
+
     let mut rng = StdRng::seed_from_u64(u64::from(queue));
     let mut waiting = BinaryHeap::new();
     let mut number = 0;
+
     loop {
-        match from.recv() {
+        match packets.recv() {
             Ok(packet) => {
                 let wait = base + if jitter > 0 { rng.random_range(0..=jitter) } else { 0 };
                 let until = Instant::now() + Duration::from_millis(wait);
@@ -289,10 +302,11 @@ pub fn delay_packets(queue: u16, base: u64, jitter: u64) -> anyhow::Result<()> {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(error).context("receiving a packet"),
         }
+
         while waiting.peek().is_some_and(|Reverse(first)| first.until <= Instant::now()) {
             let Some(Reverse(mut first)) = waiting.pop() else { break };
             first.packet.set_verdict(Verdict::Accept);
-            from.verdict(first.packet).context("letting a packet go")?;
+            packets.verdict(first.packet).context("letting a packet go")?;
         }
     }
 }

@@ -39,17 +39,19 @@ impl Clients {
     /// Opens connections and keeps each open for as long as the server does. Returns the number
     /// opened.
     async fn connect(&mut self, address: &str, count: usize, slow: bool) -> usize {
-        let mut made = 0;
+        let mut opened = 0;
         let deadline = Instant::now() + CONNECT_WINDOW;
         for _ in 0..count {
             // A server that accepts no more connections makes each further attempt wait.
             if Instant::now() >= deadline {
                 break;
             }
+
             let connected = TcpStream::connect(address);
             let connected = tokio::time::timeout(Duration::from_secs(1), connected).await;
             let Ok(Ok(mut stream)) = connected else { continue };
-            made += 1;
+            opened += 1;
+
             self.tasks.spawn(async move {
                 // The header of a TLS record that announces a large length.
                 let mut bytes =
@@ -63,7 +65,8 @@ impl Clients {
                 std::future::pending::<()>().await;
             });
         }
-        made
+
+        opened
     }
 }
 
@@ -73,28 +76,32 @@ impl Fault for Clients {
             let (hit, target) = targets(world, TargetSelector::Any, rng).await?;
             let server = *hit.first().context("no target server")?;
             let address = server.addresses.client.clone();
-            let before = server.usage().map_or(0, |(_, descriptors)| descriptors);
-            let made = match self.misbehaviour {
+            let before = server.usage().map_or(0, |usage| usage.descriptors);
+
+            let opened = match self.misbehaviour {
                 Misbehaviour::Flood => self.connect(&address, 3000, false).await,
                 Misbehaviour::Slow => self.connect(&address, 200, true).await,
                 Misbehaviour::Oversize => {
                     let client = world.administrator_of(server)?;
                     let big = "x".repeat(4 << 20);
-                    let name = holdfast_proto::v1::NodeSpec {
+                    let node = holdfast_proto::v1::NodeSpec {
                         node_id: 99,
                         client_address: big,
                         peer_address: String::new(),
                     };
-                    let refused = client.add_learner(name).await.err();
+
+                    let refused = client.add_learner(node).await.err();
                     let refused = refused.context("a message of 4 MiB was accepted")?.to_string();
                     let seen =
                         format!("refused: {}", refused.chars().take(120).collect::<String>());
                     return Ok(Injection::observed(&hit, target, seen));
                 }
             };
-            let after = server.usage().map_or(0, |(_, descriptors)| descriptors);
-            let seen = format!("{made} connections; its descriptors rose from {before} to {after}");
-            Ok(if made > 100 && after > before {
+
+            let after = server.usage().map_or(0, |usage| usage.descriptors);
+            let seen =
+                format!("{opened} connections; its descriptors rose from {before} to {after}");
+            Ok(if opened > 100 && after > before {
                 Injection::observed(&hit, target, seen)
             } else {
                 Injection::unobserved(&hit, target, seen)

@@ -10,23 +10,25 @@ use crate::env::World;
 pub(crate) struct Replace {
     /// Whether the old server is lost abruptly. Otherwise it is stopped cleanly.
     pub(crate) lost: bool,
-    pub(crate) whom: TargetSelector,
+    pub(crate) selector: TargetSelector,
 }
 
 impl Fault for Replace {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, self.whom, rng).await?;
+            let (hit, target) = targets(world, self.selector, rng).await?;
             let server = *hit.first().context("no target server")?;
             mark_at_risk(&hit);
             let mut event = Injection::observed(&hit, target, "");
+
             if !self.lost {
                 server.stop().await?;
             }
-            let (old, new) = world.replace(server).await?;
-            let seen = format!("node {new} replaced node {old}");
+            let replacement = world.replace(server).await?;
+
+            let seen = format!("node {} replaced node {}", replacement.new, replacement.old);
             event.effect = crate::history::Effect::Installed { seen };
-            event.nodes.push(new);
+            event.nodes.push(replacement.new);
             Ok(event)
         })
     }

@@ -44,15 +44,15 @@ fn tool(name: &str, package: &str) -> Option<String> {
     find(name).is_none().then(|| format!("no program {name} (Debian package {package})"))
 }
 
-fn try_command(what: &str, program: &str, args: &[&str], input: &str) -> Option<String> {
+fn try_command(label: &str, program: &str, args: &[&str], input: &str) -> Option<String> {
     let error = call_blocking(program, args, input).err()?;
     let text = format!("{error:#}");
-    Some(format!("{what}: {}", text.lines().last().unwrap_or_default()))
+    Some(format!("{label}: {}", text.lines().last().unwrap_or_default()))
 }
 
 /// Tries a script in a temporary network namespace.
-fn in_namespace(what: &str, script: &str) -> Option<String> {
-    try_command(what, "unshare", &["-n", "sh", "-ec", script], "")
+fn in_namespace(label: &str, script: &str) -> Option<String> {
+    try_command(label, "unshare", &["-n", "sh", "-ec", script], "")
 }
 
 fn probe(need: Need) -> Option<String> {
@@ -60,6 +60,7 @@ fn probe(need: Need) -> Option<String> {
     if !rustix::process::geteuid().is_root() && !works_without_root {
         return Some("not root".to_owned());
     }
+
     match need {
         Need::Hosts => tool("ip", "iproute2")
             .or_else(|| tool("nsenter", "util-linux"))

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::env::command::{call, call_with};
 use crate::env::network::Network;
-use crate::env::proxy::{CLIENTS, Proxy, Rule, Rules};
+use crate::env::proxy::{CLIENTS, Ends, Proxy, Rule, Rules};
 use crate::env::{Server, World};
 
 /// Removes the harness's rules, whether or not any exist.
@@ -92,6 +92,7 @@ fn sum_of_packets(listed: &str) -> u64 {
             sum += words.next().and_then(|count| count.parse::<u64>().ok()).unwrap_or(0);
         }
     }
+
     sum
 }
 
@@ -110,8 +111,10 @@ pub(crate) async fn watch_counters(servers: &[&Server], table: &str) -> Option<u
 /// Builds an nft table with one rule per line; nft rejects several on one line.
 fn table(rules: &[String]) -> String {
     let (inputs, outputs): (Vec<_>, Vec<_>) = rules.iter().partition(|rule| rule.contains("saddr"));
-    let lines =
-        |rules: Vec<&String>| rules.into_iter().fold(String::new(), |all, r| all + r + "\n");
+    let lines = |rules: Vec<&String>| {
+        rules.into_iter().fold(String::new(), |text, rule| text + rule + "\n")
+    };
+
     format!(
         "{CLEAR}table inet chaos {{\n\
          chain in {{\ntype filter hook input priority 0; policy accept;\n{}}}\n\
@@ -146,6 +149,7 @@ impl Partition {
         rng: &mut StdRng,
     ) -> anyhow::Result<(Vec<(&'a Server, Vec<String>)>, String)> {
         let (hit, name) = targets(world, self.selector(), rng).await?;
+
         let mut plan = Vec::new();
         match (self.cut, hit.as_slice()) {
             (Cut::Bridge, [follower, leader]) => {
@@ -173,6 +177,7 @@ impl Partition {
                 }
             }
         }
+
         Ok((plan, name))
     }
 }
@@ -197,22 +202,25 @@ impl Partition {
     async fn by_nft(&mut self, world: &World, rng: &mut StdRng) -> anyhow::Result<Injection> {
         let (plan, name) = self.plan(world, rng).await?;
         let hosts: Vec<&Server> = plan.iter().map(|(server, _)| *server).collect();
+
         for (server, rules) in &plan {
             load_rules(server, &table(rules)).await?;
         }
         if self.cut == Cut::NewOnly {
             // Kill the established connections, so that the leader has to open new ones.
-            let [program, namespace] =
-                network(plan.first().context("no target server")?.0)?.enter();
+            let (leader, _) = plan.first().context("no target server")?;
+            let [program, namespace] = network(leader)?.enter();
             let args = [&namespace, "ss", "-K", "dst", "10.77.0.0/25", "dport", "=", "7402"];
             drop(call(&program, &args).await);
         }
+
         let seen = watch_counters(&hosts, "inet").await;
         if self.cut == Cut::Flapping
             && let Some((server, rules)) = plan.first()
         {
             self.flapping = Some(flap(network(server)?.enter(), table(rules), pauses(rng)));
         }
+
         Ok(match seen {
             Some(packets) => {
                 Injection::observed(&hosts, name, format!("{packets} packets counted"))
@@ -230,8 +238,9 @@ impl Partition {
     ) -> anyhow::Result<Injection> {
         let (mut hit, name) = targets(world, self.selector(), rng).await?;
         let hosts: Vec<u64> = world.all().map(|server| server.host).collect();
-        let ends: Vec<u64> = hit.iter().map(|server| server.host).collect();
-        let rules = rules(self.cut, &ends, &hosts);
+        let hit_hosts: Vec<u64> = hit.iter().map(|server| server.host).collect();
+        let rules = rules(self.cut, &hit_hosts, &hosts);
+
         if self.cut == Cut::NewOnly {
             // Reset the established connections, so that the leader has to open new ones.
             let reset = |rule: &Rule| Rule { reset: true, ..*rule };
@@ -239,16 +248,21 @@ impl Partition {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         proxy.set(rules.clone());
+
         // As with nft, only a host that has its own rules counts as faulty.
         match self.cut {
             Cut::Bridge => drop(hit.remove(0)),
             Cut::OneWay => hit.truncate(1),
             _ => {}
         }
-        let seen =
-            poll_until(EFFECT_TIMEOUT, || async { Some(proxy.touched()).filter(|n| *n > 0) }).await;
+
+        let seen = poll_until(EFFECT_TIMEOUT, || async {
+            Some(proxy.touched()).filter(|count| *count > 0)
+        })
+        .await;
         if self.cut == Cut::Flapping {
-            let (proxy, pauses) = (Arc::clone(proxy), pauses(rng));
+            let proxy = Arc::clone(proxy);
+            let pauses = pauses(rng);
             self.flapping = Some(tokio::spawn(async move {
                 for (turn, pause) in pauses.into_iter().enumerate() {
                     tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -256,6 +270,7 @@ impl Partition {
                 }
             }));
         }
+
         Ok(match seen {
             Some(touched) => Injection::observed(
                 &hit,
@@ -285,30 +300,34 @@ fn rules(cut: Cut, hit: &[u64], hosts: &[u64]) -> Rules {
         Cut::NewOnly => Rule { no_new: true, ..Rule::default() },
         _ => Rule { hold: true, ..Rule::default() },
     };
+
     let mut rules = Rules::new();
+    let mut insert = |from: u64, to: u64| {
+        rules.insert(Ends { from, to }, rule);
+    };
     match (cut, hit) {
         (Cut::Bridge, [follower, leader]) => {
-            rules.insert((*follower, *leader), rule);
-            rules.insert((*leader, *follower), rule);
+            insert(*follower, *leader);
+            insert(*leader, *follower);
         }
-        (Cut::OneWay, [follower, leader]) => {
-            rules.insert((*leader, *follower), rule);
-        }
+        (Cut::OneWay, [follower, leader]) => insert(*leader, *follower),
         (_, hit) => {
-            for one in hit {
-                for other in hosts.iter().filter(|other| *other != one) {
-                    rules.insert((*one, *other), rule);
+            for host in hit {
+                for other in hosts.iter().filter(|other| *other != host) {
+                    insert(*host, *other);
                     if cut != Cut::NewOnly {
-                        rules.insert((*other, *one), rule);
+                        insert(*other, *host);
                     }
                 }
+
                 if cut == Cut::Host {
-                    rules.insert((*one, CLIENTS), rule);
-                    rules.insert((CLIENTS, *one), rule);
+                    insert(*host, CLIENTS);
+                    insert(CLIENTS, *host);
                 }
             }
         }
     }
+
     rules
 }
 
@@ -329,17 +348,20 @@ impl Fault for Partition {
                 // The task may be between two commands. Once it has ended, no further command runs.
                 drop(task.await);
             }
+
             if let Some(proxy) = world.proxy() {
                 let touched = proxy.touched();
                 proxy.set(Rules::new());
                 restart_stopped(world).await?;
                 return Ok(format!("{touched} chunks or connections held or reset in all"));
             }
+
             let sum = AtomicU64::new(0);
             for server in world.servers().iter().filter(|server| server.network.is_some()) {
                 sum.fetch_add(counted(server, "inet").await.unwrap_or(0), Ordering::SeqCst);
                 load_rules(server, CLEAR).await?;
             }
+
             restart_stopped(world).await?;
             Ok(format!("{} packets counted in all", sum.into_inner()))
         })
@@ -352,7 +374,8 @@ mod tests {
 
     #[test]
     fn packet_counters_of_all_rules_are_summed() {
-        let listed = "table inet chaos {\n chain in {\n ip saddr 10.77.0.2 counter packets 12 bytes 900 drop\n\
+        let listed = "table inet chaos {\n chain in {\n \
+                      ip saddr 10.77.0.2 counter packets 12 bytes 900 drop\n\
                       ip saddr 10.77.0.3 counter packets 30 bytes 1 drop\n }\n}";
         assert_eq!(sum_of_packets(listed), 42);
     }
@@ -360,6 +383,7 @@ mod tests {
     #[test]
     fn table_has_one_rule_per_line_and_clears_the_old_table() {
         let text = table(&isolate(&["10.77.0.2".to_owned()]));
+
         assert!(text.starts_with(CLEAR), "{text}");
         assert!(text.lines().all(|line| line.matches("counter").count() <= 1), "{text}");
         let (before, after) = text.split_once("chain out").unwrap();
@@ -370,7 +394,11 @@ mod tests {
     #[test]
     fn proxy_rules_cut_the_same_links_as_nft_rules() {
         let hosts = [1, 2, 3, 4];
-        let cut = |cut, hit: &[u64]| rules(cut, hit, &hosts).into_keys().collect::<Vec<_>>();
+        let cut = |cut, hit: &[u64]| {
+            let links = rules(cut, hit, &hosts).into_keys();
+            links.map(|ends| (ends.from, ends.to)).collect::<Vec<_>>()
+        };
+
         assert_eq!(cut(Cut::Bridge, &[2, 1]), [(1, 2), (2, 1)]);
         assert_eq!(cut(Cut::OneWay, &[2, 1]), [(1, 2)], "from the leader to the follower");
         assert_eq!(cut(Cut::Leader, &[1]), [(1, 2), (1, 3), (1, 4), (2, 1), (3, 1), (4, 1)]);

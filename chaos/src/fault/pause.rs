@@ -24,6 +24,7 @@ impl Fault for Pause {
             for server in &hit {
                 server.signal(Signal::STOP);
             }
+
             let stopped = poll_until(EFFECT_TIMEOUT, || async {
                 let is_stopped = |pid: Option<u32>| pid.and_then(state) == Some('T');
                 hit.iter().all(|server| is_stopped(server.pid())).then_some(())

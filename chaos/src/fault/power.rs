@@ -20,14 +20,22 @@ struct Witness {
     unsynced: PathBuf,
 }
 
+/// The state of a [`Witness`] after a power failure.
+struct WitnessState {
+    is_synced_kept: bool,
+    is_unsynced_gone: bool,
+}
+
 impl Witness {
     fn create(server: &Server) -> anyhow::Result<Self> {
         let point = server.disk.as_ref().context("no disk of its own")?.mount_point().to_owned();
         let witness = Self { synced: point.join("synced"), unsynced: point.join("unsynced") };
+
         let mut file = std::fs::File::create(&witness.synced)?;
         file.write_all(b"here to stay")?;
         file.sync_all()?;
         std::fs::File::open(&point)?.sync_all()?;
+
         // Create a new file each time: ext4 flushes an existing file early after it was truncated
         // to zero (auto_da_alloc).
         remove(&witness.unsynced)?;
@@ -35,10 +43,12 @@ impl Witness {
         Ok(witness)
     }
 
-    fn inspect(&self) -> (bool, bool) {
-        let kept = std::fs::read(&self.synced).is_ok_and(|bytes| bytes == b"here to stay");
-        let gone = std::fs::read(&self.unsynced).map_or(true, |bytes| bytes != [7; 4096]);
-        (kept, gone)
+    fn inspect(&self) -> WitnessState {
+        WitnessState {
+            is_synced_kept: std::fs::read(&self.synced).is_ok_and(|bytes| bytes == b"here to stay"),
+            is_unsynced_gone: std::fs::read(&self.unsynced)
+                .map_or(true, |bytes| bytes != [7; 4096]),
+        }
     }
 }
 
@@ -56,24 +66,28 @@ impl Fault for PowerLoss {
             mark_at_risk(&hit);
             let witnesses: Vec<Witness> =
                 hit.iter().map(|server| Witness::create(server)).collect::<Result<_, _>>()?;
+
             // Kill the servers first. During the file system's shutdown, an fdatasync in progress
             // may report success without having stored anything, because the shutdown does not wait
             // for it. In a real power failure, no process would survive to see that result.
-            hit.iter().for_each(|server| {
+            for server in &hit {
                 server.signal(Signal::KILL);
-            });
+            }
             let disks: Vec<&Disk> = hit.iter().filter_map(|server| server.disk.as_ref()).collect();
             Disk::power_off(&disks).await?;
             for server in &hit {
                 server.wait_ended(Duration::from_secs(30)).await?;
             }
-            let (mut kept, mut gone) = (0, 0);
+
+            let mut kept = 0;
+            let mut gone = 0;
             for (server, witness) in hit.iter().zip(&witnesses) {
                 server.disk.as_ref().context("no disk")?.power_on().await?;
-                let (is_kept, is_gone) = witness.inspect();
-                kept += usize::from(is_kept);
-                gone += usize::from(is_gone);
+                let state = witness.inspect();
+                kept += usize::from(state.is_synced_kept);
+                gone += usize::from(state.is_unsynced_gone);
             }
+
             let seen = format!(
                 "of {} disks {kept} kept a synced file and {gone} lost one that was not",
                 hit.len()
@@ -95,6 +109,7 @@ impl Fault for PowerLoss {
                     disk.power_on().await?;
                 }
             }
+
             restart_stopped(world).await
         })
     }

@@ -39,6 +39,7 @@ fn age_certificates(world: &World) -> anyhow::Result<()> {
     for server in world.servers() {
         world.credentials().reissue_at(server, Timestamp::from_millis(issued))?;
     }
+
     for server in world.servers() {
         server.signal(Signal::HUP);
     }
@@ -60,8 +61,10 @@ async fn expect_renewal(world: &World, server: &Server, logged_after: Option<u64
         let logged = logged_after.is_none_or(|offset| server.log_since(offset).contains(RENEWED));
         (logged && is_renewed(server).await).then_some(())
     });
+
     if renewed.await.is_none() {
-        let (id, last) = (server.id(), server.last_line());
+        let id = server.id();
+        let last = server.last_line();
         world.finding("renewal", true, format!("node {id} did not renew its certificate: {last}"));
     }
 }
@@ -70,17 +73,20 @@ impl Fault for RenewUnderFault {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             age_certificates(world)?;
-            let mut hit = self.0.install(world, rng).await?;
-            let Effect::Installed { seen } = &hit.effect else { return Ok(hit) };
-            let healthy = world.servers().iter().filter(|server| !hit.nodes.contains(&server.id()));
+            let mut injection = self.0.install(world, rng).await?;
+            let Effect::Installed { seen } = &injection.effect else { return Ok(injection) };
+
+            let healthy =
+                world.servers().iter().filter(|server| !injection.nodes.contains(&server.id()));
             let healthy: Vec<_> = healthy.map(|server| (server, server.log_length())).collect();
             age_certificates(world)?;
             for (server, offset) in &healthy {
                 expect_renewal(world, server, Some(*offset)).await;
             }
+
             let seen = format!("{seen}; meanwhile {} servers had to renew", healthy.len());
-            hit.effect = Effect::Installed { seen };
-            Ok(hit)
+            injection.effect = Effect::Installed { seen };
+            Ok(injection)
         })
     }
 

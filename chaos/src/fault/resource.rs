@@ -40,9 +40,20 @@ struct Interface {
     cpu_quota: &'static str,
     memory_usage: &'static str,
     memory_limit: &'static str,
-    /// The file and the line prefix of the number of allocations at the limit.
-    memory_events: (&'static str, &'static str),
+    /// The file with the number of allocations at the limit.
+    memory_events_file: &'static str,
+    /// The prefix of the line with that number.
+    memory_events_prefix: &'static str,
     unlimited: &'static str,
+}
+
+/// A counter in a cgroup file that shows the effect of a limit.
+struct EffectCounter {
+    file: PathBuf,
+    /// The prefix of the counter's line.
+    prefix: &'static str,
+    /// What is counted.
+    unit: &'static str,
 }
 
 fn interface() -> Interface {
@@ -52,7 +63,8 @@ fn interface() -> Interface {
             memory_usage: "memory.current",
             // Version 1 refuses a limit that is too low, whereas `memory.max` kills the server.
             memory_limit: "memory.high",
-            memory_events: ("memory.events", "high"),
+            memory_events_file: "memory.events",
+            memory_events_prefix: "high",
             unlimited: "max",
         }
     } else {
@@ -60,7 +72,8 @@ fn interface() -> Interface {
             cpu_quota: "cpu.cfs_quota_us",
             memory_usage: "memory.usage_in_bytes",
             memory_limit: "memory.limit_in_bytes",
-            memory_events: ("memory.failcnt", ""),
+            memory_events_file: "memory.failcnt",
+            memory_events_prefix: "",
             unlimited: "-1",
         }
     }
@@ -73,14 +86,15 @@ fn group(server: &Server, kind: &str) -> anyhow::Result<PathBuf> {
 
 fn counter(path: PathBuf, name: &str) -> u64 {
     let text = std::fs::read_to_string(path).unwrap_or_default();
-    let found = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
-    found.unwrap_or(0)
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+    value.unwrap_or(0)
 }
 
-/// Starts a process that holds memory in a cgroup, and that the OOM killer selects before the server.
+/// Starts a process that holds memory in a cgroup, and that the OOM killer selects before the
+/// server.
 ///
-/// Version 1 enforces its limit with the OOM killer. With these processes, a growing server stays at
-/// the limit instead of being killed, as with `memory.high` in version 2.
+/// Version 1 enforces its limit with the OOM killer. With these processes, a growing server stays
+/// at the limit instead of being killed, as with `memory.high` in version 2.
 async fn reserve_memory(group: &Path) -> anyhow::Result<Child> {
     // dd fills its buffer and then blocks on the pipe, so it also ends if the harness is killed.
     let script = format!(
@@ -90,6 +104,7 @@ async fn reserve_memory(group: &Path) -> anyhow::Result<Child> {
     let mut command = Command::new("sh");
     command.args(["-ec", &script]).current_dir(group).stdout(Stdio::piped());
     let mut child = command.process_group(0).kill_on_drop(true).spawn().context("running sh")?;
+
     let output = child.stdout.as_mut().context("dd has no output")?;
     output.read_u8().await.context("reserving memory with dd")?;
     Ok(child)
@@ -100,19 +115,20 @@ impl Starve {
         Self { resource, reserve: Vec::new() }
     }
 
-    /// Applies the limit. Returns the counter that shows its effect: file, line prefix and
-    /// description.
-    async fn limit(
-        &mut self,
-        server: &Server,
-    ) -> anyhow::Result<(PathBuf, &'static str, &'static str)> {
+    /// Applies the limit. Returns the counter that shows its effect.
+    async fn limit(&mut self, server: &Server) -> anyhow::Result<EffectCounter> {
         let names = interface();
         match self.resource {
             Resource::Cpu => {
                 let group = group(server, "cpu")?;
                 // The period of a new cgroup is 100,000 microseconds.
                 files::write_kernel_file(&group.join(names.cpu_quota), "5000")?;
-                Ok((group.join("cpu.stat"), "nr_throttled", "throttled CPU periods"))
+
+                Ok(EffectCounter {
+                    file: group.join("cpu.stat"),
+                    prefix: "nr_throttled",
+                    unit: "throttled CPU periods",
+                })
             }
             Resource::Memory => {
                 let group = group(server, "memory")?;
@@ -121,6 +137,7 @@ impl Starve {
                     self.reserve.push(reserve_memory(&group).await?);
                 }
                 let reserved = counter(group.join(names.memory_usage), "").saturating_sub(used);
+
                 // The page cache can be reclaimed, but the server needs some memory to keep
                 // running. A new server may use less than that, and must reach its limit too.
                 let mut limit = (used / 2).max(24 << 20).min(used);
@@ -130,8 +147,12 @@ impl Starve {
                 {
                     limit += 1 << 20;
                 }
-                let (events, line) = names.memory_events;
-                Ok((group.join(events), line, "allocations at the limit"))
+
+                Ok(EffectCounter {
+                    file: group.join(names.memory_events_file),
+                    prefix: names.memory_events_prefix,
+                    unit: "allocations at the limit",
+                })
             }
         }
     }
@@ -143,14 +164,15 @@ impl Fault for Starve {
             let (hit, target) = targets(world, TargetSelector::Any, rng).await?;
             mark_at_risk(&hit);
             let server = *hit.first().context("no target server")?;
-            let (file, line, what) = self.limit(server).await?;
-            let before = counter(file.clone(), line);
+            let EffectCounter { file, prefix, unit } = self.limit(server).await?;
+
+            let before = counter(file.clone(), prefix);
             let more = poll_until(EFFECT_TIMEOUT, || async {
-                counter(file.clone(), line).checked_sub(before).filter(|more| *more > 0)
+                counter(file.clone(), prefix).checked_sub(before).filter(|more| *more > 0)
             });
             Ok(match more.await {
-                Some(more) => Injection::observed(&hit, target, format!("{more} {what}")),
-                None => Injection::unobserved(&hit, target, format!("no {what}")),
+                Some(more) => Injection::observed(&hit, target, format!("{more} {unit}")),
+                None => Injection::unobserved(&hit, target, format!("no {unit}")),
             })
         })
     }
@@ -166,6 +188,7 @@ impl Fault for Starve {
                     files::write_kernel_file(&group.join(names.memory_limit), names.unlimited)?;
                 }
             }
+
             for mut process in self.reserve.drain(..) {
                 process.kill().await.context("releasing the reserved memory")?;
             }

@@ -15,15 +15,19 @@ impl Fault for Seal {
         Box::pin(async move {
             let server = world.servers().first().context("there is no server")?;
             mark_at_risk(&[server]);
+
             let path = server.config_path();
             let original = std::fs::read_to_string(&path).context("reading the configuration")?;
             let mut config: toml::Table = original.parse()?;
             config.remove("auto_unseal_key_file");
+
+            // The original configuration is restored even if the start fails.
             server.kill().await?;
             files::write(&path, config.to_string().as_bytes())?;
             let started = world.start(server).await;
             files::write(&path, original.as_bytes())?;
             started?;
+
             let sealed = poll_until(LEADER_TIMEOUT, || async {
                 let (status, text) = http_get(&server.addresses.http, "/readyz").await.ok()?;
                 (status == 200 && text.contains("sealed")).then_some(())

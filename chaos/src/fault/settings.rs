@@ -50,10 +50,11 @@ async fn expect_applied(world: &World, server: &Server, revision: u64) {
         let status = world.administrator_of(server).ok()?.status(false).await.ok()?;
         status.members.iter().any(is_current).then_some(())
     });
+
     if applied.await.is_none() {
-        let what =
+        let problem =
             format!("node {} did not apply revision {revision} of the settings", server.id());
-        world.finding("converge", true, what);
+        world.finding("converge", true, problem);
     }
 }
 
@@ -61,23 +62,30 @@ impl Fault for SettingsUnderFault {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             let [first, second] = [(); 2].map(|()| format!("notice {}", rng.random::<u32>()));
-            let (raced, hit) = tokio::join!(set(world, &first), self.base.install(world, rng));
-            let mut hit = hit?;
-            let Effect::Installed { seen } = &hit.effect else { return Ok(hit) };
+            let (raced, injection) =
+                tokio::join!(set(world, &first), self.base.install(world, rng));
+            let mut injection = injection?;
+            let Effect::Installed { seen } = &injection.effect else { return Ok(injection) };
+
             let Some(revision) = raced.and(set(world, &second).await) else {
                 world.finding(
                     "converge",
                     true,
                     "no change of a setting was acknowledged".to_owned(),
                 );
-                return Ok(hit);
+                return Ok(injection);
             };
             self.acknowledged = Some((second, revision));
-            for server in world.servers().iter().filter(|one| !hit.nodes.contains(&one.id())) {
+
+            for server in
+                world.servers().iter().filter(|server| !injection.nodes.contains(&server.id()))
+            {
                 expect_applied(world, server, revision).await;
             }
-            hit.effect = Effect::Installed { seen: format!("{seen}; meanwhile a setting changed") };
-            Ok(hit)
+
+            injection.effect =
+                Effect::Installed { seen: format!("{seen}; meanwhile a setting changed") };
+            Ok(injection)
         })
     }
 
@@ -85,13 +93,16 @@ impl Fault for SettingsUnderFault {
         Box::pin(async move {
             let healed = self.base.heal(world).await?;
             let Some((value, revision)) = self.acknowledged.take() else { return Ok(healed) };
+
             for server in world.servers() {
                 expect_applied(world, server, revision).await;
             }
+
             let settings = world.administrator()?.settings().await?;
-            if !settings.iter().any(|one| one.key == SETTING && one.value == value) {
+            if !settings.iter().any(|setting| setting.key == SETTING && setting.value == value) {
                 world.finding("converge", true, format!("the acknowledged {SETTING} is lost"));
             }
+
             Ok(healed)
         })
     }

@@ -30,7 +30,8 @@ fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
 
 /// Changes a setting. The life-cycle client approves a proposal in its next round.
 async fn set(world: &World, key: &str, value: String) -> anyhow::Result<()> {
-    let (client, changes) = (world.administrator()?, [(key.to_owned(), value)]);
+    let client = world.administrator()?;
+    let changes = [(key.to_owned(), value)];
     let applied = poll_until(ACCESS_TIMEOUT, || async {
         match client.set_settings(&changes, false).await {
             Err(error) if error.is_pending() => None,
@@ -64,20 +65,25 @@ impl HungShare {
 impl Fault for HungShare {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (share, target) = (Self::path(world)?, "the backup location");
+            let share = Self::path(world)?;
+            let target = "the backup location";
             std::fs::create_dir_all(&share)?;
+
             let mut bindfs = Command::new("bindfs");
             bindfs.args(["-f", "-o", "nonempty"]).args([&share, &share]);
             bindfs.stdin(Stdio::null()).process_group(0);
             let bindfs = self.0.insert(bindfs.spawn().context("running bindfs")?);
             let pid = bindfs.id().context("bindfs ended at once")?;
             world.registry().register_process(pid);
+
             let mounted = poll_until(EFFECT_TIMEOUT, || async { is_mounted(&share).then_some(()) });
             mounted.await.context("bindfs did not mount the share")?;
             set(world, "backup.to", share.display().to_string()).await?;
+
             signal(pid, Signal::STOP)?;
             let time = format!("{:02}:{:02}", rng.random_range(0..24), rng.random_range(0..60));
             set(world, "backup.at", time).await?;
+
             let waiting = poll_until(ACCESS_TIMEOUT, || async {
                 world.servers().iter().all(waits_for_fuse).then_some(())
             });
@@ -95,21 +101,24 @@ impl Fault for HungShare {
                 if let Some(pid) = bindfs.id() {
                     signal(pid, Signal::CONT)?;
                 }
+
                 // The mount is detached, so that calls in progress finish. bindfs then exits, and
                 // the directory below the mount has the same files.
                 if is_mounted(&share) {
                     call("umount", &["--lazy", &share.display().to_string()]).await?;
                 }
                 bindfs.wait().await?;
+
                 let stored = poll_until(RECOVERY_TIMEOUT, || async {
                     let backups = world.administrator().ok()?.status(false).await.ok()?.backups?;
                     (backups.newest_ms > 0 && backups.late_ms == 0).then_some(())
                 });
                 if stored.await.is_none() {
-                    let what = "no backup was stored after the share had recovered".to_owned();
-                    world.finding("backup", true, what);
+                    let problem = "no backup was stored after the share had recovered".to_owned();
+                    world.finding("backup", true, problem);
                 }
             }
+
             restart_stopped(world).await
         })
     }
@@ -125,19 +134,23 @@ impl Fault for HungNameServers {
             let (hit, follower) = targets(world, TargetSelector::Follower, rng).await?;
             let server = *hit.first().context("no target server")?;
             let target = format!("all name servers, while {follower} restarts");
+
             let pids: Vec<_> = world.all().filter_map(|server| server.name_server).collect();
             pids.iter().try_for_each(|pid| signal(*pid, Signal::STOP))?;
+
             mark_at_risk(&hit);
             server.kill().await?;
             world.start(server).await?;
+
             let rejoined = poll_until(RECOVERY_TIMEOUT, || async {
                 let status = world.administrator_of(server).ok()?.status(true).await.ok()?;
-                status.members.iter().all(|one| one.unsealed && !one.lagging).then_some(())
+                status.members.iter().all(|member| member.unsealed && !member.lagging).then_some(())
             });
             if rejoined.await.is_none() {
-                let what = format!("{follower} did not rejoin while the name servers hung");
-                world.finding("converge", true, what);
+                let problem = format!("{follower} did not rejoin while the name servers hung");
+                world.finding("converge", true, problem);
             }
+
             Ok(if pids.iter().all(|pid| state(*pid) == Some('T')) {
                 Injection::observed(&hit, target, "the name servers are in state T (stopped)")
             } else {

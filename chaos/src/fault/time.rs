@@ -38,7 +38,7 @@ fn minutes(time: &str) -> Option<i64> {
 }
 
 /// Returns the offset of a log timestamp from the system time, in minutes, within ±12 hours.
-fn off(time: &str, now: i64) -> Option<i64> {
+fn offset_minutes(time: &str, now: i64) -> Option<i64> {
     let difference = (minutes(time)? - now).rem_euclid(1440);
     Some(if difference > 720 { difference - 1440 } else { difference })
 }
@@ -49,23 +49,27 @@ async fn machine_time() -> Option<i64> {
 
 impl ClockJump {
     /// Returns evidence that the server sees a different time: its clock alarm or a log timestamp.
-    async fn observe_jump(world: &World, server: &Server, before: u64) -> Option<String> {
+    async fn observe_jump(world: &World, server: &Server, log_offset: u64) -> Option<String> {
         // Transfer leadership to make the server log something. It may well refuse, and then logs
         // that.
         let id = server.id().to_string();
         drop(world.holdfast(&["cluster", "transfer", &id]).await);
+
         poll_until(EFFECT_TIMEOUT, || async {
-            for off in ["ahead", "behind"] {
-                if metric(server, &format!("holdfast_clock_{off}")).await.is_some_and(|is| is > 0.0)
+            for direction in ["ahead", "behind"] {
+                if metric(server, &format!("holdfast_clock_{direction}"))
+                    .await
+                    .is_some_and(|value| value > 0.0)
                 {
-                    return Some(format!("the server reports that its clock is {off}"));
+                    return Some(format!("the server reports that its clock is {direction}"));
                 }
             }
+
             let now = machine_time().await?;
-            let lines = server.lines_since(before);
-            let mut times = lines.iter().filter_map(|line| off(&line.time, now));
-            let off = times.find(|off| off.abs() > 50)?;
-            Some(format!("its log is {off} minutes off"))
+            let lines = server.lines_since(log_offset);
+            let mut offsets = lines.iter().filter_map(|line| offset_minutes(&line.time, now));
+            let offset = offsets.find(|offset| offset.abs() > 50)?;
+            Some(format!("its log is {offset} minutes off"))
         })
         .await
     }
@@ -81,15 +85,18 @@ impl Fault for ClockJump {
             let (hit, target) = targets(world, self.selector, rng).await?;
             mark_at_risk(&hit);
             let server = *hit.first().context("no target server")?;
+
+            // The server restarts under libfaketime, at first without an offset.
             let file = clock_file(server);
             set(&file, "+0")?;
             server.stop().await?;
             server.set_clock(Some(file.clone()));
             world.start(server).await?;
             world.wait_healthy().await?;
-            let before = server.log_length();
+
+            let log_offset = server.log_length();
             set(&file, self.offset)?;
-            Ok(match Self::observe_jump(world, server, before).await {
+            Ok(match Self::observe_jump(world, server, log_offset).await {
                 Some(seen) => Injection::observed(&hit, target, seen),
                 None => Injection::unobserved(&hit, target, "nothing shows another time"),
             })
@@ -106,6 +113,7 @@ impl Fault for ClockJump {
                     server.stop().await?;
                 }
             }
+
             restart_stopped(world).await
         })
     }
@@ -126,6 +134,7 @@ impl AllClocksJump {
         for server in world.servers() {
             set(&clock_file(server), offset)?;
         }
+
         let seen = poll_until(EFFECT_TIMEOUT, || async {
             for server in world.servers() {
                 metric(server, self.alarm).await.filter(|value| (*value > 0.0) == expected)?;
@@ -141,12 +150,14 @@ async fn restart_each(world: &World, is_faked: bool) -> anyhow::Result<()> {
     for server in world.servers() {
         server.set_at_risk(true);
         server.stop().await?;
+
         if is_faked {
             set(&clock_file(server), "+0")?;
         } else if clock_file(server).exists() {
             std::fs::remove_file(clock_file(server))?;
         }
         server.set_clock(is_faked.then(|| clock_file(server)));
+
         world.start(server).await?;
         world.wait_healthy().await?;
         server.set_at_risk(false);
@@ -170,6 +181,7 @@ impl Fault for AllClocksJump {
         Box::pin(async move {
             let has_ended = self.set_all(world, "+0", false).await?;
             anyhow::ensure!(has_ended, "{} stays 1 after the correction", self.alarm);
+
             restart_each(world, false).await?;
             Ok("the alarms ended when the clocks were corrected".to_owned())
         })
@@ -182,9 +194,9 @@ mod tests {
 
     #[test]
     fn clock_offset_of_a_log_line_is_correct_across_midnight() {
-        assert_eq!(off("2026-11-24T23:30:00.5Z", 22 * 60 + 30), Some(60));
-        assert_eq!(off("2026-11-25T00:10:00Z", 23 * 60 + 10), Some(60));
-        assert_eq!(off("2026-11-24T23:10:00Z", 10), Some(-60));
-        assert_eq!(off("no time at all", 10), None);
+        assert_eq!(offset_minutes("2026-11-24T23:30:00.5Z", 22 * 60 + 30), Some(60));
+        assert_eq!(offset_minutes("2026-11-25T00:10:00Z", 23 * 60 + 10), Some(60));
+        assert_eq!(offset_minutes("2026-11-24T23:10:00Z", 10), Some(-60));
+        assert_eq!(offset_minutes("no time at all", 10), None);
     }
 }

@@ -29,12 +29,12 @@ pub(crate) enum ChangeScenario {
 /// Performs membership changes during a base fault.
 pub(crate) struct ChangeUnderFault {
     base: Box<dyn Fault>,
-    what: ChangeScenario,
+    scenario: ChangeScenario,
 }
 
 impl ChangeUnderFault {
-    pub(crate) fn new(base: impl Fault + 'static, what: ChangeScenario) -> Self {
-        Self { base: Box::new(base), what }
+    pub(crate) fn new(base: impl Fault + 'static, scenario: ChangeScenario) -> Self {
+        Self { base: Box::new(base), scenario }
     }
 }
 
@@ -46,6 +46,7 @@ impl ChangeLog {
     async fn change(&mut self, world: &World, change: Change) -> anyhow::Result<bool> {
         let before = Instant::now();
         let made = world.change(change).await?;
+
         let word = if made { "made" } else { "not made" };
         self.0.push(format!("{change:?} {word} in {:.1?}", before.elapsed()));
         Ok(made)
@@ -67,26 +68,31 @@ impl ChangeUnderFault {
         faulty: &[u64],
         rng: &mut StdRng,
     ) -> anyhow::Result<ChangeLog> {
-        let (spare, mut log) = (world.spare().id(), ChangeLog::default());
+        let spare = world.spare().id();
+        let mut log = ChangeLog::default();
         let joined = log.change(world, Change::AddLearner(spare)).await?
             && log.change(world, Change::Promote(spare)).await?;
         if !joined {
             return Ok(log);
         }
+
         // Sometimes make the new member the leader, so that the leader is the one removed.
         let to = if rng.random_bool(0.3) {
             spare
         } else {
             Self::transfer_target(world, faulty).await?.id()
         };
+
         log.change(world, Change::Transfer(to)).await?;
         log.change(world, Change::Remove(spare)).await?;
         Ok(log)
     }
 
     async fn replace(world: &World, faulty: &[u64]) -> anyhow::Result<ChangeLog> {
-        let (spare, mut log) = (world.spare().id(), ChangeLog::default());
+        let spare = world.spare().id();
+        let mut log = ChangeLog::default();
         let old = *faulty.first().context("no server is faulty")?;
+
         if log.change(world, Change::AddLearner(spare)).await?
             && log.change(world, Change::Promote(spare)).await?
         {
@@ -102,12 +108,12 @@ impl ChangeUnderFault {
     }
 
     async fn changes(
-        what: ChangeScenario,
+        scenario: ChangeScenario,
         world: &World,
         faulty: &[u64],
         rng: &mut StdRng,
     ) -> anyhow::Result<ChangeLog> {
-        match what {
+        match scenario {
             ChangeScenario::JoinAndLeave => Self::join_and_leave(world, faulty, rng).await,
             ChangeScenario::Replace => Self::replace(world, faulty).await,
             ChangeScenario::JoinWithoutQuorum => Self::join_without_quorum(world).await,
@@ -122,17 +128,21 @@ impl Fault for ChangeUnderFault {
             // Start the spare before the fault: a new server does not depend on the others to
             // start.
             world.reprovision(world.spare()).await.context("the spare host's server")?;
-            let mut hit = self.base.install(world, rng).await?;
-            let Effect::Installed { seen } = &hit.effect else { return Ok(hit) };
-            let log = Self::changes(self.what, world, &hit.nodes, rng).await?;
+
+            let mut injection = self.base.install(world, rng).await?;
+            let Effect::Installed { seen } = &injection.effect else { return Ok(injection) };
+
+            let log = Self::changes(self.scenario, world, &injection.nodes, rng).await?;
             if let Some(status) = world.spare().ended().await? {
                 let spare = world.spare();
-                let what = format!("node {} ended ({status}): {}", spare.id(), spare.last_line());
-                world.finding("panic", true, what);
+                let problem =
+                    format!("node {} ended ({status}): {}", spare.id(), spare.last_line());
+                world.finding("panic", true, problem);
             }
+
             let seen = format!("{seen}; meanwhile: {}", log.0.join(", "));
-            hit.effect = Effect::Installed { seen };
-            Ok(hit)
+            injection.effect = Effect::Installed { seen };
+            Ok(injection)
         })
     }
 

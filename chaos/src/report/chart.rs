@@ -31,21 +31,32 @@ struct Chart<'f> {
     svg: String,
 }
 
+/// One column of the chart, which covers one or more seconds.
+struct Column {
+    /// The start in seconds.
+    start: f64,
+    /// Operations per second for each kind.
+    rates: [f64; KINDS.len()],
+}
+
 /// Renders the chart as SVG, with a title and a description.
 pub(super) fn timeline(figures: &RunStats) -> String {
     let columns = columns(&figures.seconds);
-    let most = columns.iter().map(|(_, rates)| rates.iter().sum::<f64>()).fold(1.0, f64::max);
+    let most = columns.iter().map(|column| column.rates.iter().sum::<f64>()).fold(1.0, f64::max);
     let length = micros(figures.length).max(1_000_000.0);
+
     let mut chart = Chart { figures, length, top: axis_maximum(most), svg: String::new() };
     let lanes = chart.bands();
     chart.grid();
     chart.areas(&columns);
     chart.phases();
     chart.gaps();
+
     let height = TOP + PLOT + 30.0 + LANE * lanes + 8.0;
     let description = describe(figures, most);
     format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH:.0} {height:.0}\" role=\"img\" aria-labelledby=\"chart-title chart-text\">\n\
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH:.0} {height:.0}\" \
+         role=\"img\" aria-labelledby=\"chart-title chart-text\">\n\
          <title id=\"chart-title\">Acknowledged operations a second, and faults</title>\n\
          <desc id=\"chart-text\">{}</desc>\n{}</svg>\n",
         escape(&description),
@@ -63,8 +74,10 @@ pub(super) fn describe(figures: &RunStats, most: f64) -> String {
             time(*from)
         )
     });
+
     format!(
-        "Over {} the servers acknowledged up to {most:.0} operations a second; {faults} faults took effect.{pause}",
+        "Over {} the servers acknowledged up to {most:.0} operations a second; {faults} faults \
+         took effect.{pause}",
         time(figures.length)
     )
 }
@@ -86,11 +99,11 @@ fn tick_interval(seconds: f64) -> f64 {
     steps.into_iter().find(|step| seconds / step <= 10.0).unwrap_or(seconds / 10.0)
 }
 
-/// Returns each column's start in seconds and its operations per second for each kind.
-fn columns(all: &[SecondCounts]) -> Vec<(f64, [f64; KINDS.len()])> {
-    let size = all.len().div_ceil(MAX_COLUMNS).max(1);
+/// Averages the seconds into at most `MAX_COLUMNS` columns.
+fn columns(seconds: &[SecondCounts]) -> Vec<Column> {
+    let size = seconds.len().div_ceil(MAX_COLUMNS).max(1);
     let mut columns = Vec::new();
-    for (at, chunk) in all.chunks(size).enumerate() {
+    for (index, chunk) in seconds.chunks(size).enumerate() {
         let length = number(chunk.len());
         let mut rates = [0.0; KINDS.len()];
         for second in chunk {
@@ -98,8 +111,10 @@ fn columns(all: &[SecondCounts]) -> Vec<(f64, [f64; KINDS.len()])> {
                 *rate += f64::from(count) / length;
             }
         }
-        columns.push((number(at.saturating_mul(size)), rates));
+
+        columns.push(Column { start: number(index.saturating_mul(size)), rates });
     }
+
     columns
 }
 
@@ -129,7 +144,8 @@ impl Chart<'_> {
         let mut ends = [0.0_f64; MAX_LANES];
         let mut used = 0;
         for fault in self.figures.faults.iter().filter(|fault| fault.effect != "skipped") {
-            let (from, to) = (self.x(micros(fault.from)), self.x(micros(fault.to)));
+            let from = self.x(micros(fault.from));
+            let to = self.x(micros(fault.to));
             let width = (to - from).max(1.5);
             let label = format!(
                 "{} {}: {}, {} from {} on ({})",
@@ -140,23 +156,28 @@ impl Chart<'_> {
                 time(fault.from),
                 fault.effect
             );
+
             let lane = ends.iter().position(|end| *end <= from).unwrap_or(MAX_LANES - 1);
             used = used.max(lane + 1);
             // Reserve space for the label too.
-            let name = 6.2 * number(fault.kind.chars().count());
+            let name_width = 6.2 * number(fault.kind.chars().count());
             if let Some(end) = ends.get_mut(lane) {
-                *end = from + width.max(name) + 4.0;
+                *end = from + width.max(name_width) + 4.0;
             }
+
             let y = TOP + PLOT + 30.0 + LANE * number(lane);
             self.svg.push_str(&format!(
                 "<g class=\"fault\"><title>{}</title>\
-                 <rect class=\"band\" x=\"{from:.1}\" y=\"{TOP:.1}\" width=\"{width:.1}\" height=\"{PLOT:.1}\"/>\
-                 <rect class=\"bar\" x=\"{from:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{:.1}\"/></g>\n",
+                 <rect class=\"band\" x=\"{from:.1}\" y=\"{TOP:.1}\" width=\"{width:.1}\" \
+                 height=\"{PLOT:.1}\"/>\
+                 <rect class=\"bar\" x=\"{from:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" \
+                 height=\"{:.1}\"/></g>\n",
                 escape(&label),
                 LANE - 3.0
             ));
             self.text(from + 2.0, y + LANE - 6.0, "start", &fault.kind.clone());
         }
+
         number(used)
     }
 
@@ -165,13 +186,16 @@ impl Chart<'_> {
             let rate = self.top * f64::from(part) / 4.0;
             let y = self.y(rate);
             self.svg.push_str(&format!(
-                "<line class=\"grid\" x1=\"{LEFT:.1}\" y1=\"{y:.1}\" x2=\"{:.1}\" y2=\"{y:.1}\"/>\n",
+                "<line class=\"grid\" x1=\"{LEFT:.1}\" y1=\"{y:.1}\" x2=\"{:.1}\" \
+                 y2=\"{y:.1}\"/>\n",
                 WIDTH - 10.0
             ));
+
             let label =
                 if rate.fract() == 0.0 { format!("{rate:.0}") } else { format!("{rate:.1}") };
             self.text(LEFT - 6.0, y + 4.0, "end", &label);
         }
+
         let step = tick_interval(self.length / 1_000_000.0);
         for mark in 0..=10_u32 {
             let at = step * f64::from(mark) * 1_000_000.0;
@@ -183,20 +207,25 @@ impl Chart<'_> {
     }
 
     /// Draws a stacked area for each operation kind.
-    fn areas(&mut self, columns: &[(f64, [f64; KINDS.len()])]) {
+    fn areas(&mut self, columns: &[Column]) {
         let mut below = vec![0.0; columns.len()];
         for (kind, (name, colour)) in KINDS.iter().zip(COLOURS).enumerate() {
-            let (mut over, mut under) = (String::new(), Vec::new());
-            for (at, ((from, rates), base)) in columns.iter().zip(&mut below).enumerate() {
+            let mut over = String::new();
+            let mut under = Vec::new();
+            for (index, (column, base)) in columns.iter().zip(&mut below).enumerate() {
                 let last = self.length / 1_000_000.0;
-                let to = columns.get(at + 1).map_or(last, |(next, _)| *next);
-                let (left, right) = (self.x(from * 1_000_000.0), self.x(to * 1_000_000.0));
+                let to = columns.get(index + 1).map_or(last, |next| next.start);
+                let left = self.x(column.start * 1_000_000.0);
+                let right = self.x(to * 1_000_000.0);
+
                 let low = self.y(*base);
-                *base += rates.get(kind).copied().unwrap_or(0.0);
+                *base += column.rates.get(kind).copied().unwrap_or(0.0);
                 let high = self.y(*base);
+
                 over.push_str(&format!("{left:.1},{high:.1} {right:.1},{high:.1} "));
                 under.push(format!("{right:.1},{low:.1} {left:.1},{low:.1}"));
             }
+
             under.reverse();
             self.svg.push_str(&format!(
                 "<polygon fill=\"{colour}\" points=\"{over}{}\"><title>{name}</title></polygon>\n",
@@ -209,9 +238,11 @@ impl Chart<'_> {
         for (at, name) in &self.figures.phases {
             let x = self.x(micros(*at));
             self.svg.push_str(&format!(
-                "<line class=\"phase\" x1=\"{x:.1}\" y1=\"{TOP:.1}\" x2=\"{x:.1}\" y2=\"{:.1}\"/>\n",
+                "<line class=\"phase\" x1=\"{x:.1}\" y1=\"{TOP:.1}\" x2=\"{x:.1}\" \
+                 y2=\"{:.1}\"/>\n",
                 TOP + PLOT
             ));
+
             let text = escape(name);
             self.svg.push_str(&format!(
                 "<text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"start\">{text}</text>\n",
@@ -228,11 +259,14 @@ impl Chart<'_> {
             if length < 250_000 {
                 continue;
             }
-            let (left, right) = (self.x(micros(*from)), self.x(micros(*to)));
+
+            let left = self.x(micros(*from));
+            let right = self.x(micros(*to));
             let width = (right - left).max(2.0);
             let label = format!("no escrow for {} from {} on", time(length), time(*from));
             self.svg.push_str(&format!(
-                "<rect class=\"gap\" x=\"{left:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"6\"><title>{}</title></rect>\n",
+                "<rect class=\"gap\" x=\"{left:.1}\" y=\"{:.1}\" width=\"{width:.1}\" \
+                 height=\"6\"><title>{}</title></rect>\n",
                 TOP - 9.0,
                 escape(&label)
             ));

@@ -41,12 +41,13 @@ pub(super) fn table(caption: &str, head: &[&str], rows: &[(&str, Vec<String>)]) 
     let cells: String =
         head.iter().map(|name| format!("<th scope=\"col\">{}</th>", escape(name))).collect();
     markup.push_str(&around("thead", &around("tr", &cells)));
+
     let mut body = String::new();
     for (class, cells) in rows {
         body.push_str(&format!("<tr class=\"{}\">", escape(class)));
-        for (at, cell) in cells.iter().enumerate() {
+        for (index, cell) in cells.iter().enumerate() {
             let cell = escape(cell);
-            if at == 0 {
+            if index == 0 {
                 body.push_str(&format!("<th scope=\"row\">{cell}</th>"));
             } else {
                 body.push_str(&format!("<td>{cell}</td>"));
@@ -54,6 +55,7 @@ pub(super) fn table(caption: &str, head: &[&str], rows: &[(&str, Vec<String>)]) 
         }
         body.push_str("</tr>\n");
     }
+
     markup.push_str(&around("tbody", &body));
     format!("<div class=\"wide\"><table>{markup}</table></div>\n")
 }
@@ -61,16 +63,24 @@ pub(super) fn table(caption: &str, head: &[&str], rows: &[(&str, Vec<String>)]) 
 /// Formats a Unix time in milliseconds as `2026-11-24 22:13:20 UTC`.
 pub(super) fn format_utc(unix_ms: u64) -> String {
     let seconds = unix_ms / 1000;
-    let (days, rest) = (seconds / 86_400, seconds % 86_400);
+    let days = seconds / 86_400;
+    let rest = seconds % 86_400;
+
     // Count days from 1 March of year 0, so that leap days come last in a year.
     let days = days.saturating_add(719_468);
-    let (era, day) = (days / 146_097, days % 146_097);
+    let era = days / 146_097;
+    let day = days % 146_097;
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
-    let of_year = day - (365 * year + year / 4 - year / 100);
-    let shifted = (5 * of_year + 2) / 153;
-    let (day, month) = (of_year - (153 * shifted + 2) / 5 + 1, (shifted + 2) % 12 + 1);
+    let day_of_year = day - (365 * year + year / 4 - year / 100);
+    let shifted = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * shifted + 2) / 5 + 1;
+    let month = (shifted + 2) % 12 + 1;
     let year = era.saturating_mul(400) + year + u64::from(month <= 2);
-    let (hour, minute, second) = (rest / 3600, rest / 60 % 60, rest % 60);
+
+    let hour = rest / 3600;
+    let minute = rest / 60 % 60;
+    let second = rest % 60;
+
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
 }
 

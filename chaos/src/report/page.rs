@@ -9,8 +9,10 @@ const STYLE: &str = include_str!("page.css");
 
 pub(super) fn page(verdict: &Verdict) -> String {
     let word = verdict.judgement.as_str();
-    let seed = verdict.begin.as_ref().map_or_else(String::new, |b| format!(", seed {}", b.seed));
+    let seed =
+        verdict.begin.as_ref().map_or_else(String::new, |begin| format!(", seed {}", begin.seed));
     let title = format!("Holdfast chaos run: {word}{seed}");
+
     let mut main = element("h1", &title);
     main.push_str(&banner(verdict));
     main.push_str(&run_parameters(verdict));
@@ -22,10 +24,12 @@ pub(super) fn page(verdict: &Verdict) -> String {
     main.push_str(&outcomes(verdict));
     main.push_str(&not_tested(verdict));
     main.push_str(&repeat(verdict));
+
     format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-         <title>{}</title>\n<style>\n{STYLE}</style>\n</head>\n<body>\n<main>\n{main}</main>\n</body>\n</html>\n",
+         <title>{}</title>\n<style>\n{STYLE}</style>\n</head>\n\
+         <body>\n<main>\n{main}</main>\n</body>\n</html>\n",
         escape(&title)
     )
 }
@@ -53,6 +57,7 @@ fn banner(verdict: &Verdict) -> String {
     };
     let [ok, ..] = verdict.figures.outcomes;
     let faults = verdict.figures.counts.values().fold(0, |sum, count| sum + count.installed);
+
     format!(
         "<div class=\"verdict {word}\"><p><strong>{}</strong> {}</p><p>{}</p>{}</div>\n",
         escape(&word.to_uppercase()),
@@ -75,14 +80,16 @@ fn run_parameters(verdict: &Verdict) -> String {
         ("Servers at the beginning", nodes.join(", ")),
         ("Faults asked for", format!("{} s: {}", begin.seconds, begin.faults.join(", "))),
     ];
+
     let rows: Vec<_> =
-        rows.into_iter().map(|(name, what)| ("", vec![name.to_owned(), what])).collect();
+        rows.into_iter().map(|(name, value)| ("", vec![name.to_owned(), value])).collect();
     table("What was run", &["What", "Value"], &rows)
 }
 
 fn picture(verdict: &Verdict) -> String {
     let mut markup = element("h2", "Timeline");
     markup.push_str(&timeline(&verdict.figures));
+
     let mut legend = String::new();
     for (name, colour) in KINDS.iter().zip(COLOURS) {
         legend.push_str(&format!(
@@ -94,6 +101,7 @@ fn picture(verdict: &Verdict) -> String {
         "<li><span class=\"swatch gap\"></span>longest times without an acknowledged escrow</li>",
     );
     markup.push_str(&format!("<ul class=\"legend\">{legend}</ul>\n"));
+
     let columns = verdict.figures.seconds.iter();
     let most = columns.map(|second| second.ok.iter().sum::<u32>()).max().unwrap_or(0);
     markup.push_str(&element("p", &super::chart::describe(&verdict.figures, f64::from(most))));
@@ -112,6 +120,7 @@ const fn status(result: &CheckResult) -> (&'static str, &'static str) {
 
 fn checkers(verdict: &Verdict) -> String {
     let mut markup = element("h2", "Checkers");
+
     let mut rows = Vec::new();
     for result in &verdict.results {
         let (class, word) = status(result);
@@ -122,6 +131,7 @@ fn checkers(verdict: &Verdict) -> String {
         {
             notes.insert(0, why.clone());
         }
+
         let violated =
             if result.violated > 0 { result.violated.to_string() } else { String::new() };
         let checked = format!("{} {}", result.checked, result.unit);
@@ -135,8 +145,10 @@ fn checkers(verdict: &Verdict) -> String {
         ];
         rows.push((class, cells));
     }
+
     let head = ["Checker", "Result", "Checked", "Violations", "What it proves", "Notes"];
     markup.push_str(&table("Each reads the recorded history and nothing else.", &head, &rows));
+
     for result in verdict.results.iter().filter(|result| !result.violations.is_empty()) {
         let items: Vec<_> = result
             .violations
@@ -151,6 +163,7 @@ fn checkers(verdict: &Verdict) -> String {
                 format!("{}{calls}", violation.what)
             })
             .collect();
+
         let summary =
             element("summary", &format!("Violations of {}: {}", result.name, result.violated));
         let items = list(items.iter().map(String::as_str));
@@ -162,12 +175,14 @@ fn checkers(verdict: &Verdict) -> String {
 fn faults(verdict: &Verdict) -> String {
     let figures = &verdict.figures;
     let mut markup = element("h2", "Faults");
+
     let longest = |outage: Option<_>| outage.map_or_else(String::new, time);
     let spread = |spread: Distribution| match spread.count {
         0 => String::new(),
         1 => time(spread.max),
         _ => format!("{}, {}, {}", time(spread.p50), time(spread.p99), time(spread.max)),
     };
+
     let rows: Vec<_> = figures
         .counts
         .iter()
@@ -187,6 +202,7 @@ fn faults(verdict: &Verdict) -> String {
             )
         })
         .collect();
+
     let head = [
         "Kind",
         "Took effect",
@@ -198,10 +214,12 @@ fn faults(verdict: &Verdict) -> String {
         "Without an acknowledged escrow: median, p99, maximum",
     ];
     markup.push_str(&table(
-        "Outages are measured where one server alone was faulty, through the others; times without an acknowledged escrow over all clients while the fault was in place.",
+        "Outages are measured where one server alone was faulty, through the others; times \
+         without an acknowledged escrow over all clients while the fault was in place.",
         &head,
         &rows,
     ));
+
     let rows: Vec<_> = figures
         .faults
         .iter()
@@ -225,6 +243,7 @@ fn faults(verdict: &Verdict) -> String {
             )
         })
         .collect();
+
     let head = ["No.", "Kind", "Target", "At", "For", "Effect", "How that was seen, or why not"];
     let summary = element("summary", &format!("The schedule: {} faults", rows.len()));
     let schedule = table("In the order in which they began", &head, &rows);
@@ -250,6 +269,7 @@ fn latency(verdict: &Verdict) -> String {
             )
         })
         .collect();
+
     let head = ["Operations", "Acknowledged", "Median", "p99", "Slowest"];
     let mut markup = element("h2", "Latency");
     markup.push_str(&table("As measured by the clients, including retries", &head, &rows));
@@ -275,14 +295,17 @@ fn gaps(verdict: &Verdict) -> String {
             )
         })
         .collect();
+
     rows.sort_by_key(|(length, _)| std::cmp::Reverse(*length));
     let rows: Vec<_> = rows.into_iter().map(|(_, cells)| ("", cells)).collect();
+
     let mut markup = element("h2", "Longest outages");
     markup.push_str(&table(
         "Through healthy servers, while one server was faulty",
         &["Operation", "At", "For", "Under"],
         &rows,
     ));
+
     let rows: Vec<_> = verdict
         .figures
         .pauses
@@ -310,6 +333,7 @@ fn outcomes(verdict: &Verdict) -> String {
     for (reason, count) in &verdict.figures.refusals {
         rows.push(("", vec![format!("refused: {reason}"), count.to_string()]));
     }
+
     let mut markup = element("h2", "Outcomes");
     markup.push_str(&table(
         "A call that no server answered is unknown, regardless of its error.",
@@ -321,9 +345,10 @@ fn outcomes(verdict: &Verdict) -> String {
 
 fn not_tested(verdict: &Verdict) -> String {
     let mut items = Vec::new();
-    for (kind, why) in verdict.begin.iter().flat_map(|begin| &begin.left_out) {
-        items.push(format!("{kind}: {why}"));
+    for (kind, reason) in verdict.begin.iter().flat_map(|begin| &begin.left_out) {
+        items.push(format!("{kind}: {reason}"));
     }
+
     for result in &verdict.results {
         if let Status::Undecided { why }
         | Status::NotChecked { why }
@@ -332,8 +357,10 @@ fn not_tested(verdict: &Verdict) -> String {
             items.push(format!("checker {}: {why}", result.name));
         }
     }
+
     let skipped = verdict.figures.counts.iter().filter(|(_, count)| count.installed == 0);
     items.extend(skipped.map(|(kind, _)| format!("{kind}: never seen to take effect in this run")));
+
     let mut markup = element("h2", "Not tested");
     if items.is_empty() {
         markup.push_str(&element("p", "No requested fault or checker was skipped."));

@@ -17,10 +17,12 @@ impl Run {
             {
                 self.world.finding("panic", true, format!("{error:#}: {}", server.last_line()));
             }
+
             let log = server.log();
             let lines = log.lines().count();
             let panics = scan::panics(&log);
             let host = server.host;
+
             for panic in &panics {
                 self.world.finding("panic", true, format!("host {host}: {panic}"));
             }
@@ -34,17 +36,23 @@ impl Run {
         }
     }
 
-    fn search(&self, paths: &[PathBuf], what: &str) -> anyhow::Result<()> {
+    fn search(&self, paths: &[PathBuf], subject: &str) -> anyhow::Result<()> {
         let search = scan::Search::new(scan::keys(self.recorder.path())?);
         let Some(first) = search.some_key() else { return Ok(()) };
         let control = scan::control(&search, first, &self.options.out)?;
-        let (found, about) = scan::search_files(&search, paths)?;
-        for location in &found {
+
+        let (locations, summary) = scan::search_files(&search, paths)?;
+        for location in &locations {
             self.world.finding("plaintext", true, location.clone());
         }
-        if found.is_empty() {
-            self.world.finding("plaintext", false, format!("{what}: none in {about}; {control}"));
+        if locations.is_empty() {
+            self.world.finding(
+                "plaintext",
+                false,
+                format!("{subject}: none in {summary}; {control}"),
+            );
         }
+
         Ok(())
     }
 
@@ -55,6 +63,7 @@ impl Run {
             // A spare host that was never used has no log.
             paths.extend(Some(server.log_path()).filter(|log| log.exists()));
         }
+
         self.search(&paths, "data and logs")
     }
 
@@ -66,12 +75,15 @@ impl Run {
         if images.is_empty() {
             return Ok(());
         }
+
         if search {
             self.search(&images, "disk images")?;
         }
+
         for image in images.iter().filter(|_| !self.options.keep) {
             std::fs::remove_file(image).with_context(|| image.display().to_string())?;
         }
+
         Ok(())
     }
 }

@@ -43,6 +43,7 @@ impl Run {
         let count = possible.len();
         let mut schedule = Schedule::new(possible, self.options.seed, millis);
         let deadline = Instant::now() + self.options.duration;
+
         // A run is valid only if every fault took effect, so the first round has no deadline.
         let mut skipped = Vec::new();
         for next in schedule.by_ref().take(count) {
@@ -50,20 +51,25 @@ impl Run {
                 skipped.push(next);
             }
         }
-        // A fault that had nothing to corrupt yet, such as a snapshot, may have a target now or soon.
+
+        // A fault that had nothing to corrupt yet, such as a snapshot, may have a target now or
+        // soon.
         let retry_until = Instant::now() + SKIPPED_RETRY_WINDOW;
         for next in skipped {
             while self.one_fault(next, load, stop).await? && Instant::now() < retry_until {}
         }
+
         if self.options.once {
             return Ok(());
         }
+
         while Instant::now() < deadline
             && !*stop.borrow()
             && let Some(next) = schedule.next()
         {
             self.one_fault(next, load, stop).await?;
         }
+
         // This waits only if this machine supports none of the selected faults.
         pause(deadline.saturating_duration_since(Instant::now()), stop).await;
         Ok(())
@@ -79,35 +85,44 @@ impl Run {
         if *stop.borrow() {
             return Ok(false);
         }
-        let (number, mut fault) = (self.next_fault_number(), (next.kind.make)());
-        let hit = self.install(number, next, fault.as_mut(), stop).await;
+
+        let number = self.next_fault_number();
+        let mut fault = (next.kind.make)();
+        let injection = self.install(number, next, fault.as_mut(), stop).await;
         // Give the clients the new node ID of a replaced server.
         load.set_endpoints(self.endpoints());
+
         // A skipped fault is repeated with its seed, and request ids must not repeat.
         let mut rng = StdRng::seed_from_u64(next.seed.wrapping_add(number));
         let stops_afterwards = rng.random_bool(STOP_AFTER_HEAL_PROBABILITY);
-        let [during, after] = ["during", "after"]
-            .map(|when| format!("{when} fault {number}, {} of {}", next.kind.name, hit.target));
-        let (hold, rest) = (Duration::from_millis(next.hold), Duration::from_millis(next.rest));
+        let [during, after] = ["during", "after"].map(|when| {
+            format!("{when} fault {number}, {} of {}", next.kind.name, injection.target)
+        });
+        let hold = Duration::from_millis(next.hold);
+        let rest = Duration::from_millis(next.rest);
         let heal_at = Instant::now() + hold;
+
         // The first half measures the fault alone, and lets the servers notice it.
         pause(hold / 2, stop).await;
         if !*stop.borrow() && self.wait_safe_to_stop(Duration::ZERO).await.is_ok() {
-            self.stop_one(load, &hit.nodes, &during, &mut rng).await;
+            self.stop_one(load, &injection.nodes, &during, &mut rng).await;
         }
         pause(heal_at.saturating_duration_since(Instant::now()), stop).await;
-        self.heal(number, next.kind, fault.as_mut(), &hit).await?;
+
+        self.heal(number, next.kind, fault.as_mut(), &injection).await?;
         load.set_endpoints(self.endpoints());
+
         // The first permission after a heal is the one that is most likely to be premature.
         if stops_afterwards
             && !*stop.borrow()
             && self.wait_safe_to_stop(PERMISSION_TIMEOUT).await.is_ok()
         {
-            self.stop_one(load, &hit.nodes, &after, &mut rng).await;
+            self.stop_one(load, &injection.nodes, &after, &mut rng).await;
         }
+
         self.world.wait_healthy().await.context(after)?;
         pause(rest, stop).await;
-        Ok(matches!(hit.effect, Effect::Skipped { .. }))
+        Ok(matches!(injection.effect, Effect::Skipped { .. }))
     }
 
     async fn install(
@@ -120,18 +135,32 @@ impl Run {
         let at = self.recorder.now();
         let mut rng = StdRng::seed_from_u64(next.seed);
         let mut stop = stop.clone();
+        let installing = tokio::time::timeout(STEP_TIMEOUT, fault.install(&self.world, &mut rng));
         let installed = tokio::select! {
-            installed = tokio::time::timeout(STEP_TIMEOUT, fault.install(&self.world, &mut rng)) => installed,
+            installed = installing => installed,
             _ = stop.wait_for(|stop| *stop) => Ok(Err(anyhow::anyhow!("interrupted"))),
         };
-        let hit = match installed {
-            Ok(Ok(hit)) => hit,
+        let injection = match installed {
+            Ok(Ok(injection)) => injection,
             Ok(Err(error)) => indeterminate(format!("{error:#}")),
             Err(_) => indeterminate(format!("it took longer than {STEP_TIMEOUT:?}")),
         };
-        tracing::info!("fault {number}: {} of {}: {:?}", next.kind.name, hit.target, hit.effect);
-        self.record(at, number, next.kind.name, &hit, (FaultStep::Install, hit.effect.clone()));
-        hit
+
+        tracing::info!(
+            "fault {number}: {} of {}: {:?}",
+            next.kind.name,
+            injection.target,
+            injection.effect
+        );
+        self.record(
+            at,
+            number,
+            next.kind.name,
+            &injection,
+            FaultStep::Install,
+            injection.effect.clone(),
+        );
+        injection
     }
 
     /// Heals a fault. A failure ends the fault phase, because later faults would be evaluated
@@ -141,7 +170,7 @@ impl Run {
         number: u64,
         kind: &'static Kind,
         fault: &mut dyn Fault,
-        hit: &Injection,
+        injection: &Injection,
     ) -> anyhow::Result<()> {
         let at = self.recorder.now();
         let healed = self.try_heal(fault).await;
@@ -149,16 +178,21 @@ impl Run {
             Ok(seen) => Effect::Installed { seen: seen.clone() },
             Err(error) => Effect::Indeterminate { why: format!("{error:#}") },
         };
-        self.record(at, number, kind.name, hit, (FaultStep::Heal, effect));
+        self.record(at, number, kind.name, injection, FaultStep::Heal, effect);
 
         // The failed attempt may have left a part of the fault, which would hinder the final pass.
-        let what = format!("fault {number}, {} of {}, is not healed", kind.name, hit.target);
+        let problem =
+            format!("fault {number}, {} of {}, is not healed", kind.name, injection.target);
         if healed.is_err()
             && let Err(error) = self.try_heal(fault).await
         {
-            self.world.finding("converge", true, format!("{what} by a second attempt: {error:#}"));
+            self.world.finding(
+                "converge",
+                true,
+                format!("{problem} by a second attempt: {error:#}"),
+            );
         }
-        healed.map(drop).context(what)
+        healed.map(drop).context(problem)
     }
 
     async fn try_heal(&self, fault: &mut dyn Fault) -> anyhow::Result<String> {
@@ -166,6 +200,10 @@ impl Run {
     }
 }
 
-fn indeterminate(why: String) -> Injection {
-    Injection { target: String::new(), nodes: Vec::new(), effect: Effect::Indeterminate { why } }
+fn indeterminate(reason: String) -> Injection {
+    Injection {
+        target: String::new(),
+        nodes: Vec::new(),
+        effect: Effect::Indeterminate { why: reason },
+    }
 }

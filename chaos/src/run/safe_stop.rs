@@ -19,8 +19,8 @@ use crate::workload::Workload;
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Probability that a faulty server may be the one to stop, which tests its return. Stopping another
-/// one makes the service depend on the faulty server.
+/// Probability that a faulty server may be the one to stop, which tests its return. Stopping
+/// another one makes the service depend on the faulty server.
 const ANY_SERVER_PROBABILITY: f64 = 0.5;
 
 impl Run {
@@ -50,52 +50,69 @@ impl Run {
     ) {
         let running = || self.world.servers().iter().filter(|server| server.pid().is_some());
         // While the spare host runs, the faulty server may no longer be a member.
-        let any = rng.random_bool(ANY_SERVER_PROBABILITY) && self.world.spare().pid().is_none();
-        let server = running().filter(|server| any || !faulty.contains(&server.id())).choose(rng);
+        let may_be_faulty =
+            rng.random_bool(ANY_SERVER_PROBABILITY) && self.world.spare().pid().is_none();
+        let server =
+            running().filter(|server| may_be_faulty || !faulty.contains(&server.id())).choose(rng);
         let Some(server) = server.or_else(|| running().choose(rng)) else {
-            let what = format!("the status permitted a stop {when}, but no server runs");
-            return self.world.finding(SAFE_STOP, true, what);
+            let problem = format!("the status permitted a stop {when}, but no server runs");
+            return self.world.finding(SAFE_STOP, true, problem);
         };
 
-        let (number, was_at_risk) = (self.next_fault_number(), server.at_risk());
-        let hit = Injection {
+        let number = self.next_fault_number();
+        let was_at_risk = server.at_risk();
+        let injection = Injection {
             target: format!("node {}, {when}", server.id()),
             nodes: vec![server.id()],
             effect: Effect::Installed { seen: "the status permitted the stop".to_owned() },
         };
-        tracing::info!("fault {number}: {SAFE_STOP} of {}", hit.target);
+        tracing::info!("fault {number}: {SAFE_STOP} of {}", injection.target);
+
         server.set_at_risk(true);
         let at = self.recorder.now();
         let stopped = server.stop_or_abandon().await;
-        self.record(at, number, SAFE_STOP, &hit, (FaultStep::Install, hit.effect.clone()));
+        self.record(
+            at,
+            number,
+            SAFE_STOP,
+            &injection,
+            FaultStep::Install,
+            injection.effect.clone(),
+        );
+
         let served = load.escrow_and_disclose(SERVICE_TIMEOUT, rng).await;
+
         let at = self.recorder.now();
         let returned = self.bring_back(server).await;
         let effect = match &returned {
             Ok(()) => Effect::Installed { seen: "it is unsealed and has caught up".to_owned() },
             Err(error) => Effect::Indeterminate { why: format!("{error:#}") },
         };
-        self.record(at, number, SAFE_STOP, &hit, (FaultStep::Heal, effect));
+        self.record(at, number, SAFE_STOP, &injection, FaultStep::Heal, effect);
         server.set_at_risk(was_at_risk);
+
         for error in [stopped, served, returned].into_iter().filter_map(Result::err) {
-            let what = format!("the status permitted the stop of {}, but {error:#}", hit.target);
-            self.world.finding(SAFE_STOP, true, what);
+            let problem =
+                format!("the status permitted the stop of {}, but {error:#}", injection.target);
+            self.world.finding(SAFE_STOP, true, problem);
         }
     }
 
     /// Starts a server, and waits until it is unsealed and has caught up with a leader.
     async fn bring_back(&self, server: &Server) -> anyhow::Result<()> {
         self.world.start(server).await?;
+
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             // Unlike `administrator_of`, this client waits long enough for a distant server.
             let client =
                 self.world.client_at(&server.addresses.client, ADMINISTRATOR, STATUS_TIMEOUT)?;
             let status = client.status(false).await;
-            let own = status.as_ref().ok().and_then(own_status);
-            if own.is_some_and(|own| own.unsealed && !own.lagging) {
+            let node_status = status.as_ref().ok().and_then(own_status);
+            if node_status.is_some_and(|node_status| node_status.unsealed && !node_status.lagging) {
                 return Ok(());
             }
+
             ensure!(Instant::now() < deadline, "it did not come back: {}", server.last_line());
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -60,15 +60,19 @@ impl AgentClient {
             || (Uuid::nil(), shared.options.administrator.files.clone()),
             |agent| (agent.device, agent.files.clone()),
         );
+
         let connection = shared.connection(&files, bound, index);
-        let (pending, earlier) = (None, Vec::new());
+        let pending = None;
+        let earlier = Vec::new();
         Self { id, device, connection, pending, earlier, shares_keys: true, newest_key: None }
     }
 
     /// Creates an agent whose keys no other client asks to disclose.
     pub(super) fn private(shared: &Shared, id: u64, agent: &Agent) -> Self {
-        let (device, connection) = (agent.device, shared.connection(&agent.files, None, 0));
-        let (pending, earlier) = (None, Vec::new());
+        let device = agent.device;
+        let connection = shared.connection(&agent.files, None, 0);
+        let pending = None;
+        let earlier = Vec::new();
         Self { id, device, connection, pending, earlier, shares_keys: false, newest_key: None }
     }
 
@@ -95,22 +99,26 @@ impl AgentClient {
     /// Runs the next operation. Returns whether its outcome is known.
     pub(super) async fn step(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
         let Ok((node, client)) = self.connection.client(&shared.endpoints) else { return false };
-        let who = CallRoute { client: self.id, node };
+        let route = CallRoute { client: self.id, node };
+
         if let Some(escrow) = self.pending.take()
             && rng.random_bool(0.8)
         {
-            return self.send(shared, who, &client, escrow).await;
+            return self.send(shared, route, &client, escrow).await;
         }
-        let again = if rng.random_bool(0.06) { self.earlier.choose(rng).cloned() } else { None };
-        if let Some(escrow) = again {
-            return self.send(shared, who, &client, escrow).await;
+
+        let repeated = if rng.random_bool(0.06) { self.earlier.choose(rng).cloned() } else { None };
+        if let Some(escrow) = repeated {
+            return self.send(shared, route, &client, escrow).await;
         }
+
         if rng.random_bool(0.15) {
-            return self.report(shared, who, &client, rng).await;
+            return self.report(shared, route, &client, rng).await;
         }
+
         match self.prepare(shared, rng) {
-            Some(escrow) => self.send(shared, who, &client, escrow).await,
-            None => self.report(shared, who, &client, rng).await,
+            Some(escrow) => self.send(shared, route, &client, escrow).await,
+            None => self.report(shared, route, &client, rng).await,
         }
     }
 
@@ -123,7 +131,7 @@ impl AgentClient {
     async fn send(
         &mut self,
         shared: &Shared,
-        who: CallRoute,
+        route: CallRoute,
         client: &Client,
         escrow: Escrow,
     ) -> bool {
@@ -131,8 +139,10 @@ impl AgentClient {
         if self.shares_keys {
             shared.registry.record_sent(escrow.key);
         }
+
         let answer = escrow.exchange(client, key);
-        let outcome = shared.caller.call(who, escrow.call.clone(), answer).await;
+        let outcome = shared.caller.call(route, escrow.call.clone(), answer).await;
+
         if let Outcome::Ok { reply: Reply::Escrow { version, .. } } = &outcome {
             let KnownKey { protector, .. } = escrow.key;
             shared.registry.learn(self.device, escrow.volume, *version, protector);
@@ -142,6 +152,7 @@ impl AgentClient {
                 shared.registry.acknowledged(acknowledged);
             }
         }
+
         let is_known = is_definite(&outcome);
         if is_known {
             if self.earlier.len() >= MAX_REMEMBERED_ESCROWS {
@@ -151,13 +162,14 @@ impl AgentClient {
         } else {
             self.pending = Some(escrow);
         }
+
         is_known
     }
 
     async fn report(
         &self,
         shared: &Shared,
-        who: CallRoute,
+        route: CallRoute,
         client: &Client,
         rng: &mut StdRng,
     ) -> bool {
@@ -165,6 +177,7 @@ impl AgentClient {
         let volumes = shared.registry.some_volumes(self.device, 3);
         let message = report(request, self.device, &volumes).encode_to_vec();
         let call = Call::Report { request, device: self.device };
+
         let mut digest = 0;
         let answer = async {
             let answer = client.exchange(Method::ReportCompliance, message.into()).await?;
@@ -175,14 +188,17 @@ impl AgentClient {
             digest = answer.digest;
             Ok(Reply::Report)
         };
-        let is_known = is_definite(&shared.caller.call(who, call, answer).await);
+        let is_known = is_definite(&shared.caller.call(route, call, answer).await);
+
         if digest != 0 && rng.random_bool(CHECK_IN_PROBABILITY) {
             // The check-in is not awaited and not part of the history, because its batch delay
             // would slow the workload. It races with this agent's next calls, and the comparison of
             // the servers' state digests covers its effect.
-            let (client, device) = (client.clone(), self.device.to_string());
+            let client = client.clone();
+            let device = self.device.to_string();
             tokio::spawn(async move { drop(client.check_in(&device, digest).await) });
         }
+
         is_known
     }
 }
@@ -191,13 +207,13 @@ pub(super) fn unreadable(error: prost::DecodeError) -> ClientError {
     ClientError::BadResponse(error.to_string())
 }
 
-pub(super) fn missing(what: &str) -> ClientError {
-    ClientError::BadResponse(format!("{what} is missing"))
+pub(super) fn missing(field: &str) -> ClientError {
+    ClientError::BadResponse(format!("{field} is missing"))
 }
 
 impl Escrow {
     fn new(
-        to: &EscrowKey,
+        escrow_key: &EscrowKey,
         device: Uuid,
         volume: KnownVolume,
         rng: &mut StdRng,
@@ -208,12 +224,14 @@ impl Escrow {
             ProtectorKind::BitLockerRecoveryPassword
         };
         let key = RecoveryKey::generate(kind, rng);
+
         // Sometimes keep the key ID, and sometimes act as an agent that was asleep and knows only
         // an old version.
-        let keep = volume.version > 0 && rng.random_bool(0.15);
-        let protector = if keep { volume.protector } else { new_uuid(rng) };
+        let keeps_key_id = volume.version > 0 && rng.random_bool(0.15);
+        let protector = if keeps_key_id { volume.protector } else { new_uuid(rng) };
         let asleep = volume.version > 0 && rng.random_bool(0.05);
         let expected = volume.version.saturating_sub(u32::from(asleep));
+
         let new = NewEscrow {
             device: DeviceId::new(device),
             volume: VolumeId::new(volume.id),
@@ -223,11 +241,13 @@ impl Escrow {
             host_name: Text::name("host_name", "chaos")?,
             users: vec![User::new("CHAOS", "alice")?],
         };
-        let sealed = SealedEscrow::seal(to, &new, &key, None)?;
+        let sealed = SealedEscrow::seal(escrow_key, &new, &key, None)?;
+
         let request = new_uuid(rng);
         let mut message = sealed.message().clone();
         message.request_id = request.to_string();
         let digest = digest(&message)?;
+
         Ok(Self {
             call: Call::Escrow {
                 request,
@@ -282,6 +302,7 @@ pub(super) fn report(request: Uuid, device: Uuid, volumes: &[Uuid]) -> v1::Repor
         unlock_methods: vec![v1::UnlockMethod::Tpm.into()],
         ..v1::VolumeCompliance::default()
     });
+
     v1::ReportComplianceRequest {
         request_id: request.to_string(),
         device_id: device.to_string(),

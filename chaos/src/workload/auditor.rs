@@ -28,15 +28,16 @@ impl AuditorClient {
 
     /// Runs the next operation. Returns whether its outcome is known.
     pub(super) async fn step(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
-        let [one, any] = &mut self.connections;
-        let connection = if rng.random_bool(0.5) { one } else { any };
+        let [pinned, failover] = &mut self.connections;
+        let connection = if rng.random_bool(0.5) { pinned } else { failover };
         let Ok((node, client)) = connection.client(&shared.endpoints) else { return false };
-        let who = CallRoute { client: self.id, node };
-        is_definite(&head(&shared.caller, who, &client).await)
+
+        let route = CallRoute { client: self.id, node };
+        is_definite(&head(&shared.caller, route, &client).await)
     }
 }
 
-pub(super) async fn head(caller: &Caller, who: CallRoute, client: &Client) -> Outcome {
+pub(super) async fn head(caller: &Caller, route: CallRoute, client: &Client) -> Outcome {
     let answer = async {
         let answer = client.audit_head(false).await?;
         let head = answer.head.ok_or_else(|| missing("head"))?;
@@ -46,15 +47,15 @@ pub(super) async fn head(caller: &Caller, who: CallRoute, client: &Client) -> Ou
             index: answer.applied_index,
         })
     };
-    caller.call(who, Call::AuditHead, answer).await
+    caller.call(route, Call::AuditHead, answer).await
 }
 
 /// Number of records per page in the history. A server's own pages may have any size.
 const PAGE_RECORDS: usize = 500;
 
 /// Lists and verifies the whole audit log.
-pub(super) async fn list(caller: &Caller, who: CallRoute, client: &Client) -> Outcome {
-    caller.call(who, Call::AuditList, read_audit_log(caller, client)).await
+pub(super) async fn list(caller: &Caller, route: CallRoute, client: &Client) -> Outcome {
+    caller.call(route, Call::AuditList, read_audit_log(caller, client)).await
 }
 
 /// Reads the audit log and records each page once, when it is full. A million records from each
@@ -62,7 +63,9 @@ pub(super) async fn list(caller: &Caller, who: CallRoute, client: &Client) -> Ou
 async fn read_audit_log(caller: &Caller, client: &Client) -> Result<Reply, ClientError> {
     let mut listing = client.audit_records(&AuditFilter::default());
     let mut verifier = ChainVerifier::new();
-    let (mut pages, mut records) = (Vec::new(), Vec::new());
+    let mut pages = Vec::new();
+    let mut records = Vec::new();
+
     while let Some(page) = listing.next().await? {
         for record in page {
             verifier.verify_next(&record)?;
@@ -79,11 +82,13 @@ async fn read_audit_log(caller: &Caller, client: &Client) -> Result<Reply, Clien
                 count: record.count,
                 hash: hex::encode(&record.hash),
             });
+
             if records.len() == PAGE_RECORDS {
                 pages.push(caller.page(std::mem::take(&mut records)));
             }
         }
     }
+
     let head = listing.head().ok_or_else(|| missing("head"))?;
     verifier.finish(head)?;
     Ok(Reply::AuditList { pages, records, head: hex::encode(&head.hash) })

@@ -125,6 +125,7 @@ impl Caller {
         let at = self.recorder.now();
         let CallRoute { client, node } = route;
         self.recorder.record(&Event::Invoke(Invoke { at, op, client, node, browser, call }));
+
         let outcome = match answer.await {
             Ok(reply) => Outcome::Ok { reply },
             Err(error) => {
@@ -137,6 +138,7 @@ impl Caller {
                 outcome_of(&error)
             }
         };
+
         let done = Return { at: self.recorder.now(), op, outcome: outcome.clone() };
         self.recorder.record(&Event::Return(done));
         outcome
@@ -238,6 +240,7 @@ mod tests {
                 outcome_unknown,
                 retry_after: None,
             };
+
             let Outcome::Unknown { reported_not_done, .. } = outcome_of(&error) else { panic!() };
             assert_eq!(reported_not_done, !outcome_unknown);
         }

@@ -27,21 +27,30 @@ pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// The current server addresses, with a generation number.
 #[derive(Debug)]
 pub(super) struct Endpoints {
-    now: Mutex<(u64, Vec<(u64, String)>)>,
+    current: Mutex<ServerList>,
+}
+
+/// The servers at one point in time.
+#[derive(Debug, Clone)]
+struct ServerList {
+    /// Increases with every change, so that clients know when to reconnect.
+    generation: u64,
+    /// The node ID and address of each server.
+    servers: Vec<(u64, String)>,
 }
 
 impl Endpoints {
-    pub(super) const fn new(endpoints: Vec<(u64, String)>) -> Self {
-        Self { now: Mutex::new((1, endpoints)) }
+    pub(super) const fn new(servers: Vec<(u64, String)>) -> Self {
+        Self { current: Mutex::new(ServerList { generation: 1, servers }) }
     }
 
-    pub(super) fn set(&self, endpoints: Vec<(u64, String)>) {
-        let mut now = locked(&self.now);
-        *now = (now.0.saturating_add(1), endpoints);
+    pub(super) fn set(&self, servers: Vec<(u64, String)>) {
+        let mut current = locked(&self.current);
+        *current = ServerList { generation: current.generation.saturating_add(1), servers };
     }
 
-    pub(super) fn get(&self) -> (u64, Vec<(u64, String)>) {
-        locked(&self.now).clone()
+    fn get(&self) -> ServerList {
+        locked(&self.current).clone()
     }
 }
 
@@ -54,7 +63,17 @@ pub(super) struct ClientConnection {
     bound: Option<usize>,
     /// Index of the server that is tried first.
     first: usize,
-    open: Option<(u64, Option<u64>, Client)>,
+    open: Option<OpenClient>,
+}
+
+/// A client that is reused until the server addresses change.
+#[derive(Debug)]
+struct OpenClient {
+    /// The generation of the addresses that the client uses.
+    generation: u64,
+    /// The node that the client is pinned to.
+    node: Option<u64>,
+    client: Client,
 }
 
 impl ClientConnection {
@@ -72,22 +91,24 @@ impl ClientConnection {
         &mut self,
         endpoints: &Endpoints,
     ) -> Result<(Option<u64>, Client), ClientError> {
-        let (generation, servers) = endpoints.get();
-        if let Some((known, node, client)) = &self.open
-            && *known == generation
+        let ServerList { generation, servers } = endpoints.get();
+        if let Some(open) = &self.open
+            && open.generation == generation
         {
-            return Ok((*node, client.clone()));
+            return Ok((open.node, open.client.clone()));
         }
-        let at = |index: usize| index.checked_rem(servers.len()).unwrap_or(0);
-        let node = self.bound.and_then(|index| servers.get(at(index))).map(|(node, _)| *node);
+
+        let wrap = |index: usize| index.checked_rem(servers.len()).unwrap_or(0);
+        let node = self.bound.and_then(|index| servers.get(wrap(index))).map(|(node, _)| *node);
         let mut chosen = servers.clone();
         chosen.retain(|(id, _)| node.is_none_or(|node| node == *id));
         if node.is_none() {
-            chosen.rotate_left(at(self.first));
+            chosen.rotate_left(wrap(self.first));
         }
+
         let deadline = if node.is_some() { PINNED_CALL_TIMEOUT } else { FAILOVER_CALL_TIMEOUT };
         let client = self.connect(&chosen, deadline, ATTEMPT_TIMEOUT)?;
-        self.open = Some((generation, node, client.clone()));
+        self.open = Some(OpenClient { generation, node, client: client.clone() });
         Ok((node, client))
     }
 
@@ -98,9 +119,10 @@ impl ClientConnection {
         endpoints: &Endpoints,
         portals: &Portals,
     ) -> Option<(Option<u64>, Vec<Portal>)> {
-        let (_, servers) = endpoints.get();
+        let servers = endpoints.get().servers;
         let bound = self.bound.and_then(|index| servers.get(index.checked_rem(servers.len())?));
         let node = bound.map(|(node, _)| *node);
+
         let known = servers.iter().filter(|(id, _)| node.is_none_or(|node| node == *id));
         let known = known.map(|(_, address)| {
             Portal::new(&self.ca, &self.files, portals.get(address)?.clone()).ok()
@@ -110,7 +132,7 @@ impl ClientConnection {
 
     /// Returns a client with a long deadline.
     pub(super) fn setup_client(&mut self, endpoints: &Endpoints) -> Result<Client, ClientError> {
-        let servers = endpoints.get().1;
+        let servers = endpoints.get().servers;
         // With only one server, an early retry would only add to the load that made it slow.
         let attempt = if servers.len() == 1 { SETUP_CALL_TIMEOUT } else { SETUP_ATTEMPT_TIMEOUT };
         self.connect(&servers, SETUP_CALL_TIMEOUT, attempt)

@@ -74,10 +74,13 @@ impl Workload {
         let shared = &self.shared;
         let recorder = shared.caller.recorder();
         recorder.record(&Event::Phase { at: recorder.now(), name: "final".to_owned() });
+
         let plans = plans(shared, endpoints.len(), pass);
         let servers = endpoints.iter().zip(plans);
-        let servers: Vec<_> =
-            servers.map(|(server, plan)| Arc::new(Server::new(server, plan))).collect();
+        let servers: Vec<_> = servers
+            .map(|((node, address), plan)| Arc::new(Server::new(*node, address, plan)))
+            .collect();
+
         let mut workers = JoinSet::new();
         for server in &servers {
             for _ in 0..WORKERS {
@@ -105,15 +108,20 @@ fn plans(shared: &Shared, servers: usize, pass: FinalPass) -> Vec<Vec<Task>> {
     let mut rng = StdRng::seed_from_u64(shared.options.seed ^ 0xf1a1);
     let mut keys = shared.registry.keys();
     keys.shuffle(&mut rng);
+
     let charges = shared.registry.charges();
     let left = charges.iter().map(|used| MAX_DISCLOSURES_PER_OPERATOR.saturating_sub(*used));
     let mut operators: Vec<usize> = left
         .enumerate()
-        .flat_map(|(at, left)| std::iter::repeat_n(at, usize::try_from(left).unwrap_or(0)))
+        .flat_map(|(operator, left)| {
+            std::iter::repeat_n(operator, usize::try_from(left).unwrap_or(0))
+        })
         .collect();
     operators.shuffle(&mut rng);
-    let each = operators.len().checked_div(servers).unwrap_or(0);
-    let each = each.min(pass.disclosures).min(keys.len());
+
+    let per_server = operators.len().checked_div(servers).unwrap_or(0);
+    let per_server = per_server.min(pass.disclosures).min(keys.len());
+
     let mut plans = Vec::new();
     for server in 0..servers {
         let mut plan = Vec::new();
@@ -124,16 +132,19 @@ fn plans(shared: &Shared, servers: usize, pass: FinalPass) -> Vec<Vec<Task>> {
             plan.push(Task::Read(agent.device, false));
             plan.push(Task::Read(agent.device, true));
         }
-        let from = server.saturating_mul(each);
-        for at in 0..each {
-            let key = (from + at).checked_rem(keys.len()).and_then(|at| keys.get(at));
+
+        let from = server.saturating_mul(per_server);
+        for offset in 0..per_server {
+            let key = (from + offset).checked_rem(keys.len()).and_then(|index| keys.get(index));
             if let (Some(key), Some(operator)) = (key, operators.pop()) {
-                let ask = exact_version_request(*key, super::registry::new_uuid(&mut rng));
-                plan.push(Task::Disclose(operator, ask));
+                let request = exact_version_request(*key, super::registry::new_uuid(&mut rng));
+                plan.push(Task::Disclose(operator, request));
             }
         }
+
         plans.push(plan);
     }
+
     plans
 }
 
@@ -148,10 +159,10 @@ struct Server {
 }
 
 impl Server {
-    fn new((node, address): &(u64, String), plan: Vec<Task>) -> Self {
+    fn new(node: u64, address: &str, plan: Vec<Task>) -> Self {
         Self {
-            node: *node,
-            endpoints: Endpoints::new(vec![(*node, address.clone())]),
+            node,
+            endpoints: Endpoints::new(vec![(node, address.to_owned())]),
             clients: Mutex::new(BTreeMap::new()),
             plan,
             next: AtomicUsize::new(0),
@@ -170,31 +181,34 @@ impl Server {
         if let Some(client) = clients.get(&operator) {
             return Ok(client.clone());
         }
-        let files = shared.options.help_desk.get(operator).context("no such operator")?;
-        let client = self.open(shared, &files.files)?;
+
+        let operator_files =
+            &shared.options.help_desk.get(operator).context("no such operator")?.files;
+        let client = self.open(shared, operator_files)?;
         clients.insert(operator, client.clone());
         Ok(client)
     }
 }
 
 async fn work(shared: Arc<Shared>, server: Arc<Server>) -> anyhow::Result<()> {
-    let who = CallRoute { client: shared.new_client(), node: Some(server.node) };
+    let route = CallRoute { client: shared.new_client(), node: Some(server.node) };
     while let Some(task) = server.plan.get(server.next.fetch_add(1, Ordering::Relaxed)) {
         let operator = match task {
             Task::Find(_) | Task::Read(..) => 0,
             Task::Disclose(operator, _) => *operator,
         };
         let client = server.client(&shared, operator)?;
-        retry_until_definite(&server, || run_task(&shared, who, &client, *task)).await?;
+        retry_until_definite(&server, || run_task(&shared, route, &client, *task)).await?;
     }
+
     Ok(())
 }
 
-async fn run_task(shared: &Shared, who: CallRoute, client: &Client, task: Task) -> Outcome {
+async fn run_task(shared: &Shared, route: CallRoute, client: &Client, task: Task) -> Outcome {
     match task {
-        Task::Find(what) => find(&shared.caller, who, client, Uuid::new_v4(), what).await,
-        Task::Read(device, stale) => read_device(shared, who, client, device, stale).await,
-        Task::Disclose(_, ask) => disclose(&shared.caller, who, client, ask).await,
+        Task::Find(query) => find(&shared.caller, route, client, Uuid::new_v4(), query).await,
+        Task::Read(device, stale) => read_device(shared, route, client, device, stale).await,
+        Task::Disclose(_, request) => disclose(&shared.caller, route, client, request).await,
     }
 }
 
@@ -216,8 +230,8 @@ async fn retry_until_definite<F: Future<Output = Outcome>>(
 }
 
 async fn chain(shared: &Shared, server: &Server) -> anyhow::Result<()> {
-    let who = CallRoute { client: shared.new_client(), node: Some(server.node) };
+    let route = CallRoute { client: shared.new_client(), node: Some(server.node) };
     let client = server.open(shared, &shared.options.auditor.files)?;
-    retry_until_definite(server, || head(&shared.caller, who, &client)).await?;
-    retry_until_definite(server, || list(&shared.caller, who, &client)).await
+    retry_until_definite(server, || head(&shared.caller, route, &client)).await?;
+    retry_until_definite(server, || list(&shared.caller, route, &client)).await
 }

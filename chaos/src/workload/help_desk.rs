@@ -30,7 +30,7 @@ pub(super) struct HelpDeskClient {
     id: u64,
     /// Each operator's index and connection.
     connections: Vec<(usize, ClientConnection)>,
-    /// Index in `doors` of the operator whose turn it is.
+    /// Index in `connections` of the operator whose turn it is.
     turn: usize,
     /// A disclosure that may be repeated, with the turn of the operator who requested it.
     earlier: Option<(usize, DiscloseRequest)>,
@@ -43,58 +43,67 @@ impl HelpDeskClient {
         // Two of every six clients are help-desk clients.
         let desks = usize::try_from(shared.options.clients.max(3)).unwrap_or(3).div_ceil(3);
         let desk = index / 3;
-        let mine = operators.iter().enumerate();
-        let mut connections: Vec<_> = mine
-            .filter(|(at, _)| at % desks == desk % desks)
-            .map(|(at, operator)| (at, shared.connection(&operator.files, bound, index)))
+
+        let numbered = operators.iter().enumerate();
+        let mut connections: Vec<_> = numbered
+            .filter(|(position, _)| position % desks == desk % desks)
+            .map(|(position, operator)| {
+                (position, shared.connection(&operator.files, bound, index))
+            })
             .collect();
         if connections.is_empty() {
             // With fewer operators than desks, the desks share operators.
-            let at = index.checked_rem(operators.len()).unwrap_or(0);
-            let files =
-                operators.get(at).map(|operator| shared.connection(&operator.files, bound, index));
-            connections.extend(files.map(|connection| (at, connection)));
+            let position = index.checked_rem(operators.len()).unwrap_or(0);
+            let files = operators
+                .get(position)
+                .map(|operator| shared.connection(&operator.files, bound, index));
+            connections.extend(files.map(|connection| (position, connection)));
         }
+
         Self { id, connections, turn: 0, earlier: None, unknown: false }
     }
 
     /// Runs the next operation. Returns whether its outcome is known.
     pub(super) async fn step(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
-        let again = if self.unknown { 0.8 } else { 0.1 };
+        let repeat_probability = if self.unknown { 0.8 } else { 0.1 };
         self.unknown = false;
         if let Some((turn, disclosure)) = self.earlier.take()
-            && rng.random_bool(again)
+            && rng.random_bool(repeat_probability)
         {
             return self.disclose(shared, turn, disclosure, rng.random_range(0..1000)).await;
         }
-        let all = disclosure_budget(shared);
+
+        let budget = disclosure_budget(shared);
         let turn = self.turn;
         let Some((operator, connection)) = self.connections.get_mut(turn) else { return false };
         let operator = *operator;
         let Ok((node, client)) = connection.client(&shared.endpoints) else { return false };
-        let who = CallRoute { client: self.id, node };
+        let route = CallRoute { client: self.id, node };
+
         let dice = rng.random_range(0..100);
         let Some(key) = shared.registry.some_key(rng) else {
             let device = some_device(shared, rng);
-            return is_definite(&read_device(shared, who, &client, device, false).await);
+            return is_definite(&read_device(shared, route, &client, device, false).await);
         };
-        if dice < 25 && shared.registry.charge(operator, MAX_DISCLOSURES_DURING_FAULTS, all) {
+
+        if dice < 25 && shared.registry.charge(operator, MAX_DISCLOSURES_DURING_FAULTS, budget) {
             self.turn = turn.saturating_add(1).checked_rem(self.connections.len()).unwrap_or(0);
             let version = if rng.random_bool(0.5) { key.version } else { 0 };
             let disclosure =
                 DiscloseRequest { request: new_uuid(rng), protector: key.protector, version };
             return self.disclose(shared, turn, disclosure, rng.random_range(0..1000)).await;
         }
+
         let outcome = match dice {
             ..70 => {
                 let protector = if dice == 69 { new_uuid(rng) } else { key.protector };
                 let whole = rng.random_bool(0.4);
                 let query = if whole { Find::Key(protector) } else { Find::Prefix(protector) };
-                find(&shared.caller, who, &client, new_uuid(rng), query).await
+                find(&shared.caller, route, &client, new_uuid(rng), query).await
             }
             _ => {
                 let device = some_device(shared, rng);
-                read_device(shared, who, &client, device, dice >= 90).await
+                read_device(shared, route, &client, device, dice >= 90).await
             }
         };
         is_definite(&outcome)
@@ -109,10 +118,12 @@ impl HelpDeskClient {
         dice: usize,
     ) -> bool {
         let Some((_, connection)) = self.connections.get_mut(turn) else { return false };
-        let (portals, client) = (&shared.options.portals, self.id);
+        let portals = &shared.options.portals;
+        let client = self.id;
         let at_portal = disclosure.version == 0 && dice.is_multiple_of(2);
         let known_portals =
-            at_portal.then(|| connection.portals(&shared.endpoints, portals)).flatten();
+            if at_portal { connection.portals(&shared.endpoints, portals) } else { None };
+
         let outcome = match known_portals {
             Some((node, portals)) => {
                 let DiscloseRequest { request, protector, version } = disclosure;
@@ -132,6 +143,7 @@ impl HelpDeskClient {
                 disclose(&shared.caller, CallRoute { client, node }, &api, disclosure).await
             }
         };
+
         self.unknown = !is_definite(&outcome);
         self.earlier = Some((turn, disclosure));
         !self.unknown
@@ -141,17 +153,17 @@ impl HelpDeskClient {
 /// Returns the number of disclosures that all operators together may have requested by now.
 fn disclosure_budget(shared: &Shared) -> u32 {
     let operators = u32::try_from(shared.options.help_desk.len()).unwrap_or(u32::MAX);
-    let all = f64::from(operators.saturating_mul(MAX_DISCLOSURES_DURING_FAULTS));
+    let total = f64::from(operators.saturating_mul(MAX_DISCLOSURES_DURING_FAULTS));
     let expected = shared.options.expected.max(Duration::from_secs(1)).as_secs_f64();
     let part = (shared.began.elapsed().as_secs_f64() / expected).min(1.0);
-    let now = std::time::Duration::try_from_secs_f64(all * part).unwrap_or_default().as_secs();
-    u32::try_from(now).unwrap_or(u32::MAX).saturating_add(BURST)
+    let budget = std::time::Duration::try_from_secs_f64(total * part).unwrap_or_default().as_secs();
+    u32::try_from(budget).unwrap_or(u32::MAX).saturating_add(BURST)
 }
 
 fn some_device(shared: &Shared, rng: &mut StdRng) -> Uuid {
     let agents = &shared.options.agents;
-    let at = rng.random_range(0..agents.len().max(1));
-    agents.get(at).map_or(Uuid::nil(), |agent| agent.device)
+    let index = rng.random_range(0..agents.len().max(1));
+    agents.get(index).map_or(Uuid::nil(), |agent| agent.device)
 }
 
 /// A search query.
@@ -187,13 +199,14 @@ impl Find {
 
 pub(super) async fn find(
     caller: &Caller,
-    who: CallRoute,
+    route: CallRoute,
     client: &Client,
     request: Uuid,
-    what: Find,
+    search: Find,
 ) -> Outcome {
-    let (text, query) = what.query();
+    let (text, query) = search.query();
     let message = v1::FindKeysRequest { request_id: request.to_string(), query: Some(query) };
+
     let answer = async {
         let answer = client.exchange(Method::FindKeys, message.encode_to_vec().into()).await?;
         let answer = v1::FindKeysResponse::decode(answer).map_err(unreadable)?;
@@ -204,12 +217,13 @@ pub(super) async fn find(
             position: position(answer.position)?,
         })
     };
-    caller.call(who, Call::Find { request, query: text }, answer).await
+
+    caller.call(route, Call::Find { request, query: text }, answer).await
 }
 
 pub(super) async fn disclose(
     caller: &Caller,
-    who: CallRoute,
+    route: CallRoute,
     client: &Client,
     disclosure: DiscloseRequest,
 ) -> Outcome {
@@ -224,6 +238,7 @@ pub(super) async fn disclose(
         include_key_package: false,
         approval_id: 0,
     };
+
     let answer = async {
         let answer = client.exchange(Method::DiscloseKey, message.encode_to_vec().into()).await?;
         let answer = v1::DiscloseKeyResponse::decode(answer).map_err(unreadable)?;
@@ -235,13 +250,14 @@ pub(super) async fn disclose(
             repeated: answer.repeated,
         })
     };
-    caller.call(who, Call::Disclose { request, protector, version }, answer).await
+
+    caller.call(route, Call::Disclose { request, protector, version }, answer).await
 }
 
 /// Reads a device and shares its volumes' versions with the other clients.
 pub(super) async fn read_device(
     shared: &Shared,
-    who: CallRoute,
+    route: CallRoute,
     client: &Client,
     device: Uuid,
     stale: bool,
@@ -256,6 +272,7 @@ pub(super) async fn read_device(
             }
             Err(error) => return Err(error),
         };
+
         let volumes = answer.device.ok_or_else(|| missing("device"))?.volumes;
         let volumes = volumes.iter().map(|volume| {
             let id = uuid(&volume.volume_id)?;
@@ -269,13 +286,15 @@ pub(super) async fn read_device(
             age_ms: answer.age_ms,
         })
     };
+
     let call = if stale { Call::ReadDeviceStale { device } } else { Call::ReadDevice { device } };
-    let outcome = shared.caller.call(who, call, answer).await;
+    let outcome = shared.caller.call(route, call, answer).await;
     if let Outcome::Ok { reply: Reply::Device { volumes, .. } } = &outcome {
         for (volume, version, protector) in volumes {
             shared.registry.learn(device, *volume, *version, *protector);
         }
     }
+
     outcome
 }
 

@@ -48,7 +48,9 @@ enum Step {
 fn steps(round: usize, old: Uuid, new: Uuid) -> Vec<Step> {
     use LifeCycleCommand as C;
     use Step::{Approve, Disclose, Escrow, Report, Send};
-    // The request for an erasure may read the whole audit log, so it becomes rarer as the log grows.
+
+    // The request for an erasure may read the whole audit log, so it becomes rarer as the log
+    // grows.
     let leave = if round.is_power_of_two() { C::EraseUser } else { C::RemoveUser(old) };
     [
         &[Escrow(0), Escrow(1), Report][..],
@@ -72,7 +74,8 @@ struct LifeCycleClient {
 
 /// Runs rounds until the workload stops.
 pub(super) async fn run(shared: Arc<Shared>) {
-    let (options, id) = (&shared.options, shared.new_client());
+    let options = &shared.options;
+    let id = shared.new_client();
     let [old, new] = &options.life_cycle_agents;
     let mut client = LifeCycleClient {
         id,
@@ -81,6 +84,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         approver: shared.connection(&options.second_administrator.files, None, 1),
         rng: StdRng::seed_from_u64(options.seed ^ 0x6c69_6665),
     };
+
     for round in 1..=usize::MAX {
         for step in steps(round, old.device, new.device) {
             for _ in 0..MAX_ATTEMPTS {
@@ -115,6 +119,7 @@ impl LifeCycleClient {
             Step::Approve => {
                 let Ok((_, client)) = self.approver.client(&shared.endpoints) else { return false };
                 let Ok(changes) = client.pending_changes().await else { return false };
+
                 let mut is_known = true;
                 for change in changes.iter().filter(|change| change.needs_approval) {
                     let command = LifeCycleCommand::Approve(change.change_id);
@@ -133,15 +138,17 @@ impl LifeCycleClient {
         else {
             return true;
         };
-        let most = MAX_DISCLOSURES_DURING_FAULTS + EXTRA_DISCLOSURES;
-        if !shared.registry.charge(index, most, u32::MAX) {
+
+        let limit = MAX_DISCLOSURES_DURING_FAULTS + EXTRA_DISCLOSURES;
+        if !shared.registry.charge(index, limit, u32::MAX) {
             return true;
         }
+
         let mut connection = shared.connection(&operator.files, None, round);
         let Ok((node, client)) = connection.client(&shared.endpoints) else { return false };
         let request = exact_version_request(key, new_uuid(&mut self.rng));
-        let who = CallRoute { client: self.id, node };
-        is_definite(&disclose(&shared.caller, who, &client, request).await)
+        let route = CallRoute { client: self.id, node };
+        is_definite(&disclose(&shared.caller, route, &client, request).await)
     }
 }
 
@@ -154,13 +161,16 @@ async fn send(shared: &Shared, id: u64, client: &Client, command: LifeCycleComma
             Err(error) => Err(error),
         }
     };
-    let who = CallRoute { client: id, node: None };
-    is_definite(&shared.caller.call(who, Call::LifeCycle { command }, answer).await)
+
+    let route = CallRoute { client: id, node: None };
+    is_definite(&shared.caller.call(route, Call::LifeCycle { command }, answer).await)
 }
 
 async fn exchange(client: &Client, command: LifeCycleCommand) -> Result<(), ClientError> {
     use LifeCycleCommand as C;
-    let (id, user) = (DeviceId::new, User::new("CHAOS", "leaver")?);
+
+    let id = DeviceId::new;
+    let user = User::new("CHAOS", "leaver")?;
     match command {
         C::Retire(device) => client.retire_device(id(device), REASON).await,
         C::MarkLost(device) => client.mark_device_lost(id(device), REASON).await,

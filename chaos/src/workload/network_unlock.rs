@@ -79,15 +79,18 @@ pub(super) async fn set_up(
     let mut steady = Machine::create(steady, options, endpoints, &mut rng).await?;
     let lost = Machine::create(lost, options, endpoints, &mut rng).await?;
     let rebound = Machine::create(rebound, options, endpoints, &mut rng).await?;
+
     let group: GroupName = GROUP.parse()?;
     admin.create_group(&group).await?;
     for agent in &options.unlock_agents {
         admin.add_to_group(DeviceId::new(agent.device), &group).await?;
     }
+
     let scope = [(NetworkUnlockScope::GROUPS, GROUP), (NetworkUnlockScope::NETWORKS, "0.0.0.0/0")];
     admin
         .set_settings(&scope.map(|(key, value)| (key.to_owned(), value.to_owned())), false)
         .await?;
+
     let agent = steady.connection.setup_client(endpoints)?;
     wait_for("every server has published its address", SETUP_CALL_TIMEOUT, || async {
         match steady.send_report(&agent, Uuid::new_v4()).await {
@@ -96,6 +99,7 @@ pub(super) async fn set_up(
         }
     })
     .await?;
+
     Ok(Machines { steady, lost, rebound })
 }
 
@@ -109,8 +113,10 @@ impl Machine {
         let mut connection =
             ClientConnection::new(options.ca.clone(), agent.files.clone(), None, 0);
         let client = connection.setup_client(endpoints)?;
-        let (device, volume) = (agent.device, new_uuid(rng));
-        let new = NewEscrow {
+
+        let device = agent.device;
+        let volume = new_uuid(rng);
+        let escrow = NewEscrow {
             device: DeviceId::new(device),
             volume: VolumeId::new(volume),
             volume_kind: VolumeKind::OperatingSystem,
@@ -120,18 +126,28 @@ impl Machine {
             users: Vec::new(),
         };
         let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, rng);
-        let receipt = client.escrow(&new, &key, None).await?;
+        let receipt = client.escrow(&escrow, &key, None).await?;
+
         let mut report = report(new_uuid(rng), device, &[volume]);
         report.volumes.first_mut().context("no volume")?.verified_key = Some(v1::VerifiedKey {
-            protector_id: new.protector.to_string(),
+            protector_id: escrow.protector.to_string(),
             version: receipt.fields.version.get(),
             verified_at_ms: SystemClock.now().as_millis(),
         });
         client.report_compliance(report.clone()).await?;
+
         let secret = PrivateKey::generate(CipherSuite::X25519, rng);
-        let blinding = ExchangeKey::derive(&secret, (new.device, new.volume), &[0; 16])?;
+        let blinding = ExchangeKey::derive(&secret, (escrow.device, escrow.volume), &[0; 16])?;
         let point = blinding.public_key();
-        Ok(Self { device, volume: new.volume, report, connection, blinding, point, binding: None })
+        Ok(Self {
+            device,
+            volume: escrow.volume,
+            report,
+            connection,
+            blinding,
+            point,
+            binding: None,
+        })
     }
 
     /// Repeats the compliance report, and returns the addresses that the servers have published.
@@ -156,6 +172,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut machines: Machines) {
         route: CallRoute { client: shared.new_client(), node: None },
         administrator: shared.connection(&shared.options.administrator.files, None, 2),
     };
+
     let turns = async {
         for by in TURNS.into_iter().cycle() {
             if shared.stopped() {
@@ -163,9 +180,11 @@ pub(super) async fn run(shared: Arc<Shared>, mut machines: Machines) {
             }
             client.take_turn(&mut machines, by).await;
         }
+
         // The faults are healed by now, so even the shortest run has an answer and a revocation.
         client.take_turn(&mut machines, Revocation::OneBinding).await;
     };
+
     tokio::join!(turns, requester.repeat());
     requester.finish().await;
 }
@@ -185,6 +204,7 @@ impl UnlockClient<'_> {
         if by == Revocation::OneBinding {
             self.refresh_servers(&mut machines.steady).await;
         }
+
         for machine in [&mut machines.rebound, &mut machines.steady, &mut machines.lost] {
             if machine.binding.is_none() {
                 self.bind(machine).await;
@@ -194,13 +214,15 @@ impl UnlockClient<'_> {
         if machines.lost.binding.is_none() {
             self.mark_found(machines.lost.device).await;
         }
+
         tokio::time::sleep(TURN_INTERVAL).await;
         let is_lost = by == Revocation::MarkLost;
         self.revoke(if is_lost { &mut machines.lost } else { &mut machines.rebound }, by).await;
     }
 
     async fn refresh_servers(&self, machine: &mut Machine) {
-        let (request, device) = (Uuid::new_v4(), machine.device);
+        let request = Uuid::new_v4();
+        let device = machine.device;
         let answer = async {
             let (_, agent) = machine.connection.client(&self.shared.endpoints)?;
             self.requester.add_servers(machine.send_report(&agent, request).await?);
@@ -213,8 +235,10 @@ impl UnlockClient<'_> {
         let operation = UnlockOperation::Bind(machine.device);
         let answer = async {
             let (_, agent) = machine.connection.client(&self.shared.endpoints)?;
-            let (device, point) = (DeviceId::new(machine.device), machine.point);
+            let device = DeviceId::new(machine.device);
+            let point = machine.point;
             let public_key = agent.create_binding(device, machine.volume).await?;
+
             let request = ExchangeRequest { device, binding: public_key.thumbprint(), point };
             let binding = Binding { request, expected: machine.blinding.exchange(&public_key) };
             machine.binding = Some(binding);
@@ -240,6 +264,7 @@ impl UnlockClient<'_> {
     async fn revoke(&mut self, machine: &mut Machine, by: Revocation) {
         let Some(old) = machine.binding.take() else { return };
         let ExchangeRequest { device, binding, .. } = old.request;
+
         // The command of a replacement names the new binding, and is sent by the agent.
         let (named, connection) = if by == Revocation::Replacement {
             self.bind(machine).await;
@@ -248,9 +273,10 @@ impl UnlockClient<'_> {
         } else {
             (binding, &mut self.administrator)
         };
+
         let answer = async {
             let (_, client) = connection.client(&self.shared.endpoints)?;
-            let done = match by {
+            let revoked = match by {
                 Revocation::OneBinding => {
                     client.revoke_binding(device, Some(named)).await.map(drop)
                 }
@@ -260,8 +286,9 @@ impl UnlockClient<'_> {
                     client.report_binding(device, named, BindingStatus::Ready, "").await.map(drop)
                 }
             };
-            done.map(|()| Reply::UnlockCommand)
+            revoked.map(|()| Reply::UnlockCommand)
         };
+
         let operation = UnlockOperation::Revoke { binding: binding.to_string(), by };
         self.shared.caller.call(self.route, Call::Unlock { operation }, answer).await;
         self.requester.add_revoked(old);

@@ -63,6 +63,7 @@ impl Portal {
     ) -> Result<Self, TlsError> {
         let authority = Authority::from_pem_file("node", ca)?;
         let config = syslog_client_config(&authority, &Identity::load(&files.cert, &files.key)?)?;
+
         let options = FetchOptions {
             connect_timeout: CONNECT_TIMEOUT,
             request_timeout: TIMEOUT,
@@ -72,19 +73,22 @@ impl Portal {
     }
 
     /// Requests the newest key for a key ID.
-    pub(super) async fn disclose(&self, ask: DiscloseRequest) -> Result<Reply, ClientError> {
-        let url = format!("https://{}/api/v1/keys/{}/disclose", self.address, ask.protector);
+    pub(super) async fn disclose(&self, disclosure: DiscloseRequest) -> Result<Reply, ClientError> {
+        let url = format!("https://{}/api/v1/keys/{}/disclose", self.address, disclosure.protector);
         let payload = serde_json::json!({
-            "request_id": ask.request.to_string(),
+            "request_id": disclosure.request.to_string(),
             "reason": "LOST_PIN",
             "user": "CHAOS\\alice",
             "ticket": "INC-1",
         });
         let request = Request::post("/").header(CONTENT_TYPE, JSON);
         let body = Bytes::from(payload.to_string());
+
         let answer = self.fetcher.send(&url, request, body, MAX_RESPONSE_BYTES).await;
         let response = answer.map_err(|error| self.unreachable(&error))?;
-        let (status, answer) = (response.status(), response.into_body());
+        let status = response.status();
+        let answer = response.into_body();
+
         if !status.is_success() {
             let Problem { reason, detail: message } = read(&answer)?;
             let kind = match status {
@@ -102,9 +106,15 @@ impl Portal {
                 outcome_unknown: true,
             }));
         }
+
         let Disclosed { recovery_key, key, audit_sequence, position, repeated } = read(&answer)?;
-        let (key, version) = (recovery_key, key.version);
-        Ok(Reply::Disclose { key, version, audit: audit_sequence, position, repeated })
+        Ok(Reply::Disclose {
+            key: recovery_key,
+            version: key.version,
+            audit: audit_sequence,
+            position,
+            repeated,
+        })
     }
 
     /// Asks the server to refuse connections if it is unhealthy, as the retry page does.
@@ -132,19 +142,22 @@ impl Portal {
 /// 503. A server that does not answer at all is skipped, as a proxy would skip it.
 pub(super) async fn disclose_with_failover(
     portals: &[Portal],
-    ask: DiscloseRequest,
+    disclosure: DiscloseRequest,
 ) -> Result<Reply, ClientError> {
-    let (mut attempts, mut last) = (0, String::new());
+    let mut attempts = 0;
+    let mut last_error = String::new();
     let trying = async {
         loop {
             for portal in portals {
                 attempts += 1;
-                match portal.disclose(ask).await {
-                    Err(error @ ClientError::Unreachable { .. }) => last = with_causes(&error),
+                match portal.disclose(disclosure).await {
+                    Err(error @ ClientError::Unreachable { .. }) => {
+                        last_error = with_causes(&error)
+                    }
                     Err(ClientError::Refused(refusal))
                         if refusal.kind == ErrorKind::Unavailable =>
                     {
-                        last = match portal.request_failover().await {
+                        last_error = match portal.request_failover().await {
                             Ok(()) => refusal.message,
                             Err(error) => with_causes(&error),
                         };
@@ -153,14 +166,16 @@ pub(super) async fn disclose_with_failover(
                     answer => return answer,
                 }
             }
+
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
+
     let answer = tokio::time::timeout(FAILOVER_CALL_TIMEOUT, trying).await;
     answer.unwrap_or(Err(ClientError::Unreachable {
         waited: FAILOVER_CALL_TIMEOUT,
         attempts,
-        answers: last,
+        answers: last_error,
         outcome_unknown: true,
         retry_after: None,
     }))

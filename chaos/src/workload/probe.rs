@@ -26,7 +26,9 @@ impl Workload {
         limit: Duration,
         rng: &mut StdRng,
     ) -> anyhow::Result<()> {
-        let (shared, deadline) = (&*self.shared, Instant::now() + limit);
+        let shared = &*self.shared;
+        let deadline = Instant::now() + limit;
+
         let id = shared.new_client();
         let mut agent = AgentClient::new(shared, id, usize::try_from(id)?, None);
         let key = loop {
@@ -37,10 +39,12 @@ impl Workload {
             ensure!(Instant::now() < deadline, "no escrow succeeded within {limit:?}");
             tokio::time::sleep(RETRY_DELAY).await;
         };
+
         let operators = shared.options.help_desk.iter().enumerate().zip(shared.registry.charges());
         let ((index, operator), _) =
             operators.min_by_key(|(_, charges)| *charges).context("there is no help desk")?;
         shared.registry.charge(index, u32::MAX, u32::MAX);
+
         let (node, client) =
             shared.connection(&operator.files, None, 0).client(&shared.endpoints)?;
         let request = DiscloseRequest {
@@ -48,6 +52,7 @@ impl Workload {
             protector: key.protector,
             version: key.version,
         };
+
         loop {
             match disclose(&shared.caller, CallRoute { client: id, node }, &client, request).await {
                 Outcome::Ok { .. } => return Ok(()),

@@ -76,18 +76,21 @@ impl Registry {
     pub(super) fn choose(&self, device: Uuid, rng: &mut impl Rng) -> Option<KnownVolume> {
         let mut known = locked(&self.known);
         let volumes = known.devices.get_mut(&device)?;
-        let full = volumes.len() >= MAX_VOLUMES;
-        let limit = if full { MAX_ESCROWS_PER_VOLUME } else { ESCROWS_PER_VOLUME };
+
+        let is_full = volumes.len() >= MAX_VOLUMES;
+        let limit = if is_full { MAX_ESCROWS_PER_VOLUME } else { ESCROWS_PER_VOLUME };
         let usable: Vec<usize> = (0..volumes.len())
-            .filter(|at| volumes.get(*at).is_some_and(|v| v.sent < limit))
+            .filter(|index| volumes.get(*index).is_some_and(|volume| volume.sent < limit))
             .collect();
-        let enough = usable.len() >= ACTIVE_VOLUMES && !rng.random_bool(0.01);
-        if !full && !enough {
+
+        let has_enough = usable.len() >= ACTIVE_VOLUMES && !rng.random_bool(0.01);
+        if !is_full && !has_enough {
             let id = new_uuid(rng);
             let volume = KnownVolume { id, version: 0, protector: Uuid::nil(), sent: 1 };
             volumes.push(volume);
             return Some(volume);
         }
+
         let volume = volumes.get_mut(*usable.choose(rng)?)?;
         volume.sent = volume.sent.saturating_add(1);
         Some(*volume)
@@ -97,7 +100,8 @@ impl Registry {
     pub(super) fn learn(&self, device: Uuid, volume: Uuid, version: u32, protector: Uuid) {
         let mut known = locked(&self.known);
         let volumes = known.devices.get_mut(&device);
-        let volume = volumes.and_then(|all| all.iter_mut().find(|known| known.id == volume));
+        let volume =
+            volumes.and_then(|volumes| volumes.iter_mut().find(|known| known.id == volume));
         if let Some(volume) = volume.filter(|known| known.version < version) {
             volume.version = version;
             volume.protector = protector;
@@ -126,6 +130,7 @@ impl Registry {
         if dice == 0 && !known.unconfirmed.is_empty() {
             return known.unconfirmed.choose(rng).copied();
         }
+
         let from = if dice < 8 { known.keys.len().saturating_sub(RECENT_KEYS) } else { 0 };
         known.keys.get(from..)?.choose(rng).copied()
     }
@@ -142,23 +147,25 @@ impl Registry {
     pub(super) fn volumes(&self) -> Vec<(Uuid, Uuid)> {
         let known = locked(&self.known);
         let volumes = known.devices.iter();
-        volumes.flat_map(|(device, all)| all.iter().map(|volume| (*device, volume.id))).collect()
+        volumes
+            .flat_map(|(device, volumes)| volumes.iter().map(|volume| (*device, volume.id)))
+            .collect()
     }
 
     /// Returns up to `most` of a device's newest volumes.
-    pub(super) fn some_volumes(&self, device: Uuid, most: usize) -> Vec<Uuid> {
+    pub(super) fn some_volumes(&self, device: Uuid, limit: usize) -> Vec<Uuid> {
         let known = locked(&self.known);
         let volumes = known.devices.get(&device).map(Vec::as_slice).unwrap_or_default();
-        volumes.iter().rev().take(most).map(|volume| volume.id).collect()
+        volumes.iter().rev().take(limit).map(|volume| volume.id).collect()
     }
 
-    /// Charges an operator for a disclosure if the operator stays within `most` and the total
-    /// within `all`. Returns whether it was charged.
-    pub(super) fn charge(&self, operator: usize, most: u32, all: u32) -> bool {
+    /// Charges an operator for a disclosure if the operator stays within `operator_limit` and the
+    /// total within `total_limit`. Returns whether it was charged.
+    pub(super) fn charge(&self, operator: usize, operator_limit: u32, total_limit: u32) -> bool {
         let mut known = locked(&self.known);
         let sum: u32 = known.charges.iter().sum();
         match known.charges.get_mut(operator) {
-            Some(charges) if *charges < most && sum < all => {
+            Some(charges) if *charges < operator_limit && sum < total_limit => {
                 *charges = charges.saturating_add(1);
                 true
             }

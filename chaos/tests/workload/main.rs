@@ -29,7 +29,7 @@ use holdfast_core::domain::{DeviceId, OperatorName};
 use holdfast_devtools::local_cluster::{LocalCluster, LocalOptions, wait_for};
 use uuid::Uuid;
 
-use tamperings::{TAMPERINGS, repeated, with_whole_listings};
+use tamperings::{TAMPERINGS, Tampering, repeated, with_whole_listings};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -66,12 +66,13 @@ fn options(cluster: &LocalCluster, recorder: &Arc<Recorder>) -> WorkloadOptions 
         let device = Uuid::new_v4();
         Agent { device, files: files(cluster.agent(DeviceId::new(device)).unwrap()) }
     };
+
     WorkloadOptions {
         endpoints: endpoints(cluster),
         portals: workload::Portals::new(),
         ca: cluster.client_ca(),
         agents: (0..4).map(|_| agent()).collect(),
-        help_desk: (0..4).map(|at| operator(cluster, &format!("helen-{at}"))).collect(),
+        help_desk: (0..4).map(|number| operator(cluster, &format!("helen-{number}"))).collect(),
         auditor: operator(cluster, "arthur"),
         administrator: operator(cluster, "admin"),
         second_administrator: operator(cluster, "ruth"),
@@ -101,6 +102,7 @@ async fn sample(cluster: &LocalCluster, recorder: &Recorder) {
             digest: hex::encode(&member.state_digest),
             divergence: member.divergence.clone(),
         });
+
         let at = recorder.now();
         recorder.record(&Event::Sample(Sample { at, node, status, rss: None, descriptors: None }));
     }
@@ -135,27 +137,32 @@ fn begin() -> Event {
 /// Runs the workload for a few seconds while a server is killed and restarted. The sleeps give the
 /// workload time to run.
 async fn run(dir: &Path) {
-    let options_of_cluster =
+    let cluster_options =
         LocalOptions { binary: programs::server(), dir: dir.join("cluster"), extra: settings() };
-    let mut cluster = LocalCluster::prepare(options_of_cluster).unwrap();
+    let mut cluster = LocalCluster::prepare(cluster_options).unwrap();
     cluster.start().await.unwrap();
+
     let recorder = Recorder::create(&dir.join(HISTORY_FILE)).unwrap();
     recorder.record(&begin());
     let mut load = workload::start(options(&cluster, &recorder)).await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
     sample(&cluster, &recorder).await;
+
     let at = recorder.now();
     cluster.kill_node(2).await.unwrap();
     recorder.record(&fault(at, recorder.now(), FaultStep::Install));
     tokio::time::sleep(Duration::from_millis(2500)).await;
+
     let at = recorder.now();
     cluster.start_node(2).await.unwrap();
     recorder.record(&fault(at, recorder.now(), FaultStep::Heal));
     tokio::time::sleep(Duration::from_secs(1)).await;
+
     load.stop().await.unwrap();
     let pass = FinalPass { disclosures: 40 };
     load.final_pass(&endpoints(&cluster), pass).await.unwrap();
     level(&cluster, &recorder).await;
+
     recorder.record(&Event::End { at: recorder.now() });
     recorder.finish().unwrap();
     cluster.stop().await.unwrap();
@@ -167,11 +174,13 @@ async fn level(cluster: &LocalCluster, recorder: &Recorder) {
     wait_for("all servers are level", WAIT_TIMEOUT, || async {
         let answer = admin.status(true).await.map_err(|error| error.to_string())?;
         let first = answer.members.first().map_or(0, |member| member.applied_index);
-        let level = answer.members.iter().all(|m| m.reachable && m.applied_index == first);
+        let level =
+            answer.members.iter().all(|member| member.reachable && member.applied_index == first);
         if level { Ok(()) } else { Err(format!("{:?}", answer.members)) }
     })
     .await
     .unwrap();
+
     sample(cluster, recorder).await;
 }
 
@@ -186,6 +195,7 @@ fn describe_verdict(verdict: &Verdict) -> String {
         text.push_str(reason);
         text.push('\n');
     }
+
     for result in &verdict.results {
         text.push_str(&format!(
             "{}: {:?}, {} {}, {:?}\n",
@@ -195,6 +205,7 @@ fn describe_verdict(verdict: &Verdict) -> String {
             text.push_str(&format!("    {:?} {}\n", violation.ops, violation.what));
         }
     }
+
     text
 }
 
@@ -218,17 +229,19 @@ async fn real_history_passes_and_each_tampering_is_detected_by_its_checker() {
 fn assert_no_guarantee_is_violated(history: &[Event]) {
     let verdict = check_events(history);
     for result in &verdict.results {
-        let fine = match &result.status {
+        let is_acceptable = match &result.status {
             Status::Held | Status::NotApplicable { .. } => true,
             // The speed of debug builds on a busy machine is not a guarantee of the product.
-            Status::Violated if result.name == "valid" => {
-                result.violations.iter().all(|v| v.what.contains("operations a second"))
-            }
+            Status::Violated if result.name == "valid" => result
+                .violations
+                .iter()
+                .all(|violation| violation.what.contains("operations a second")),
             Status::Violated => ["live", "available"].contains(&result.name),
             _ => false,
         };
-        assert!(fine, "{}: {}", result.name, describe_verdict(&verdict));
+        assert!(is_acceptable, "{}: {}", result.name, describe_verdict(&verdict));
     }
+
     let checked = |name: &str| verdict.result(name).unwrap().checked;
     assert!(checked("lost") > 30 && checked("linear") > 50, "{}", describe_verdict(&verdict));
     assert!(checked("life-cycle") > 0, "{}", describe_verdict(&verdict));
@@ -242,22 +255,27 @@ fn assert_each_tampering_is_detected(history: &[Event]) {
     let repeated = repeated(&events);
     let is_repeat =
         |event: &Event| matches!(event, Event::Return(Return { op, .. }) if repeated.contains(op));
-    for (what, checker, change) in TAMPERINGS {
+
+    for Tampering { description, checker, change } in TAMPERINGS {
         let mut tampered = events.clone();
         // Change the last match, because reads in the final phase count as much as earlier ones. A
         // response does not show whether its read was linearizable, so all reads are changed.
-        let most = if what.starts_with("reads") { usize::MAX } else { 1 };
+        let limit = if description.starts_with("reads") { usize::MAX } else { 1 };
         let events = tampered.iter_mut().rev().filter(|event| !is_repeat(event));
-        let changed = events.filter_map(|event| change(event).then_some(())).take(most).count();
-        assert!(changed > 0, "there is nothing to change for {what}");
+        let changed = events.filter_map(|event| change(event).then_some(())).take(limit).count();
+        assert!(changed > 0, "there is nothing to change for {description}");
+
         let verdict = check_events(&tampered);
         let caught = verdict.violated().contains(&checker);
         let by_load = checker == "valid" && before.contains(&"valid");
         assert!(
             caught && !verdict.green(),
-            "{what} was not caught by {checker}\n{}",
+            "{description} was not caught by {checker}\n{}",
             describe_verdict(&verdict)
         );
-        assert!(by_load || !before.contains(&checker), "{checker} was violated before {what}");
+        assert!(
+            by_load || !before.contains(&checker),
+            "{checker} was violated before {description}"
+        );
     }
 }

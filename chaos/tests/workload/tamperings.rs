@@ -7,109 +7,174 @@ use uuid::Uuid;
 
 pub(crate) type Change = fn(&mut Event) -> bool;
 
-/// Each mutation: its description, the checker that must detect it, and a function that returns
-/// whether it changed the event.
-pub(crate) const TAMPERINGS: [(&str, &str, Change); 14] = [
-    ("a listing without a key", "lost", |event| match answer(event) {
-        Some(Reply::Find { keys, .. }) if keys.len() > 1 => {
-            keys.clear();
-            true
-        }
-        _ => false,
-    }),
-    ("another recovery key", "lost", |event| match answer(event) {
-        Some(Reply::Disclose { key, .. }) => {
-            key.replace_range(..1, "x");
-            true
-        }
-        _ => false,
-    }),
-    ("reads of an older version", "linear", |event| match answer(event) {
-        Some(Reply::Device { volumes, .. }) => {
-            let volume = volumes.iter_mut().find(|volume| volume.1 > 0);
-            volume.map(|volume| volume.1 -= 1).is_some()
-        }
-        _ => false,
-    }),
-    ("a receipt for another version", "linear", |event| match answer(event) {
-        Some(Reply::Escrow { version, .. }) => {
-            *version += 1;
-            true
-        }
-        _ => false,
-    }),
-    ("a receipt at an old place", "witness", |event| match answer(event) {
-        Some(Reply::Escrow { position, .. }) => {
-            position.index = 1;
-            true
-        }
-        _ => false,
-    }),
-    ("a read at an old place", "witness", |event| match answer(event) {
-        Some(Reply::AuditHead { index, .. }) => {
-            *index = 1;
-            true
-        }
-        _ => false,
-    }),
-    ("an escrow that was done twice", "once", |event| match answer(event) {
-        Some(Reply::AuditList { records, .. }) => {
-            let done = |record: &&mut Audit| record.action == "escrow" && record.outcome == "ok";
-            let mut escrows = records.iter_mut().filter(done);
-            let first = escrows.next().map(|record| record.request.clone());
-            escrows.next().zip(first).map(|(second, first)| second.request = first).is_some()
-        }
-        _ => false,
-    }),
-    ("a disclosure without a record", "audited", |event| match answer(event) {
-        Some(Reply::AuditList { records, .. }) => {
-            // Change all of them: the response to any single one may have been lost or a refusal.
-            let disclosed = records.iter_mut().filter(|record| record.action == "disclose");
-            disclosed.map(|record| record.action = "find".to_owned()).count() > 0
-        }
-        _ => false,
-    }),
-    ("a lost mark without a record", "life-cycle", |event| match answer(event) {
-        Some(Reply::AuditList { records, .. }) => {
-            let marks = records.iter_mut().filter(|record| record.action == "device-lost");
-            marks.map(|record| record.action = "audit-read".to_owned()).count() > 0
-        }
-        _ => false,
-    }),
-    ("a network unlock without a record", "network-unlock", |event| match answer(event) {
-        Some(Reply::AuditList { records, .. }) => {
-            let unlocks = records.iter_mut().filter(|record| record.action == "network-unlock");
-            unlocks.map(|record| record.binding.clear()).count() > 0
-        }
-        _ => false,
-    }),
-    ("a chain that differs", "chain", |event| match answer(event) {
-        Some(Reply::AuditList { records, .. }) => {
-            records.get_mut(4).map(|record| record.hash = "0".repeat(64)).is_some()
-        }
-        _ => false,
-    }),
-    ("a state that differs", "digest", |event| match event {
-        Event::Sample(Sample { status: Some(status), node: 2, .. }) => {
-            status.digest.replace_range(..1, "x");
-            true
-        }
-        _ => false,
-    }),
-    ("a second leader", "leader", |event| match event {
-        Event::Sample(Sample { status: Some(status), .. }) if !status.leads => {
-            status.leads = true;
-            true
-        }
-        _ => false,
-    }),
-    ("no end", "valid", |event| match event {
-        Event::End { at } => {
-            *event = Event::Phase { at: *at, name: "over".to_owned() };
-            true
-        }
-        _ => false,
-    }),
+/// A mutation of a history.
+pub(crate) struct Tampering {
+    pub(crate) description: &'static str,
+    /// The checker that must detect the mutation.
+    pub(crate) checker: &'static str,
+    /// Returns whether it changed the event.
+    pub(crate) change: Change,
+}
+
+pub(crate) const TAMPERINGS: [Tampering; 14] = [
+    Tampering {
+        description: "a listing without a key",
+        checker: "lost",
+        change: |event| match answer(event) {
+            Some(Reply::Find { keys, .. }) if keys.len() > 1 => {
+                keys.clear();
+                true
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "another recovery key",
+        checker: "lost",
+        change: |event| match answer(event) {
+            Some(Reply::Disclose { key, .. }) => {
+                key.replace_range(..1, "x");
+                true
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "reads of an older version",
+        checker: "linear",
+        change: |event| match answer(event) {
+            Some(Reply::Device { volumes, .. }) => {
+                let volume = volumes.iter_mut().find(|volume| volume.1 > 0);
+                volume.map(|volume| volume.1 -= 1).is_some()
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "a receipt for another version",
+        checker: "linear",
+        change: |event| match answer(event) {
+            Some(Reply::Escrow { version, .. }) => {
+                *version += 1;
+                true
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "a receipt at an old place",
+        checker: "witness",
+        change: |event| match answer(event) {
+            Some(Reply::Escrow { position, .. }) => {
+                position.index = 1;
+                true
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "a read at an old place",
+        checker: "witness",
+        change: |event| match answer(event) {
+            Some(Reply::AuditHead { index, .. }) => {
+                *index = 1;
+                true
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "an escrow that was done twice",
+        checker: "once",
+        change: |event| match answer(event) {
+            Some(Reply::AuditList { records, .. }) => {
+                let done =
+                    |record: &&mut Audit| record.action == "escrow" && record.outcome == "ok";
+                let mut escrows = records.iter_mut().filter(done);
+                let first = escrows.next().map(|record| record.request.clone());
+                escrows.next().zip(first).map(|(second, first)| second.request = first).is_some()
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "a disclosure without a record",
+        checker: "audited",
+        change: |event| match answer(event) {
+            Some(Reply::AuditList { records, .. }) => {
+                // Change all of them: the response to any single one may have been lost or a
+                // refusal.
+                let disclosed = records.iter_mut().filter(|record| record.action == "disclose");
+                disclosed.map(|record| record.action = "find".to_owned()).count() > 0
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "a lost mark without a record",
+        checker: "life-cycle",
+        change: |event| match answer(event) {
+            Some(Reply::AuditList { records, .. }) => {
+                let marks = records.iter_mut().filter(|record| record.action == "device-lost");
+                marks.map(|record| record.action = "audit-read".to_owned()).count() > 0
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "a network unlock without a record",
+        checker: "network-unlock",
+        change: |event| match answer(event) {
+            Some(Reply::AuditList { records, .. }) => {
+                let unlocks = records.iter_mut().filter(|record| record.action == "network-unlock");
+                unlocks.map(|record| record.binding.clear()).count() > 0
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "a chain that differs",
+        checker: "chain",
+        change: |event| match answer(event) {
+            Some(Reply::AuditList { records, .. }) => {
+                records.get_mut(4).map(|record| record.hash = "0".repeat(64)).is_some()
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "a state that differs",
+        checker: "digest",
+        change: |event| match event {
+            Event::Sample(Sample { status: Some(status), node: 2, .. }) => {
+                status.digest.replace_range(..1, "x");
+                true
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "a second leader",
+        checker: "leader",
+        change: |event| match event {
+            Event::Sample(Sample { status: Some(status), .. }) if !status.leads => {
+                status.leads = true;
+                true
+            }
+            _ => false,
+        },
+    },
+    Tampering {
+        description: "no end",
+        checker: "valid",
+        change: |event| match event {
+            Event::End { at } => {
+                *event = Event::Phase { at: *at, name: "over".to_owned() };
+                true
+            }
+            _ => false,
+        },
+    },
 ];
 
 fn answer(event: &mut Event) -> Option<&mut Reply> {
@@ -130,13 +195,14 @@ pub(crate) fn with_whole_listings(events: &[Event]) -> Vec<Event> {
             }
             event => {
                 let Some(Reply::AuditList { pages, records, .. }) = answer(event) else { continue };
-                let mut all: Vec<_> =
+                let mut expanded: Vec<_> =
                     pages.drain(..).flat_map(|page| known[&page].clone()).collect();
-                all.append(records);
-                *records = all;
+                expanded.append(records);
+                *records = expanded;
             }
         }
     }
+
     whole
 }
 
@@ -149,5 +215,6 @@ pub(crate) fn repeated(events: &[Event]) -> BTreeSet<OpId> {
             calls.entry(*request).or_default().push(*op);
         }
     }
+
     calls.into_values().filter(|calls| calls.len() > 1).flatten().collect()
 }

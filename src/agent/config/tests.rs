@@ -32,6 +32,7 @@ fn valid() -> (tempfile::TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let ca = dir.path().join("node-ca.pem");
     write(&ca, &TestCa::new("node").pem());
+
     let state = dir.path().join("state");
     let text = format!("servers = [\"keys1:7401\"]\nnode_ca = {ca:?}\nstate_dir = {state:?}\n");
     (dir, text)
@@ -48,6 +49,7 @@ pub(crate) fn config() -> (tempfile::TempDir, Config) {
 fn load(dir: &tempfile::TempDir, text: &str, flags: &[&str]) -> Result<Config, ConfigError> {
     let path = dir.path().join("agent.toml");
     write(&path, text);
+
     let mut args = vec!["x", "--config", path.to_str().unwrap()];
     args.extend(flags);
     Flags::try_parse_from(args).unwrap().sources.load()
@@ -60,9 +62,11 @@ fn minimal_file_gets_documented_defaults_and_flags_override_it() {
     assert_eq!((config.report.every_s, config.report.jitter_s), (5400, 5400));
     assert_eq!(config.socket, Path::new("/run/holdfast-agent/agent.sock"));
     assert_eq!(config.luks2.cryptsetup, Path::new("/usr/sbin/cryptsetup"));
+
     let flags = ["--servers", "a:1,b:2", "--report-jitter-s", "0"];
     let config = load(&dir, &text, &flags).unwrap();
     assert_eq!((config.servers.len(), config.report.jitter_s), (2, 0));
+
     // The printed configuration can be loaded again.
     assert_eq!(load(&dir, &config.to_toml().unwrap(), &[]).unwrap(), config);
 }
@@ -72,6 +76,7 @@ fn first_server_is_chosen_at_random() {
     let (_dir, mut config) = config();
     let servers = ["a:1", "b:1", "c:1"].map(str::to_owned);
     config.servers = servers.to_vec();
+
     let mut first = [0_u32; 3];
     for _ in 0..300 {
         let options = config.client_options(None, None);
@@ -79,6 +84,7 @@ fn first_server_is_chosen_at_random() {
         let index = servers.iter().position(|name| *name == options.endpoints[0].to_string());
         first[index.unwrap()] += 1;
     }
+
     assert!(first.iter().all(|count| *count > 50), "{first:?}");
 }
 
@@ -103,8 +109,10 @@ fn every_error_names_its_key() {
             other => panic!("{line}: {other:?}"),
         }
     }
+
     let unknown = load(&dir, &format!("{text}server = \"a:1\"\n"), &[]).unwrap_err();
     assert!(unknown.to_string().contains("unknown field `server`"), "{unknown}");
+
     for missing in ["servers", "node_ca"] {
         let text: String =
             text.lines().filter(|line| !line.starts_with(missing)).collect::<Vec<_>>().join("\n");
@@ -116,6 +124,7 @@ fn every_error_names_its_key() {
 #[test]
 fn every_flag_has_a_matching_environment_variable() {
     let command = Sources::augment_args(clap::Command::new("x"));
+
     let mut seen = 0;
     for arg in command.get_arguments().filter(|arg| arg.get_long() != Some("help")) {
         let long = arg.get_long().unwrap();
@@ -123,6 +132,7 @@ fn every_flag_has_a_matching_environment_variable() {
         assert_eq!(arg.get_env().unwrap().to_str().unwrap(), expected);
         seen += 1;
     }
+
     assert_eq!(seen, 21);
 }
 

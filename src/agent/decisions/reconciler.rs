@@ -35,7 +35,7 @@ use self::encrypting::Encryptions;
 use self::enforcing::EnforcementState;
 use crate::VolumeError;
 use crate::decisions::planner::Step;
-use crate::servers::uploader::{DeliveryError, Servers, UploadEvent, deliver};
+use crate::servers::uploader::{DeliveryError, NewestKey, Servers, UploadEvent, deliver};
 use crate::state::spool::{Spool, SpoolError};
 use crate::state::unlock_changes::MAX_PENDING_CHANGES;
 use crate::volume::store::{RotationCause, VolumeRecord, VolumeStateStore};
@@ -447,8 +447,8 @@ where
                 self.tpm_requests.ordered.clear();
                 self.exposed.clone_from(exposed);
 
-                for (volume, newest) in newest {
-                    self.check_newest_key(*volume, *newest)?;
+                for NewestKey { volume, key } in newest {
+                    self.check_newest_key(*volume, *key)?;
                     self.request_rotation_by_age(*volume)?;
                 }
 

@@ -19,7 +19,8 @@ use crate::decisions::reconciler::VolumeReport;
 use crate::platform::machine::DeviceProfile;
 use crate::state::unlock_changes::unlock_method;
 use crate::volume::{
-    FindingKind, KeyStatus, Protector, ProtectorType, Unsupported, Volume, VolumeState, plain_id,
+    AgentKey, FindingKind, KeyStatus, Protector, ProtectorType, Unsupported, Volume, VolumeState,
+    plain_id,
 };
 
 /// The directories at or beneath which boot partitions are mounted. The third is ostree's, and the
@@ -224,14 +225,15 @@ fn strength(volume: &Volume) -> v1::CipherStrength {
 
 /// Returns true for a LUKS2 token of the agent whose key slot does not exist.
 const fn has_lost_its_slot(protector: &Protector) -> bool {
-    matches!(protector.own, Some((_, KeyStatus::Incomplete))) && protector.slot.is_none()
+    matches!(protector.own, Some(AgentKey { status: KeyStatus::Incomplete, .. }))
+        && protector.slot.is_none()
 }
 
 /// Returns the id by which a recovery password can be looked up.
 fn recovery_key(protector: &Protector) -> Option<String> {
     match (&protector.kind, protector.own) {
         (ProtectorType::RecoveryPassword(id), _) => Some(id.to_string()),
-        (ProtectorType::RecoveryKey, Some((name, _))) => Some(name.id.to_string()),
+        (ProtectorType::RecoveryKey, Some(key)) => Some(key.name.id.to_string()),
         _ => None,
     }
 }
@@ -409,7 +411,10 @@ mod tests {
         let own = KeyName { id: ours, version: KeyVersion::new(1) };
         let protector = |kind, own| Protector { kind, own, slot: None, identity: None };
         let protectors = vec![
-            protector(ProtectorType::RecoveryKey, Some((own, KeyStatus::Present))),
+            protector(
+                ProtectorType::RecoveryKey,
+                Some(AgentKey { name: own, status: KeyStatus::Present }),
+            ),
             protector(ProtectorType::RecoveryPassword(theirs), None),
             protector(ProtectorType::TpmPin, None),
         ];
@@ -425,7 +430,7 @@ mod tests {
     #[test]
     fn removed_key_slot_is_distinguished_from_an_unchecked_volume() {
         let name = KeyName { id: ProtectorId::from_bytes([1; 16]), version: KeyVersion::new(1) };
-        let own = Some((name, KeyStatus::Incomplete));
+        let own = Some(AgentKey { name, status: KeyStatus::Incomplete });
         let mut emptied = volume(1, VolumeState::Locked);
         emptied.protectors.push(Protector {
             kind: ProtectorType::RecoveryKey,

@@ -448,7 +448,7 @@ impl VolumeStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volume::{KeyName, KeyStatus as KeyStanding, Protector, ProtectorType};
+    use crate::volume::{AgentKey, KeyName, KeyStatus, Protector, ProtectorType};
     use holdfast_core::domain::KeyVersion;
 
     #[test]
@@ -493,7 +493,7 @@ mod tests {
         assert!(is_healthy(&volume), "somebody has encrypted it without the agent");
 
         let name = KeyName { id: ProtectorId::from_bytes([1; 16]), version: KeyVersion::new(1) };
-        let own = Some((name, KeyStanding::Present));
+        let own = Some(AgentKey { name, status: KeyStatus::Present });
         volume.protectors = vec![Protector {
             kind: ProtectorType::RecoveryKey,
             own,

@@ -153,8 +153,8 @@ pub struct Luks2 {
     boot_image: binding::ImageCache,
     /// The content of the installer's file while it exists, with the results of its tests.
     installer_key: parking_lot::Mutex<Option<UnlockSecret>>,
-    /// The key that snapd generated last, and snapd's id for it.
-    snapd_pending: parking_lot::Mutex<Option<(ProtectorId, String)>>,
+    /// The key that snapd generated last.
+    snapd_pending: parking_lot::Mutex<Option<snapd::PendingKey>>,
 }
 
 /// A device or file, with its content type.
@@ -190,7 +190,7 @@ impl Luks2Volume {
                 Err(VolumeError::WrongState { path, is: "being encrypted" })
             }
             Some(Conversion::Other) => {
-                Err(VolumeError::Unsupported { path, why: Unsupported::Conversion })
+                Err(VolumeError::Unsupported { path, reason: Unsupported::Conversion })
             }
         }
     }
@@ -282,10 +282,10 @@ impl Luks2 {
             Content::Luks2(header) => header,
             Content::DamagedLuks2 => return Err(VolumeError::Damaged { path }),
             Content::Luks1(header) => {
-                return Err(VolumeError::Unsupported { path, why: luks1(&disk, &header) });
+                return Err(VolumeError::Unsupported { path, reason: luks1(&disk, &header) });
             }
             Content::BitLocker { .. } => {
-                return Err(VolumeError::Unsupported { path, why: Unsupported::BitLocker });
+                return Err(VolumeError::Unsupported { path, reason: Unsupported::BitLocker });
             }
             Content::Ext(_) | Content::Other => {
                 return Err(VolumeError::WrongState { path, is: "not encrypted" });
@@ -294,12 +294,12 @@ impl Luks2 {
 
         let metadata = self.tool.metadata(&path).await?;
         if let Some(unknown) = metadata.unknown_requirement() {
-            let why = Unsupported::Requirement(unknown.to_owned());
-            return Err(VolumeError::Unsupported { path, why });
+            let reason = Unsupported::Requirement(unknown.to_owned());
+            return Err(VolumeError::Unsupported { path, reason });
         }
 
         let id = header.uuid.parse();
-        let id = id.map_err(|_| VolumeError::Unsupported { path, why: Unsupported::Uuid })?;
+        let id = id.map_err(|_| VolumeError::Unsupported { path, reason: Unsupported::Uuid })?;
         Ok(Luks2Volume { disk, header, metadata, id })
     }
 }

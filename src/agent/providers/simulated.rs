@@ -19,9 +19,9 @@ use crate::decisions::reconciler::{
     AdminKeyStatus, RegularUnlock, UnlockAvailability, UnlockProvider,
 };
 use crate::volume::{
-    EncryptionPlan, Fingerprint, KeyName, KeyStatus, KeyVerification, Progress, Protector,
-    ProtectorType, RecoveryOutcome, Slots, UnlockOrigin, UnlockSecret, Volume, VolumeProvider,
-    VolumeState,
+    AgentKey, EncryptionPlan, Fingerprint, KeyName, KeyStatus, KeyVerification, Progress,
+    Protector, ProtectorType, RecoveryOutcome, Slots, UnlockOrigin, UnlockSecret, Volume,
+    VolumeProvider, VolumeState,
 };
 
 /// The path of the simulated volume.
@@ -58,7 +58,7 @@ impl SimulatedVolume {
             Protector { kind: ProtectorType::Passphrase, own: None, slot: Some(0), identity: None };
         let recovery_key = |slot: &KeySlot| Protector {
             kind: ProtectorType::RecoveryKey,
-            own: Some((slot.name, KeyStatus::Present)),
+            own: Some(AgentKey { name: slot.name, status: KeyStatus::Present }),
             slot: Some(31),
             identity: None,
         };

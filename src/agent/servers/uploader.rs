@@ -116,6 +116,14 @@ impl Servers for Client {
     }
 }
 
+/// The newest key that the servers have for a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NewestKey {
+    pub volume: VolumeId,
+    /// `None` if the servers have no key for the volume.
+    pub key: Option<KeyName>,
+}
+
 /// The outcome of uploading a spool entry.
 #[derive(Debug, Clone, PartialEq)]
 pub enum UploadEvent {
@@ -142,8 +150,8 @@ pub enum UploadEvent {
     Reported {
         /// Volumes whose key must be rotated.
         rotation_due: Vec<VolumeId>,
-        /// The newest key that the servers have for each volume; `None` if they have no key for it.
-        newest: Vec<(VolumeId, Option<KeyName>)>,
+        /// The newest key that the servers have for each volume.
+        newest: Vec<NewestKey>,
         /// Disclosed recovery passwords that the agent did not create. They must be removed.
         exposed: Vec<ProtectorId>,
     },
@@ -326,15 +334,15 @@ async fn report(spool: &mut Spool, servers: &(impl Servers + Sync), round: &mut 
     }
 }
 
-fn newest_key(newest: &v1::NewestKey) -> Result<(VolumeId, Option<KeyName>), FieldError> {
+fn newest_key(newest: &v1::NewestKey) -> Result<NewestKey, FieldError> {
     let volume = newest.volume_id.parse()?;
     if newest.version == 0 {
-        return Ok((volume, None));
+        return Ok(NewestKey { volume, key: None });
     }
 
     let name =
         KeyName { id: newest.protector_id.parse()?, version: KeyVersion::new(newest.version) };
-    Ok((volume, Some(name)))
+    Ok(NewestKey { volume, key: Some(name) })
 }
 
 fn is_permanent(error: &ClientError) -> bool {

@@ -45,6 +45,12 @@ const LINE_CHARS: usize = 72;
 /// Text that a user typed, which is zeroised on drop.
 pub(crate) type Typed = Zeroizing<Vec<u8>>;
 
+/// A new PIN as the user typed it twice.
+pub(crate) struct TypedPin {
+    pub(crate) pin: Typed,
+    pub(crate) repeated: Typed,
+}
+
 /// What the service needs from a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -205,13 +211,9 @@ pub(crate) trait Interface {
 
     /// Asks for a new PIN and its repetition; `None` if the user declines. A desktop offers to
     /// postpone only if `may_postpone`.
-    fn ask_pin(
-        &mut self,
-        text: &str,
-        _may_postpone: bool,
-    ) -> Result<Option<(Typed, Typed)>, CliError> {
+    fn ask_pin(&mut self, text: &str, _may_postpone: bool) -> Result<Option<TypedPin>, CliError> {
         let Some(pin) = self.ask(text, false)? else { return Ok(None) };
-        Ok(self.ask("Repeat the PIN.", false)?.map(|repeated| (pin, repeated)))
+        Ok(self.ask("Repeat the PIN.", false)?.map(|repeated| TypedPin { pin, repeated }))
     }
 
     /// Asks a question whose default answer is no.

@@ -248,11 +248,11 @@ impl Spool {
     fn check_capacity(&self, bytes: u64) -> Result<(), SpoolError> {
         let entries = self.waiting.len().saturating_add(self.refused.len());
         if entries >= MAX_ESCROWS {
-            return Err(SpoolError::Full { what: format!("{MAX_ESCROWS} keys are pending") });
+            return Err(SpoolError::Full { usage: format!("{MAX_ESCROWS} keys are pending") });
         }
         if bytes > MAX_ESCROW_BYTES {
             let limit = format!("pending keys would exceed the limit of {MAX_ESCROW_BYTES} bytes");
-            return Err(SpoolError::Full { what: limit });
+            return Err(SpoolError::Full { usage: limit });
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use holdfast_core::domain::{DeviceId, ProtectorId, Timestamp, User, VolumeId, li
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
 
-use crate::volume::{KeyStatus, Protector, ProtectorType, Volume, VolumeState};
+use crate::volume::{AgentKey, KeyStatus, Protector, ProtectorType, Volume, VolumeState};
 
 /// Maximum number of undelivered changes of one volume. Later changes are combined into one, which
 /// is queued when there is space again.
@@ -62,8 +62,8 @@ impl Slot {
     fn of(protector: &Protector) -> Self {
         let (kind, own) = match protector.own {
             // Another program has stored a secret of its choice in the agent's slot.
-            Some((_, KeyStatus::Changed)) => (&ProtectorType::Passphrase, None),
-            own => (&protector.kind, own.map(|(name, _)| name.id)),
+            Some(AgentKey { status: KeyStatus::Changed, .. }) => (&ProtectorType::Passphrase, None),
+            own => (&protector.kind, own.map(|key| key.name.id)),
         };
         Self { method: unlock_method(kind).into(), number: protector.slot, own }
     }

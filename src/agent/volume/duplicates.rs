@@ -20,7 +20,7 @@ pub(crate) struct Duplicate {
     /// Path of the duplicate volume's block device or file.
     pub(crate) path: PathBuf,
     /// Path of the volume with the same id that is managed instead of the duplicate.
-    pub(crate) of: PathBuf,
+    pub(crate) original: PathBuf,
     /// True if the duplicate and the managed volume are the same storage: a file and the loop
     /// device that it backs.
     pub(crate) is_same_storage: bool,
@@ -29,7 +29,7 @@ pub(crate) struct Duplicate {
 impl fmt::Display for Duplicate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = self.path.display();
-        let original = self.of.display();
+        let original = self.original.display();
         write!(
             f,
             "another disk has the same id: {path} is a copy of {original} (a clone or snapshot) \
@@ -98,7 +98,11 @@ pub(crate) fn remove_duplicates<'a>(
             findings.push((original_path.clone(), Finding::new(finding.kind, None, text)));
         }
 
-        duplicates.push(Duplicate { path, of: original_path.clone(), is_same_storage: is_same });
+        duplicates.push(Duplicate {
+            path,
+            original: original_path.clone(),
+            is_same_storage: is_same,
+        });
         false
     });
 
@@ -121,7 +125,7 @@ pub(crate) fn without_duplicates(paths: Vec<PathBuf>, duplicates: &[Duplicate]) 
     let mut kept = Vec::with_capacity(paths.len());
     for path in paths {
         let path = match duplicates.iter().find(|duplicate| duplicate.path == path) {
-            Some(duplicate) if duplicate.is_same_storage => duplicate.of.clone(),
+            Some(duplicate) if duplicate.is_same_storage => duplicate.original.clone(),
             Some(_) => continue,
             None => path,
         };
@@ -143,14 +147,14 @@ pub(crate) fn fault(duplicates: &[Duplicate]) -> Option<String> {
 mod tests {
     use super::*;
     use crate::volume::store::VerificationRecord;
-    use crate::volume::{KeyName, Protector, ProtectorType};
+    use crate::volume::{AgentKey, KeyName, Protector, ProtectorType};
     use holdfast_core::domain::{KeyVersion, ProtectorId};
 
     const ID: VolumeId = VolumeId::from_bytes([7; 16]);
 
     const KEY: ProtectorId = ProtectorId::from_bytes([8; 16]);
 
-    fn volume((path, state): (&str, VolumeState)) -> Volume {
+    fn volume(path: &str, state: VolumeState) -> Volume {
         Volume::bare(Path::new(path), Some(ID), state)
     }
 
@@ -173,10 +177,10 @@ mod tests {
 
     #[test]
     fn exposed_key_of_a_copy_exposes_the_original() {
-        let mut discovered =
-            [("/dev/vda", VolumeState::Protected), ("/dev/vdb", VolumeState::Locked)]
-                .map(volume)
-                .to_vec();
+        let mut discovered = vec![
+            volume("/dev/vda", VolumeState::Protected),
+            volume("/dev/vdb", VolumeState::Locked),
+        ];
         discovered[1].add_finding(Finding::exposed(Some(3), "a key is exposed".to_owned()));
 
         remove_duplicates(&mut discovered, |_| None, |_| None);
@@ -190,8 +194,8 @@ mod tests {
         use FindingKind::{ExposedKey, InstallerPassphrase};
 
         for (original_has_it, expected) in [(true, InstallerPassphrase), (false, ExposedKey)] {
-            let mut original = volume(("/dev/vda", VolumeState::Protected));
-            let mut copy = volume(("/dev/vdb", VolumeState::Locked));
+            let mut original = volume("/dev/vda", VolumeState::Protected);
+            let mut copy = volume("/dev/vdb", VolumeState::Locked);
             let finding = Finding::new(InstallerPassphrase, Some(0), String::new());
             original.findings.extend(original_has_it.then(|| finding.clone()));
             copy.add_finding(finding);
@@ -207,11 +211,15 @@ mod tests {
     fn disk_in_use_is_managed_and_its_copy_is_left_alone() {
         use VolumeState::{Locked, Protected};
         for (volumes, kept, copy) in [
-            ([("/dev/vda", Locked), ("/dev/vdb", Locked)], "/dev/vdb", "/dev/vda"),
-            ([("/dev/vdb", Locked), ("/dev/vdc", Protected)], "/dev/vdc", "/dev/vdb"),
-            ([("/dev/vdc", Protected), ("/dev/vdb", Protected)], "/dev/vdb", "/dev/vdc"),
+            ([volume("/dev/vda", Locked), volume("/dev/vdb", Locked)], "/dev/vdb", "/dev/vda"),
+            ([volume("/dev/vdb", Locked), volume("/dev/vdc", Protected)], "/dev/vdc", "/dev/vdb"),
+            (
+                [volume("/dev/vdc", Protected), volume("/dev/vdb", Protected)],
+                "/dev/vdb",
+                "/dev/vdc",
+            ),
         ] {
-            let (path, duplicate) = deduplicate(volumes.map(volume));
+            let (path, duplicate) = deduplicate(volumes);
             assert_eq!((path.as_path(), duplicate.path.as_path()), (kept.as_ref(), copy.as_ref()));
 
             let paths = without_duplicates(
@@ -226,9 +234,9 @@ mod tests {
     #[test]
     fn copy_at_the_originals_path_does_not_replace_the_original() {
         let [mut disk, copy] =
-            ["/dev/vda", "/dev/vdb"].map(|path| volume((path, VolumeState::Locked)));
+            ["/dev/vda", "/dev/vdb"].map(|path| volume(path, VolumeState::Locked));
         let name = KeyName { id: KEY, version: KeyVersion::new(1) };
-        let own = Some((name, KeyStatus::Present));
+        let own = Some(AgentKey { name, status: KeyStatus::Present });
         disk.protectors.push(Protector {
             kind: ProtectorType::RecoveryKey,
             own,
@@ -241,10 +249,12 @@ mod tests {
 
     #[test]
     fn file_and_its_loop_device_are_one_volume_without_a_fault() {
-        let volumes =
-            [("/srv/disk.img", VolumeState::Locked), ("/dev/loop0", VolumeState::Protected)];
+        let volumes = [
+            volume("/srv/disk.img", VolumeState::Locked),
+            volume("/dev/loop0", VolumeState::Protected),
+        ];
 
-        let (path, duplicate) = deduplicate(volumes.map(volume));
+        let (path, duplicate) = deduplicate(volumes);
 
         assert_eq!(path, Path::new("/dev/loop0"));
         assert_eq!(

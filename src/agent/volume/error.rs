@@ -26,26 +26,26 @@ pub enum VolumeError {
     },
     /// The installed cryptsetup is too old.
     #[error(
-        "{} is version {found}; {needed} or newer is needed: upgrade the package cryptsetup-bin",
+        "{} is version {version}; {needed} or newer is needed: upgrade the package cryptsetup-bin",
         path.display()
     )]
     ToolTooOld {
         /// Path of the outdated cryptsetup program.
         path: PathBuf,
         /// The installed version of cryptsetup.
-        found: String,
+        version: String,
         /// The minimum version of cryptsetup that the agent requires.
         needed: &'static str,
     },
     /// cryptsetup timed out and was killed, or was asked to terminate if it must not be killed. The
     /// operation may have completed anyway.
     #[error(
-        "cryptsetup did not {what} within {} s and was stopped: is the disk failing?",
+        "cryptsetup did not {operation} within {} s and was stopped: is the disk failing?",
         after.as_secs_f32()
     )]
     ToolTimedOut {
         /// The operation that timed out, worded to follow "cryptsetup did not".
-        what: &'static str,
+        operation: &'static str,
         /// The timeout after which cryptsetup was stopped.
         after: Duration,
     },
@@ -61,40 +61,42 @@ pub enum VolumeError {
         after: Duration,
     },
     /// cryptsetup produced unexpected output.
-    #[error("unexpected output from cryptsetup when asked to {what}: {why}")]
+    #[error("unexpected output from cryptsetup when asked to {operation}: {reason}")]
     UnexpectedToolOutput {
         /// The operation that cryptsetup was asked to perform, such as "read the header".
-        what: &'static str,
+        operation: &'static str,
         /// A description of what is wrong with cryptsetup's output.
-        why: String,
+        reason: String,
     },
     /// cryptsetup failed with an exit code that does not identify the cause.
-    #[error("cryptsetup could not {what} (exit code {code}){}", colon(said))]
+    #[error("cryptsetup could not {operation} (exit code {code}){}", colon(stderr))]
     ToolFailed {
         /// The operation that failed, worded to follow "cryptsetup could not".
-        what: &'static str,
+        operation: &'static str,
         /// cryptsetup's exit code; -1 if a signal terminated it.
         code: i32,
         /// The beginning of cryptsetup's error output, for display.
-        said: String,
+        stderr: String,
     },
     /// snapd, which manages the key slots of Ubuntu's TPM-backed encryption, failed or refused.
     #[error(
-        "snapd manages the keys of {}, and can't change them: {why}; snapd 2.74 or newer must be \
-         running",
+        "snapd manages the keys of {}, and can't change them: {reason}; snapd 2.74 or newer must \
+         be running",
         path.display()
     )]
     Snapd {
         /// Path of the volume.
         path: PathBuf,
         /// snapd's error message, or the reason why it could not be called.
-        why: String,
+        reason: String,
     },
     /// cryptsetup ran out of memory.
-    #[error("cryptsetup ran out of memory when asked to {what}: free some memory, then try again")]
+    #[error(
+        "cryptsetup ran out of memory when asked to {operation}: free some memory, then try again"
+    )]
     OutOfMemory {
         /// The operation during which cryptsetup ran out of memory, such as "add a key".
-        what: &'static str,
+        operation: &'static str,
     },
     /// The passphrase, key file or key unlocks no key slot of the volume.
     #[error(
@@ -122,8 +124,8 @@ pub enum VolumeError {
     )]
     EncryptionInterrupted { path: PathBuf },
     /// The volume is of a kind that can't be protected.
-    #[error("{}: {why}", path.display())]
-    Unsupported { path: PathBuf, why: Unsupported },
+    #[error("{}: {reason}", path.display())]
+    Unsupported { path: PathBuf, reason: Unsupported },
     /// The volume's LUKS2 header or BitLocker metadata is damaged.
     #[error(
         "the header of {} is damaged: restore it from a backup (cryptsetup luksHeaderRestore) \
@@ -173,13 +175,13 @@ pub enum VolumeError {
     NotAgentKey { id: ProtectorId, path: PathBuf },
     /// The removal was refused: a key may be removed only after another key is verified to unlock
     /// the volume.
-    #[error("the recovery key {id} of {} can't be removed: {why}", path.display())]
+    #[error("the recovery key {id} of {} can't be removed: {reason}", path.display())]
     RemovalRefused {
         /// Id of the recovery key whose removal was refused.
         id: ProtectorId,
         path: PathBuf,
         /// The reason why the key may not be removed.
-        why: &'static str,
+        reason: &'static str,
     },
     /// The interrupted encryption recorded for this path belongs to a different volume.
     #[error(
@@ -201,15 +203,15 @@ pub enum VolumeError {
     )]
     Replaced { path: PathBuf },
     /// The TPM can't be set up to unlock the volume.
-    #[error("the TPM can't be set up to unlock {}: {why}", path.display())]
-    Tpm { path: PathBuf, why: String },
+    #[error("the TPM can't be set up to unlock {}: {reason}", path.display())]
+    Tpm { path: PathBuf, reason: String },
     /// One of the agent's secrets can't be saved or read as a systemd credential.
-    #[error("the credential {name} can't be {what}: {why}")]
+    #[error("the credential {name} can't be {operation}: {reason}")]
     Credential {
         name: String,
         /// The failed operation on the credential, as a past participle that follows "can't be".
-        what: &'static str,
-        why: String,
+        operation: &'static str,
+        reason: String,
         /// Whether the TPM is in dictionary-attack lockout, so that a later attempt may succeed.
         is_tpm_lockout: bool,
     },
@@ -229,25 +231,25 @@ pub enum VolumeError {
     #[error("{} is left unchanged: {refusal}", path.display())]
     Refused { path: PathBuf, refusal: Refusal },
     /// A BitLocker operation failed or was refused.
-    #[error("{} could not {what}: {fault}", path.display())]
+    #[error("{} could not {operation}: {fault}", path.display())]
     BitLocker {
         path: PathBuf,
         /// The BitLocker operation that failed, worded to follow "could not".
-        what: &'static str,
+        operation: &'static str,
         fault: BitLockerError,
     },
     /// A local file can't be read or written.
-    #[error("{what}: {source}")]
+    #[error("{operation}: {source}")]
     Io {
         /// The operation or file path that the I/O error concerns.
-        what: String,
+        operation: String,
         source: std::io::Error,
     },
 }
 
 impl VolumeError {
-    pub(crate) fn io(what: impl Into<String>, source: std::io::Error) -> Self {
-        Self::Io { what: what.into(), source }
+    pub(crate) fn io(operation: impl Into<String>, source: std::io::Error) -> Self {
+        Self::Io { operation: operation.into(), source }
     }
 }
 

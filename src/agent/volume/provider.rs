@@ -324,7 +324,7 @@ pub trait VolumeProvider: Send + Sync {
         _unlock: &UnlockSecret,
     ) -> impl Future<Output = Result<(), VolumeError>> + Send {
         let path = path.to_owned();
-        async { Err(VolumeError::Tpm { path, why: "it is not done by this agent".to_owned() }) }
+        async { Err(VolumeError::Tpm { path, reason: "it is not done by this agent".to_owned() }) }
     }
 
     /// Replaces the stale TPM enrolments with ones that have the same PCRs, and that have `pin` if

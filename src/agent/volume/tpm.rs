@@ -103,7 +103,7 @@ impl Volume {
 
         stale.or_else(|| {
             kinds().find_map(|kind| match kind {
-                ProtectorType::UntestedTpm { why: reason, name, .. } => Some(format!(
+                ProtectorType::UntestedTpm { reason, name, .. } => Some(format!(
                     "its TPM enrolment can't be tested: {reason}, or add {name:?} to \
                      accept_unexamined in the policy"
                 )),

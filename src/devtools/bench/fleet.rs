@@ -3,10 +3,9 @@
 //!
 //! All devices enrol, escrow their volume's key, report, and then check in. Each report and each
 //! check-in starts at a random time within the given window, like those of real agents with jitter.
-//! Each device has its own key pair, certificate,
-//! spool and connection, disconnects after each call, and backs off after a failure as an agent
-//! does. A report's latency is measured from its scheduled time, so that queueing delay is
-//! included.
+//! Each device has its own key pair, certificate, spool and connection, disconnects after each
+//! call, and backs off after a failure as an agent does. A report's latency is measured from its
+//! scheduled time, so that queueing delay is included.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -39,8 +38,8 @@ use crate::local_cluster::{LocalCluster, LocalOptions};
 
 /// Maximum number of attempts per phase before a simulated device counts as failed.
 const MAX_ATTEMPTS: u32 = 8;
-/// Maximum number of devices that enrol at a time. All have one address, from which a server accepts
-/// 64 connections without a certificate. More devices would evict each other and back off.
+/// Maximum number of devices that enrol at a time. All have one address, from which a server
+/// accepts 64 connections without a certificate. More devices would evict each other and back off.
 const MAX_CONCURRENT_ENROLMENTS: u64 = 48;
 /// Number of file descriptors that the fleet benchmark needs in addition to one spool lock per
 /// device and three per call.
@@ -114,6 +113,7 @@ struct PhaseCounters {
 pub(super) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
     raise_file_limit(args)?;
     let (dir, _temporary) = directory(args)?;
+
     let report = if args.local {
         let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir)?)?;
         context.printer.progress("starting three servers");
@@ -126,6 +126,7 @@ pub(super) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
         let (config, token) = remote(context, args)?;
         measure(context.printer, args, &config, token, &dir, &[]).await?
     };
+
     context.printer.print(&report)?;
     let failed = report.phases.iter().any(|phase| phase.failed > 0);
     Ok(if failed { Exit::Partial } else { Exit::Ok })
@@ -136,17 +137,20 @@ fn raise_file_limit(args: &BenchArgs) -> Result<(), CliError> {
     let wanted = u64::from(args.devices)
         .saturating_add(args.clients.saturating_mul(3))
         .saturating_add(EXTRA_FILE_DESCRIPTORS);
-    let now = getrlimit(Resource::Nofile);
-    if now.current.is_none_or(|current| current >= wanted) {
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current.is_none_or(|current| current >= wanted) {
         return Ok(());
     }
-    if let Some(most) = now.maximum.filter(|most| *most < wanted) {
-        let what = format!(
-            "the devices need {wanted} open files, but the limit is {most} (ulimit -n): reduce --devices"
+
+    if let Some(most) = limit.maximum.filter(|most| *most < wanted) {
+        let problem = format!(
+            "the devices need {wanted} open files, but the limit is {most} (ulimit -n): reduce \
+             --devices"
         );
-        return Err(CliError::usage(what));
+        return Err(CliError::usage(problem));
     }
-    setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..now })
+
+    setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit })
         .map_err(|error| CliError::failed(format!("allowing {wanted} open files: {error}")))
 }
 
@@ -158,15 +162,18 @@ async fn local(
     cluster.start().await?;
     let pids: Vec<_> =
         cluster.nodes().iter().filter_map(|node| Some((node.id(), node.pid()?))).collect();
+
     let administrator = cluster.administrator()?;
     if administrator.agent_cas().await?.is_empty() {
         administrator.create_agent_ca(1).await?;
     }
+
     let token = EnrolmentToken::generate(&mut system_rng());
     administrator.create_group(&"bench".parse()?).await?;
     let binding = TokenBinding { group: "bench".parse()?, count: args.devices };
-    let new = NewToken { token, binding, ttl: Duration::from_secs(24 * 3600) };
-    let token = administrator.issue_token(new).await?.setup.token;
+    let new_token = NewToken { token, binding, ttl: Duration::from_secs(24 * 3600) };
+    let token = administrator.issue_token(new_token).await?.setup.token;
+
     let list = |addresses: &str| addresses.split(',').map(str::to_owned).collect();
     let config = config(list(&cluster.endpoints()), &cluster.client_ca())?;
     let report = measure(printer, args, &config, token, &cluster.dir().join("fleet"), &pids).await;
@@ -180,9 +187,10 @@ fn remote(context: &Context, args: &BenchArgs) -> Result<(Config, EnrolmentToken
     let (Some(addr), Some(ca), Some(token)) =
         (&context.connection.addr, &context.connection.cacert, &args.token_file)
     else {
-        let what = "give --addr, --cacert and --token-file, or --local";
-        return Err(CliError::usage(what));
+        let problem = "give --addr, --cacert and --token-file, or --local";
+        return Err(CliError::usage(problem));
     };
+
     let servers = addr.split(',').map(str::to_owned).collect();
     let token = SetupFile::read_private(token)?.token;
     Ok((config(servers, ca)?, token))
@@ -207,6 +215,7 @@ async fn measure(
         let device = FleetDevice::new(config, dir.join(Uuid::new_v4().to_string()));
         devices.push(device.map_err(|error| CliError::failed(with_causes(&error)))?);
     }
+
     let mut phases = Vec::new();
     for (phase, window) in [
         (WorkloadPhase::Enrol(token), Duration::ZERO),
@@ -220,19 +229,24 @@ async fn measure(
             WorkloadPhase::Enrol(_) => args.clients.min(MAX_CONCURRENT_ENROLMENTS),
             _ => args.clients,
         };
-        let (handle, phase) = (Handle::current(), Arc::new(phase));
-        let (usage, name) = (UsageSample::of(pids), phase.name());
+
+        let handle = Handle::current();
+        let phase = Arc::new(phase);
+        let usage = UsageSample::of(pids);
+        let name = phase.name();
         let calling = tokio::task::spawn_blocking(move || {
             let called = call_all(&handle, &mut devices, clients, window, &phase);
             (devices, called)
         });
-        let (back, called) = calling
+        let (returned, called) = calling
             .await
             .map_err(|error| CliError::failed(format!("the devices ended: {error}")))?;
-        devices = back;
+        devices = returned;
+
         let (tally, took) = called?;
         phases.push(PhaseResult::new(name, &tally, took, UsageSample::of(pids).since(&usage)));
     }
+
     let memory = UsageSample::of(&[]).since(&before).client.rss_bytes;
     let bytes_per_device = memory.checked_div(u64::from(args.devices)).unwrap_or(0);
     Ok(Report { devices: args.devices, clients: args.clients, phases, bytes_per_device })
@@ -251,13 +265,16 @@ fn call_all(
         histogram().map_err(|error| CliError::failed(format!("creating a histogram: {error}")))?;
     let tally =
         Mutex::new(PhaseCounters { latency, failed: 0, repeated: 0, troubles: BTreeMap::new() });
+
     let mut rng = rand::rng();
     let mut order: Vec<_> = devices
         .iter_mut()
         .map(|device| (window.mul_f64(rng.random_range(0.0..=1.0)), device))
         .collect();
     order.sort_by_key(|(at, _)| *at);
-    let (queue, started) = (Mutex::new(order.into_iter()), Instant::now());
+    let queue = Mutex::new(order.into_iter());
+
+    let started = Instant::now();
     std::thread::scope(|scope| {
         for _ in 0..clients {
             scope.spawn(|| {
@@ -266,16 +283,22 @@ fn call_all(
                     // makes its call.
                     let next = queue.lock().next();
                     let Some((at, device)) = next else { return };
+
                     let begun = if window.is_zero() { started.elapsed() } else { at };
-                    let (troubles, done) = handle.block_on(async {
+                    let (troubles, succeeded) = handle.block_on(async {
                         tokio::time::sleep(at.saturating_sub(started.elapsed())).await;
                         call(device, phase).await
                     });
-                    tally.lock().record(started.elapsed().saturating_sub(begun), troubles, done);
+                    tally.lock().record(
+                        started.elapsed().saturating_sub(begun),
+                        troubles,
+                        succeeded,
+                    );
                 }
             });
         }
     });
+
     Ok((tally.into_inner(), started.elapsed()))
 }
 
@@ -283,12 +306,14 @@ fn call_all(
 /// attempts run out. Returns the error of each failed attempt, and whether the phase finally
 /// succeeded.
 async fn call(device: &mut FleetDevice, phase: &WorkloadPhase) -> (Vec<String>, bool) {
-    let (mut backoff, mut troubles) = (CALL_BACKOFF, Vec::new());
+    let mut backoff = CALL_BACKOFF;
+    let mut troubles = Vec::new();
     loop {
         match phase.run(device).await {
             Ok(()) => return (troubles, true),
             Err(error) => troubles.push(with_causes(&error)),
         }
+
         if backoff.failures().saturating_add(1) >= MAX_ATTEMPTS {
             return (troubles, false);
         }
@@ -298,14 +323,15 @@ async fn call(device: &mut FleetDevice, phase: &WorkloadPhase) -> (Vec<String>, 
 }
 
 impl PhaseCounters {
-    fn record(&mut self, took: Duration, troubles: Vec<String>, done: bool) {
-        if done {
+    fn record(&mut self, took: Duration, troubles: Vec<String>, succeeded: bool) {
+        if succeeded {
             let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
             self.latency.saturating_record(micros);
         } else {
             self.failed = self.failed.saturating_add(1);
         }
-        let repeated = troubles.len().saturating_sub(usize::from(!done));
+
+        let repeated = troubles.len().saturating_sub(usize::from(!succeeded));
         self.repeated = self.repeated.saturating_add(u64::try_from(repeated).unwrap_or(u64::MAX));
         for trouble in troubles {
             let count = self.troubles.entry(trouble).or_default();
@@ -320,6 +346,7 @@ impl PhaseResult {
         #[allow(clippy::cast_precision_loss, reason = "a count of devices is far below 2^52")]
         let count = devices as f64;
         let seconds = took.as_secs_f64().max(0.001);
+
         Self {
             name,
             devices,
@@ -337,6 +364,7 @@ impl PhaseResult {
         let latency = &self.latency_ms;
         let ms = |ms: f64| format!("{ms:.1} ms");
         let servers = self.cpu.servers.iter().fold(0.0, |sum, server| sum + server.cpu_seconds);
+
         [
             self.name.to_owned(),
             self.devices.to_string(),
@@ -373,17 +401,20 @@ impl Show for Report {
             .table(header, self.phases.iter().map(PhaseResult::row))
             .line("")
             .line(format!("memory for each device: {} KiB", self.bytes_per_device / 1024));
+
         if let Some(reports) = self.phases.last() {
             let fleet = reports.devices_per_second * DEFAULT_REPORT_INTERVAL.as_secs_f64();
             output = output.line(format!(
                 "as many reports as of {fleet:.0} devices that report every 90 minutes"
             ));
         }
+
         for phase in &self.phases {
             for (trouble, count) in &phase.troubles {
                 output = output.line(format!("{}: {count} times {trouble}", phase.name));
             }
         }
+
         output
     }
 }

@@ -44,7 +44,15 @@ struct ConnectionStats {
 struct Gaps {
     last: Option<Instant>,
     longest: Duration,
-    over_floor: Vec<(Duration, Duration)>,
+    over_floor: Vec<ReportedGap>,
+}
+
+/// A period of at least [`MIN_REPORTED_GAP`] in which no request succeeded.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct ReportedGap {
+    /// Time from the start of the run to the start of the gap.
+    pub(super) offset: Duration,
+    pub(super) length: Duration,
 }
 
 /// The measurements of a benchmark run, combined over all connections.
@@ -59,8 +67,8 @@ pub(super) struct Measurements {
     pub(super) elapsed: Duration,
     /// Longest time without an acknowledged request.
     pub(super) longest_gap: Duration,
-    /// Gaps of at least [`MIN_REPORTED_GAP`], as (start offset, length).
-    pub(super) gaps: Vec<(Duration, Duration)>,
+    /// Gaps of at least [`MIN_REPORTED_GAP`].
+    pub(super) gaps: Vec<ReportedGap>,
 }
 
 /// Creates an empty histogram for latencies in microseconds. Its bounds are valid constants.
@@ -75,19 +83,27 @@ pub(super) async fn run<W: Worker>(
     lanes: usize,
     time: Duration,
 ) -> Result<Measurements, hdrhistogram::CreationError> {
-    let mut all = Vec::new();
+    let mut stats = Vec::new();
     for _ in 0..lanes.max(1) {
-        let (errors, samples) = (BTreeMap::new(), BTreeMap::new());
-        all.push(Arc::new(Mutex::new(ConnectionStats { latency: histogram()?, errors, samples })));
+        let errors = BTreeMap::new();
+        let samples = BTreeMap::new();
+        stats.push(Arc::new(Mutex::new(ConnectionStats {
+            latency: histogram()?,
+            errors,
+            samples,
+        })));
     }
+
     let started = Instant::now();
     let end = started.checked_add(time).unwrap_or(started);
     let gaps = Arc::new(Mutex::new(Gaps { last: Some(started), ..Gaps::default() }));
     let mut tasks = Vec::new();
-    for (worker, lane) in workers.into_iter().zip(all.iter().cycle()) {
-        let (lane, gaps) = (Arc::clone(lane), Arc::clone(&gaps));
+    for (worker, lane) in workers.into_iter().zip(stats.iter().cycle()) {
+        let lane = Arc::clone(lane);
+        let gaps = Arc::clone(&gaps);
         tasks.push(tokio::spawn(client(worker, lane, gaps, started, end)));
     }
+
     for task in tasks {
         // The panic hook has already reported a task that panicked. Its measurements up to then
         // still count.
@@ -95,6 +111,7 @@ pub(super) async fn run<W: Worker>(
             Ok(()) | Err(_) => {}
         }
     }
+
     let mut measured = Measurements {
         latency: histogram()?,
         errors: BTreeMap::new(),
@@ -103,7 +120,7 @@ pub(super) async fn run<W: Worker>(
         longest_gap: Duration::ZERO,
         gaps: Vec::new(),
     };
-    for lane in &all {
+    for lane in &stats {
         let lane = lane.lock();
         // The histograms have equal bounds, so adding them cannot fail.
         measured.latency += &lane.latency;
@@ -111,8 +128,9 @@ pub(super) async fn run<W: Worker>(
             let sum = measured.errors.entry(kind).or_default();
             *sum = sum.saturating_add(*count);
         }
-        measured.samples.extend(lane.samples.iter().map(|(k, v)| (*k, v.clone())));
+        measured.samples.extend(lane.samples.iter().map(|(kind, sample)| (*kind, sample.clone())));
     }
+
     let mut gaps = gaps.lock();
     if let Some(last) = gaps.last {
         measured.elapsed = measured
@@ -122,6 +140,7 @@ pub(super) async fn run<W: Worker>(
     gaps.record(end.min(Instant::now()), started);
     measured.longest_gap = gaps.longest;
     measured.gaps = std::mem::take(&mut gaps.over_floor);
+
     Ok(measured)
 }
 
@@ -132,30 +151,31 @@ async fn client<W: Worker>(
     started: Instant,
     end: Instant,
 ) {
-    let mut in_a_row = 0_u32;
+    let mut consecutive_errors = 0_u32;
     loop {
         let begun = Instant::now();
         if begun >= end {
             return;
         }
+
         let step = worker.step().await;
         let now = Instant::now();
-        let failed = match step {
+        let (error, finished) = match step {
             Step::Done => {
                 let micros = now.saturating_duration_since(begun).as_micros();
                 let micros = u64::try_from(micros).unwrap_or(MAX_LATENCY_MICROS);
                 lane.lock().latency.saturating_record(micros);
                 gaps.lock().record(now, started);
-                in_a_row = 0;
+                consecutive_errors = 0;
                 continue;
             }
             Step::Failed(error) => {
-                in_a_row = in_a_row.saturating_add(1);
-                (error, in_a_row >= MAX_CONSECUTIVE_ERRORS)
+                consecutive_errors = consecutive_errors.saturating_add(1);
+                (error, consecutive_errors >= MAX_CONSECUTIVE_ERRORS)
             }
             Step::Finished(error) => (error, true),
         };
-        let (error, finished) = failed;
+
         lane.lock().record(&error);
         if finished {
             return;
@@ -178,9 +198,11 @@ impl Gaps {
             let gap = now.saturating_duration_since(last);
             self.longest = self.longest.max(gap);
             if gap >= MIN_REPORTED_GAP {
-                self.over_floor.push((last.saturating_duration_since(started), gap));
+                let offset = last.saturating_duration_since(started);
+                self.over_floor.push(ReportedGap { offset, length: gap });
             }
         }
+
         self.last = self.last.max(Some(now));
     }
 }
@@ -213,9 +235,12 @@ mod tests {
     fn the_longest_gap_counts_from_the_start() {
         let started = Instant::now();
         let mut gaps = Gaps { last: Some(started), ..Gaps::default() };
+
         gaps.record(started + Duration::from_millis(300), started);
         gaps.record(started + Duration::from_millis(310), started);
+
         assert_eq!(gaps.longest, Duration::from_millis(300));
-        assert_eq!(gaps.over_floor, [(Duration::ZERO, Duration::from_millis(300))]);
+        let expected = ReportedGap { offset: Duration::ZERO, length: Duration::from_millis(300) };
+        assert_eq!(gaps.over_floor, [expected]);
     }
 }

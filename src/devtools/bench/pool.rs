@@ -45,6 +45,7 @@ impl VolumeKeys {
         let kind = ProtectorKind::BitLockerRecoveryPassword;
         let secret = RecoveryKey::generate(kind, &mut system_rng());
         let sealed = SealedEscrow::seal(&self.key, &self.next, &secret, None)?;
+
         let protector = self.next.protector;
         self.next.protector = ProtectorId::new(Uuid::new_v4());
         self.next.expected_version = sealed.version();
@@ -81,23 +82,29 @@ pub(super) async fn fill(
     total: u64,
 ) -> Result<Vec<Pool>, CliError> {
     let clients = u64::try_from(devices.len().max(1)).unwrap_or(1);
-    let each = total.min(MAX_PREPARED_ESCROWS).div_ceil(clients);
+    let per_client = total.min(MAX_PREPARED_ESCROWS).div_ceil(clients);
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZeroUsize::get);
     let chunk = devices.len().div_ceil(threads).max(1);
     let shared: Arc<[DeviceId]> = devices.into();
+
     let mut tasks = Vec::new();
     for start in (0..devices.len()).step_by(chunk) {
-        let (key, devices) = (key.clone(), Arc::clone(&shared));
+        let key = key.clone();
+        let devices = Arc::clone(&shared);
         tasks.push(tokio::task::spawn_blocking(move || {
-            let mine = devices.iter().skip(start).take(chunk);
-            mine.map(|device| fill_one(&key, *device, each)).collect::<Result<Vec<_>, CliError>>()
+            let thread_devices = devices.iter().skip(start).take(chunk);
+            thread_devices
+                .map(|device| fill_one(&key, *device, per_client))
+                .collect::<Result<Vec<_>, CliError>>()
         }));
     }
+
     let mut pools = Vec::with_capacity(devices.len());
     for task in tasks {
         let filled = task.await.map_err(|error| CliError::failed(format!("sealing: {error}")))?;
         pools.extend(filled?);
     }
+
     Ok(pools)
 }
 

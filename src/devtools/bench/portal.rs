@@ -45,9 +45,10 @@ const MASS_RECOVERY_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
     if !args.local {
-        let what = "the portal benchmark needs its built-in identity provider: give --local";
-        return Err(CliError::usage(what));
+        let problem = "the portal benchmark needs its built-in identity provider: give --local";
+        return Err(CliError::usage(problem));
     }
+
     let (dir, _temporary) = directory(args)?;
     let mut options = LocalOptions::of_this_program(&dir)?;
     let portal = DevPortal::new(&options.dir)?;
@@ -55,9 +56,11 @@ pub(super) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
     let mut cluster = LocalCluster::prepare(options)?;
     portal.ensure_certificate()?;
     let addresses = cluster.open_ports("portal_listen")?;
+
     context.printer.progress("starting three servers");
-    let measured = measure(context, args, (&portal, &addresses), &mut cluster).await;
+    let measured = measure(context, args, &portal, &addresses, &mut cluster).await;
     let stopped = cluster.stop().await;
+
     let report = measured?;
     context.printer.print(&report)?;
     stopped?;
@@ -67,33 +70,41 @@ pub(super) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
 async fn measure(
     context: &Context,
     args: &BenchArgs,
-    (portal, addresses): (&DevPortal, &[String]),
+    portal: &DevPortal,
+    addresses: &[String],
     cluster: &mut LocalCluster,
 ) -> Result<Report, CliError> {
     let mut pages = JoinSet::new();
     portal.serve(cluster, addresses.to_vec(), &mut pages).await?;
     cluster.start().await?;
     DevPortal::grant_groups(cluster).await?;
+
     let pids: Vec<_> =
         cluster.nodes().iter().filter_map(|node| Some((node.id(), node.pid()?))).collect();
     let target = Target::local(cluster, args);
     let identities = target.identities().await?;
     let auditor = lift_quotas(&identities).await?;
     let keys: Arc<[ProtectorId]> = keys(context.printer, args, &identities).await?.into();
+
     let ca_error = |error: TlsError| CliError::failed(format!("the portal's CA: {error}"));
     let roots = read_pem_certificates(&portal.ca_file()).map_err(TlsError::from);
     let tls = roots.and_then(|roots| provider_config(&roots)).map_err(ca_error)?;
     let new_fetcher = || Fetcher::with_tls(&tls, BROWSER_OPTIONS).map_err(ca_error);
     let provider = new_fetcher()?;
-    let (mut people, records) = (Vec::new(), Arc::new(Mutex::new(BTreeSet::new())));
+
+    let mut people = Vec::new();
+    let records = Arc::new(Mutex::new(BTreeSet::new()));
     for (number, address) in (0..args.clients).zip(addresses.iter().cycle()) {
         let mut browser = Browser::new(new_fetcher()?, address, &portal.url());
         browser.log_in(&provider, &format!("hugo-{number}")).await?;
-        let (keys, records) = (Arc::clone(&keys), Arc::clone(&records));
-        people.push(HelpDesk { browser, keys, records, found: None });
+        let keys = Arc::clone(&keys);
+        let records = Arc::clone(&records);
+        people.push(HelpDesk { browser, keys, records, search_result: None });
     }
+
     let count = people.len();
     context.printer.progress(format!("{count} people are logged in; {} s", args.seconds));
+
     let leadership_before = identities.leadership().await;
     let before = UsageSample::of(&pids);
     let measured = load::run(people, 1, Duration::from_secs(args.seconds)).await;
@@ -102,13 +113,15 @@ async fn measure(
     let usage = UsageSample::of(&pids).since(&before);
     let leadership = [leadership_before, identities.leadership().await];
     cluster.check_running()?;
+
     let shown = std::mem::take(&mut *records.lock());
     check_records(&auditor, &shown).await?;
-    let each = shown.len() / usize::try_from(args.seconds).unwrap_or(usize::MAX).max(1);
+    let per_second = shown.len() / usize::try_from(args.seconds).unwrap_or(usize::MAX).max(1);
     context.printer.progress(format!(
-        "{} keys were shown, {each} a second, and each has its audit record",
+        "{} keys were shown, {per_second} a second, and each has its audit record",
         shown.len()
     ));
+
     Ok(Report::new(args, &measured, usage, leadership))
 }
 
@@ -124,12 +137,14 @@ async fn lift_quotas(identities: &Identities<'_>) -> Result<Client, CliError> {
 /// Checks that the audit log has a successful disclosure at each of these sequence numbers.
 async fn check_records(auditor: &Client, shown: &BTreeSet<u64>) -> Result<(), CliError> {
     let filter = AuditFilter { action: "disclose".to_owned(), ..AuditFilter::default() };
-    let (mut listing, mut missing) = (auditor.audit_records(&filter), shown.clone());
+    let mut listing = auditor.audit_records(&filter);
+    let mut missing = shown.clone();
     while let Some(records) = listing.next().await? {
         for record in records.iter().filter(|record| record.outcome == "ok") {
             missing.remove(&record.sequence);
         }
     }
+
     match missing.first() {
         None => Ok(()),
         Some(first) => Err(CliError::failed(format!(
@@ -147,39 +162,41 @@ struct HelpDesk {
     records: Arc<Mutex<BTreeSet<u64>>>,
     /// The key found by the last search, and the encoded form that requests its disclosure; `None`
     /// if the next step is a search.
-    found: Option<(ProtectorId, String)>,
+    search_result: Option<(ProtectorId, String)>,
 }
 
 impl Worker for HelpDesk {
     async fn step(&mut self) -> Step {
-        let done = match self.found.take() {
+        let result = match self.search_result.take() {
             Some((id, form)) => self.disclose(id, form).await,
             None => self.find().await,
         };
-        done.map_or_else(Step::Failed, |()| Step::Done)
+        result.map_or_else(Step::Failed, |()| Step::Done)
     }
 }
 
 impl HelpDesk {
     async fn find(&mut self) -> Result<(), ClientError> {
         let id = pick(&self.keys);
-        let found = self.browser.get(&format!("/?q={}", id.prefix())).await?;
+        let page = self.browser.get(&format!("/?q={}", id.prefix())).await?;
         let form = Serializer::new(String::new())
-            .append_pair("token", found.between("name=\"token\" value=\"", "\"")?)
-            .append_pair("request_id", found.between("name=\"request_id\" value=\"", "\"")?)
+            .append_pair("token", page.between("name=\"token\" value=\"", "\"")?)
+            .append_pair("request_id", page.between("name=\"request_id\" value=\"", "\"")?)
             .append_pair("reason", "LOST_PIN")
             .append_pair("user", "CORP\\alice")
             .finish();
-        self.found = Some((id, form));
+
+        self.search_result = Some((id, form));
         Ok(())
     }
 
     async fn disclose(&mut self, id: ProtectorId, form: String) -> Result<(), ClientError> {
-        let shown = self.browser.post(&format!("/keys/{id}/disclose"), form).await?;
-        let sequence = shown.between("Audit record ", ".")?;
+        let page = self.browser.post(&format!("/keys/{id}/disclose"), form).await?;
+        let sequence = page.between("Audit record ", ".")?;
         let number = sequence.parse();
         let number =
             number.map_err(|_| ClientError::BadResponse(format!("audit record {sequence}")))?;
+
         self.records.lock().insert(number);
         Ok(())
     }
@@ -204,8 +221,8 @@ impl Page {
     /// Returns the page's text between the first `before` and the following `after`.
     fn between(&self, before: &str, after: &str) -> Result<&str, ClientError> {
         let rest = self.text.split_once(before).map(|(_, rest)| rest);
-        let found = rest.and_then(|rest| rest.split_once(after)).map(|(found, _)| found);
-        found.ok_or_else(|| ClientError::BadResponse(format!("the page has no {before:?}")))
+        let text = rest.and_then(|rest| rest.split_once(after)).map(|(text, _)| text);
+        text.ok_or_else(|| ClientError::BadResponse(format!("the page has no {before:?}")))
     }
 
     /// Returns the redirect target from the response's `Location` header.
@@ -225,9 +242,9 @@ impl Browser {
     async fn log_in(&mut self, provider_fetcher: &Fetcher, who: &str) -> Result<(), ClientError> {
         let provider = self.get("/login").await?.location()?;
         let host = provider.authority().map(ToString::to_string).unwrap_or_default();
-        let mut there = Self::new(provider_fetcher.clone(), &host, &host);
-        let back = there.get(&format!("{provider}&who={who}")).await?.location()?;
-        self.get(&back.to_string()).await.map(drop)
+        let mut provider_browser = Self::new(provider_fetcher.clone(), &host, &host);
+        let callback = provider_browser.get(&format!("{provider}&who={who}")).await?.location()?;
+        self.get(&callback.to_string()).await.map(drop)
     }
 
     async fn get(&mut self, url: &str) -> Result<Page, ClientError> {
@@ -244,17 +261,19 @@ impl Browser {
         request: http::request::Builder,
         form: String,
     ) -> Result<Page, ClientError> {
-        let wrong = |what: String| ClientError::BadResponse(what);
+        let bad_response = |problem: String| ClientError::BadResponse(problem);
         let cookies: Vec<_> =
             self.cookies.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let request = request.header(HOST, &self.host).header(COOKIE, cookies.join("; "));
+
         // The portal's certificate is for `localhost`, and each server has its own port.
         let port = self.address.rsplit(':').next().unwrap_or_default();
         let path = request.uri_ref().and_then(Uri::path_and_query);
-        let path = path.ok_or_else(|| wrong("the request has no valid path".to_owned()))?;
+        let path = path.ok_or_else(|| bad_response("the request has no valid path".to_owned()))?;
         let url = format!("https://localhost:{port}{path}");
         let response = self.fetcher.send(&url, request, form.into(), MAX_PAGE_BYTES).await;
         let response = response.map_err(|error| unreachable(&self.address, &error))?;
+
         let (parts, body) = response.into_parts();
         for cookie in parts.headers.get_all(SET_COOKIE) {
             let pair = cookie.to_str().ok().and_then(|cookie| cookie.split(';').next());
@@ -262,12 +281,14 @@ impl Browser {
                 self.cookies.insert(name.to_owned(), value.to_owned());
             }
         }
+
         let page = Page { headers: parts.headers, text: String::from_utf8_lossy(&body).into() };
         if parts.status.is_success() || parts.status.is_redirection() {
             return Ok(page);
         }
-        let why = page.between("role=\"alert\">", "<").unwrap_or_default();
-        Err(wrong(format!("{}: {why}", parts.status)))
+
+        let alert = page.between("role=\"alert\">", "<").unwrap_or_default();
+        Err(bad_response(format!("{}: {alert}", parts.status)))
     }
 }
 

@@ -94,14 +94,21 @@ impl Report {
         #[allow(clippy::cast_precision_loss, reason = "a count of operations is far below 2^52")]
         let count = operations.max(1) as f64;
         let seconds = measured.elapsed.as_secs_f64().max(0.001);
-        let servers =
-            cpu.servers.iter().map(|server| server.cpu_seconds).reduce(|all, one| all + one);
+
+        let servers = cpu
+            .servers
+            .iter()
+            .map(|server| server.cpu_seconds)
+            .reduce(|sum, seconds| sum + seconds);
         let cpu_micros_per_operation = CpuPerOperation {
             servers: servers.map(|seconds| seconds * 1e6 / count),
             client: cpu.client.cpu_seconds * 1e6 / count,
         };
-        let gaps =
-            measured.gaps.iter().map(|(at, gap)| Gap { at_ms: millis(*at), ms: millis(*gap) });
+
+        let gaps = measured
+            .gaps
+            .iter()
+            .map(|gap| Gap { at_ms: millis(gap.offset), ms: millis(gap.length) });
         Self {
             workload: args.workload.as_str(),
             clients: args.clients,
@@ -127,6 +134,7 @@ impl Report {
         if self.operations > 0 {
             return Ok(Exit::Ok);
         }
+
         let failures = self.failures().collect::<Vec<_>>().join("; ");
         Err(CliError::failed(format!("nothing was measured, since no call succeeded: {failures}")))
     }
@@ -145,6 +153,7 @@ impl Report {
         let (Some(before), Some(after)) = (self.leadership_before, self.leadership_after) else {
             return "the leader is unknown".to_owned();
         };
+
         let name = |leadership: Leadership| match leadership {
             Leadership { leader_id: 0, term } => format!("no leader in term {term}"),
             Leadership { leader_id, term } => format!("node {leader_id} in term {term}"),
@@ -175,6 +184,7 @@ impl Show for Report {
                 ("max", format!("{:.2} ms", latency.max)),
                 ("longest gap", format!("{:.0} ms", self.longest_gap_ms)),
             ]);
+
         for gap in self.gaps.iter().flatten() {
             output =
                 output.line(format!("gap of {:.0} ms after {:.1} s", gap.ms, gap.at_ms / 1000.0));
@@ -183,6 +193,7 @@ impl Show for Report {
             output = output.line(line);
         }
         output = output.line(self.leadership());
+
         for server in &self.cpu.servers {
             output = output.line(format!(
                 "node {}: {:.1} s of CPU time, {} MiB of memory",
@@ -191,6 +202,7 @@ impl Show for Report {
                 server.rss_bytes / (1024 * 1024)
             ));
         }
+
         let CpuPerOperation { servers, client } = self.cpu_micros_per_operation;
         let servers = servers.map(|micros| format!("servers {micros:.0} us, ")).unwrap_or_default();
         output.line(format!("CPU time per operation: {servers}load generator {client:.0} us"))

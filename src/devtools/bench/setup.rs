@@ -63,8 +63,10 @@ impl Target {
         let mut connection = context.connection.clone();
         if args.pki.is_some() {
             // The benchmark issues its own certificates, so those from the environment are ignored.
-            (connection.cert, connection.key) = (None, None);
+            connection.cert = None;
+            connection.key = None;
         }
+
         let (addr, ca) = match (&connection.addr, &connection.cacert) {
             (Some(addr), Some(ca)) => (addr, ca.clone()),
             _ => return Err(CliError::usage("give --addr and --cacert, or --local")),
@@ -76,6 +78,7 @@ impl Target {
             }
             _ => None,
         };
+
         let cas = [CaKind::Agent, CaKind::Operator];
         let open = |dir: &PathBuf| Pki::open(dir)?.unlock(&cas, &mut args.passphrase.unlocker());
         Ok(Self {
@@ -107,6 +110,7 @@ impl Target {
             Some(pki) => Some((pki.clone(), temporary_dir()?)),
             None => None,
         };
+
         let endpoints = self.endpoints.clone();
         let mut identities = Identities { target: self, issuer, endpoints };
         if self.spread == Spread::Leader {
@@ -122,9 +126,10 @@ impl Identities<'_> {
     fn open(&self, index: usize, files: IdentityFiles) -> Result<Client, CliError> {
         let mut endpoints = self.endpoints.clone();
         if self.target.spread == Spread::All && !endpoints.is_empty() {
-            let by = index.checked_rem(endpoints.len()).unwrap_or(0);
-            endpoints.rotate_left(by);
+            let first = index.checked_rem(endpoints.len()).unwrap_or(0);
+            endpoints.rotate_left(first);
         }
+
         let options = ClientOptions {
             endpoints,
             fallbacks: Vec::new(),
@@ -172,6 +177,7 @@ impl Identities<'_> {
             };
             agents.push(agent);
         }
+
         Ok(agents)
     }
 
@@ -186,6 +192,7 @@ impl Identities<'_> {
             Some(_) => Some(self.administrator()?),
             None => None,
         };
+
         for index in 0..count {
             let name: OperatorName = format!("bench-{}", uuid::Uuid::new_v4().simple()).parse()?;
             if let Some(administrator) = &administrator {
@@ -193,23 +200,26 @@ impl Identities<'_> {
                     administrator.grant(&name, *role).await?;
                 }
             }
+
             let files = match self.issue(&Subject::Operator(name))? {
                 Some(files) => files,
                 None => self.given()?,
             };
             clients.push(self.open(index, files)?);
         }
+
         Ok(clients)
     }
 
     fn administrator(&self) -> Result<Client, CliError> {
         let dir = self.issuer.as_ref().map(|(_, dir)| dir.path().to_owned());
         let stem = format!("operator-{}", self.target.admin);
-        let known = dir.map(|dir| IdentityFiles {
+        let issued = dir.map(|dir| IdentityFiles {
             cert: dir.join(format!("{stem}.pem")),
             key: dir.join(format!("{stem}.key")),
         });
-        let files = match known.filter(|files| files.cert.exists()) {
+
+        let files = match issued.filter(|files| files.cert.exists()) {
             Some(files) => files,
             None => match self.issue(&Subject::Operator(self.target.admin.clone()))? {
                 Some(files) => files,
@@ -233,12 +243,16 @@ impl Identities<'_> {
         if self.issuer.is_none() {
             return Err(CliError::usage("--spread leader needs --pki or --local"));
         }
+
         let status = self.administrator()?.status(false).await?;
         let leader = status.members.iter().filter_map(|member| member.node.as_ref());
         let leader = leader.into_iter().find(|node| node.node_id == status.leader_id);
         let address = leader.and_then(|node| node.client_address.parse::<Address>().ok());
-        if let Some(at) = self.endpoints.iter().position(|e| Some(e) == address.as_ref()) {
-            self.endpoints.rotate_left(at);
+
+        if let Some(index) =
+            self.endpoints.iter().position(|endpoint| Some(endpoint) == address.as_ref())
+        {
+            self.endpoints.rotate_left(index);
         }
         Ok(())
     }
@@ -252,6 +266,7 @@ fn device_of(files: &IdentityFiles) -> Result<DeviceId, CliError> {
             what: holdfast_client::with_causes(&error),
         })
     })?;
+
     let uri = &identity.leaf().uri;
     match Actor::parse_spiffe_uri(uri) {
         Ok((_, Actor::Agent(device))) => Ok(device),

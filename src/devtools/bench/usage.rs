@@ -41,13 +41,13 @@ impl UsageSample {
 
     /// Returns the CPU time used since an earlier sample, together with this sample's memory use.
     pub(super) fn since(&self, earlier: &Self) -> UsageDelta {
-        let minus = |now: &ProcessUsage, then: &ProcessUsage| ProcessUsage {
-            cpu_seconds: (now.cpu_seconds - then.cpu_seconds).max(0.0),
+        let minus = |now: &ProcessUsage, before: &ProcessUsage| ProcessUsage {
+            cpu_seconds: (now.cpu_seconds - before.cpu_seconds).max(0.0),
             ..*now
         };
         let servers = self.servers.iter().zip(&earlier.servers);
         UsageDelta {
-            servers: servers.map(|(now, then)| minus(now, then)).collect(),
+            servers: servers.map(|(now, before)| minus(now, before)).collect(),
             client: minus(&self.client, &earlier.client),
         }
     }
@@ -57,6 +57,7 @@ impl UsageSample {
 /// operating system or after the process has exited.
 fn read_usage(node_id: u64, pid: u32) -> ProcessUsage {
     let process = Path::new("/proc").join(pid.to_string());
+
     // User and system time of all threads, including those that have exited, are fields 14 and 15
     // of proc_pid_stat(5). Field 2 is the command name in parentheses, which can contain any
     // character.
@@ -66,12 +67,14 @@ fn read_usage(node_id: u64, pid: u32) -> ProcessUsage {
     let ticks = fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok());
     let ticks = ticks.fold(0, u64::saturating_add);
     let millis = ticks.saturating_mul(1000) / rustix::param::clock_ticks_per_second().max(1);
+
     let status = std::fs::read_to_string(process.join("status")).unwrap_or_default();
     let kib = status
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:"))
         .and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok())
         .unwrap_or(0);
+
     let cpu_seconds = std::time::Duration::from_millis(millis).as_secs_f64();
     ProcessUsage { node_id, cpu_seconds, rss_bytes: kib.saturating_mul(1024) }
 }

@@ -57,25 +57,25 @@ pub(super) async fn prepare(
         }
         Workload::Compliance => {
             let agents = identities.agents(connections)?;
-            let makers = agents.into_iter().map(|agent| {
+            let builders = agents.into_iter().map(|agent| {
                 let message = compliance(agent.device);
                 (agent.client, RequestBuilder::Compliance(Box::new(message)))
             });
-            Ok(calls(args, makers.collect()))
+            Ok(calls(args, builders.collect()))
         }
         Workload::Find | Workload::Disclose => {
             let keys: Arc<[ProtectorId]> = keys(printer, args, identities).await?.into();
             let roles = [Role::AdvancedHelpDesk];
             let operators = identities.operators(connections, &roles).await?;
-            let makers = operators.into_iter().map(|client| {
+            let builders = operators.into_iter().map(|client| {
                 let keys = Arc::clone(&keys);
-                let maker = match args.workload {
+                let builder = match args.workload {
                     Workload::Disclose => RequestBuilder::Disclose(keys),
                     _ => RequestBuilder::Find(keys),
                 };
-                (client, maker)
+                (client, builder)
             });
-            Ok(calls(args, makers.collect()))
+            Ok(calls(args, builders.collect()))
         }
         Workload::Portal => Err(CliError::usage("people have connections of their own")),
         #[cfg(target_os = "linux")]
@@ -85,10 +85,10 @@ pub(super) async fn prepare(
             let operators = identities.operators(connections, &[Role::ReportReader]).await?;
             let message = v1::GetDeviceRequest { device_id: device.to_string(), stale: false };
             let message = Bytes::from(message.encode_to_vec());
-            let makers = operators.into_iter();
-            let makers =
-                makers.map(|client| (client, RequestBuilder::Read(message.clone(), device)));
-            Ok(calls(args, makers.collect()))
+            let builders = operators.into_iter();
+            let builders =
+                builders.map(|client| (client, RequestBuilder::Read(message.clone(), device)));
+            Ok(calls(args, builders.collect()))
         }
     }
 }
@@ -98,23 +98,27 @@ async fn escrow(
     args: &BenchArgs,
     agents: Vec<AgentClient>,
 ) -> Result<Work, CliError> {
-    let most = agents.len().saturating_mul(limits::MAX_DEVICE_VOLUMES);
-    if size(args.clients) > most {
-        let what = format!("a device has at most 64 volumes: {most} clients for these connections");
-        return Err(CliError::usage(what));
+    let max_clients = agents.len().saturating_mul(limits::MAX_DEVICE_VOLUMES);
+    if size(args.clients) > max_clients {
+        let problem =
+            format!("a device has at most 64 volumes: {max_clients} clients for these connections");
+        return Err(CliError::usage(problem));
     }
+
     let first = agents.first().ok_or_else(|| CliError::usage("--connections must be 1 or more"))?;
     let key = first.client.escrow_key().await?;
     // Establish every connection before the measurement starts.
     for agent in &agents {
         agent.client.escrow_key().await?;
     }
+
     let lanes: Vec<_> = agents.iter().cycle().take(size(args.clients)).collect();
     let devices: Vec<_> = lanes.iter().map(|agent| agent.device).collect();
     let begun = Instant::now();
     let wanted = args.rate.saturating_mul(args.seconds);
     let pools = fill(&key, &devices, wanted).await?;
     printer.progress(format!("keys sealed in {:.1} s", begun.elapsed().as_secs_f64()));
+
     let workers = lanes.into_iter().zip(pools).map(|(agent, pool)| EscrowWorker {
         client: agent.client.clone(),
         pool,
@@ -137,16 +141,18 @@ pub(super) async fn keys(
     if !identities.can_issue() {
         return Err(CliError::usage("give --key-id, or --pki, or --local"));
     }
+
     let begun = Instant::now();
     let wanted = size(args.keys);
     let agents = identities.agents(wanted.div_ceil(limits::MAX_DEVICE_VOLUMES).min(16))?;
     let volumes = agents.len().saturating_mul(limits::MAX_DEVICE_VOLUMES).min(wanted);
-    let each = wanted.div_ceil(volumes.max(1));
-    let jobs = agents.iter().cycle().take(volumes).map(|agent| volume(agent.clone(), each));
-    let found: Vec<Vec<ProtectorId>> =
+    let per_volume = wanted.div_ceil(volumes.max(1));
+    let jobs = agents.iter().cycle().take(volumes).map(|agent| volume(agent.clone(), per_volume));
+    let escrowed: Vec<Vec<ProtectorId>> =
         stream::iter(jobs).buffer_unordered(SETUP_IN_FLIGHT).try_collect().await?;
+
     let took = begun.elapsed().as_secs_f64();
-    let mut ids: Vec<_> = found.into_iter().flatten().collect();
+    let mut ids: Vec<_> = escrowed.into_iter().flatten().collect();
     ids.truncate(wanted);
     printer.progress(format!("{} keys escrowed in {took:.1} s", ids.len()));
     Ok(ids)
@@ -175,10 +181,12 @@ async fn device_to_read(
     if !identities.can_issue() {
         return Err(CliError::usage("give --device, or --pki, or --local"));
     }
+
     let agents = identities.agents(1)?;
     let agent = agents.into_iter().next().ok_or_else(|| CliError::failed("no agent"))?;
     let device = agent.device;
     volume(agent, 1).await?;
+
     printer.progress(format!("device {device} is there to be read"));
     Ok(device)
 }
@@ -197,6 +205,7 @@ fn compliance(device: DeviceId) -> v1::ReportComplianceRequest {
             .to_vec(),
         ..Default::default()
     };
+
     v1::ReportComplianceRequest {
         request_id: String::new(),
         device_id: device.to_string(),
@@ -214,12 +223,12 @@ fn compliance(device: DeviceId) -> v1::ReportComplianceRequest {
     }
 }
 
-fn calls(args: &BenchArgs, makers: Vec<(Client, RequestBuilder)>) -> Work {
-    let lanes = makers.len();
+fn calls(args: &BenchArgs, builders: Vec<(Client, RequestBuilder)>) -> Work {
+    let lanes = builders.len();
     let workers =
-        makers.iter().cycle().take(size(args.clients)).map(|(client, maker)| CallWorker {
+        builders.iter().cycle().take(size(args.clients)).map(|(client, builder)| CallWorker {
             client: client.clone(),
-            maker: maker.clone(),
+            builder: builder.clone(),
             count: 0,
             verify_interval: args.verify.interval(),
         });
@@ -245,6 +254,7 @@ impl Worker for EscrowWorker {
                 Err(error) => return Step::Finished(error),
             },
         };
+
         self.count = self.count.wrapping_add(1);
         match self.client.exchange(Method::EscrowRecoveryKey, escrow.bytes()).await {
             Ok(answer) if self.count.is_multiple_of(self.verify_interval) => {
@@ -284,18 +294,18 @@ enum RequestBuilder {
 /// read.
 pub(super) struct CallWorker {
     client: Client,
-    maker: RequestBuilder,
+    builder: RequestBuilder,
     count: u64,
     verify_interval: u64,
 }
 
 impl Worker for CallWorker {
     async fn step(&mut self) -> Step {
-        let (method, message, about) = self.maker.next();
+        let Request { method, message, protector } = self.builder.next();
         self.count = self.count.wrapping_add(1);
         match self.client.exchange(method, message).await {
             Ok(answer) if self.count.is_multiple_of(self.verify_interval) => {
-                match self.maker.check(answer, about) {
+                match self.builder.check(answer, protector) {
                     Ok(()) => Step::Done,
                     Err(error) => Step::Failed(error),
                 }
@@ -316,17 +326,31 @@ pub(super) fn pick(keys: &[ProtectorId]) -> ProtectorId {
     keys.get(index).copied().unwrap_or(ProtectorId::from_bytes([0; 16]))
 }
 
+/// A request that is ready to be sent.
+struct Request {
+    method: Method,
+    /// The encoded message.
+    message: Bytes,
+    /// The id of the key that the request refers to, if any.
+    protector: Option<ProtectorId>,
+}
+
+impl Request {
+    fn new(method: Method, message: Bytes, protector: Option<ProtectorId>) -> Self {
+        Self { method, message, protector }
+    }
+}
+
 impl RequestBuilder {
-    /// Returns the next request's method and encoded message, and the id of the key that it refers
-    /// to, if any.
-    fn next(&mut self) -> (Method, Bytes, Option<ProtectorId>) {
+    /// Returns the next request.
+    fn next(&mut self) -> Request {
         match self {
             Self::Find(keys) => {
                 let id = pick(keys);
                 let query = v1::find_keys_request::Query::KeyIdPrefix(id.prefix().to_string());
                 let message =
                     v1::FindKeysRequest { request_id: new_request_id(), query: Some(query) };
-                (Method::FindKeys, message.encode_to_vec().into(), Some(id))
+                Request::new(Method::FindKeys, message.encode_to_vec().into(), Some(id))
             }
             Self::Disclose(keys) => {
                 let id = pick(keys);
@@ -341,22 +365,22 @@ impl RequestBuilder {
                     include_key_package: false,
                     approval_id: 0,
                 };
-                (Method::DiscloseKey, message.encode_to_vec().into(), Some(id))
+                Request::new(Method::DiscloseKey, message.encode_to_vec().into(), Some(id))
             }
             Self::Compliance(message) => {
                 message.request_id = new_request_id();
-                (Method::ReportCompliance, message.encode_to_vec().into(), None)
+                Request::new(Method::ReportCompliance, message.encode_to_vec().into(), None)
             }
-            Self::Read(message, _) => (Method::GetDevice, message.clone(), None),
+            Self::Read(message, _) => Request::new(Method::GetDevice, message.clone(), None),
         }
     }
 
-    fn check(&self, answer: Bytes, about: Option<ProtectorId>) -> Result<(), ClientError> {
+    fn check(&self, answer: Bytes, protector: Option<ProtectorId>) -> Result<(), ClientError> {
         let unreadable = |error: prost::DecodeError| ClientError::BadResponse(error.to_string());
-        let right = match self {
+        let is_expected = match self {
             Self::Find(_) => {
                 let found = v1::FindKeysResponse::decode(answer).map_err(unreadable)?;
-                let wanted = about.map(|id| id.to_string()).unwrap_or_default();
+                let wanted = protector.map(|id| id.to_string()).unwrap_or_default();
                 found.keys.iter().any(|key| key.protector_id == wanted)
             }
             Self::Disclose(_) => {
@@ -370,10 +394,11 @@ impl RequestBuilder {
             }
             Self::Read(_, device) => {
                 let read = v1::GetDeviceResponse::decode(answer).map_err(unreadable)?;
-                read.device.is_some_and(|found| found.device_id == device.to_string())
+                read.device.is_some_and(|record| record.device_id == device.to_string())
             }
         };
-        if right {
+
+        if is_expected {
             Ok(())
         } else {
             Err(ClientError::BadResponse("it is about something else".to_owned()))

@@ -44,17 +44,26 @@ struct Laptop {
 
 pub(super) async fn run_agent(story: &mut Narrator, dir: PathBuf) -> Result<(), CliError> {
     check_machine()?;
-    story.line("A laptop's disk is encrypted in place, its recovery key is with three servers first, and help comes when its user")?;
-    story.line("has forgotten the passphrase although a server is dead. Servers, agent and cryptsetup are real; the disk is a file.")?;
+    story.line(
+        "A laptop's disk is encrypted in place, its recovery key is with three servers \
+         first, and help comes when its user",
+    )?;
+    story.line(
+        "has forgotten the passphrase although a server is dead. Servers, agent and \
+         cryptsetup are real; the disk is a file.",
+    )?;
+
     let mut cluster = set_up(story, &dir).await?;
     let laptop = enrol(story, &cluster, &dir).await?;
     let _agent = protect(story, &laptop).await?;
     show_report(story, &laptop).await?;
+
     let leader = cluster.leader().await?;
     story.begin("The leader is killed (kill -9)")?;
     cluster.kill_node(leader).await?;
     story.note(format!("server {leader} is dead; the laptop is not affected"))?;
     story.pass()?;
+
     let old = disclose(story, &laptop).await?;
     rotate(story, &laptop, &old).await?;
     cluster.stop().await?;
@@ -63,16 +72,18 @@ pub(super) async fn run_agent(story: &mut Narrator, dir: PathBuf) -> Result<(), 
 
 /// Checks the prerequisites of the agent demo: root privileges, cryptsetup and mkfs.ext4.
 fn check_machine() -> Result<(), CliError> {
-    let skipped = |what: &str| {
-        let line = format!("SKIPPED: {what}; `holdfast demo` runs the server demo without it");
+    let skipped = |problem: &str| {
+        let line = format!("SKIPPED: {problem}; `holdfast demo` runs the server demo without it");
         Err(CliError::failed(line))
     };
+
     if !rustix::process::geteuid().is_root() {
         return skipped("encrypting a disk needs root");
     }
     if !Path::new(CRYPTSETUP).exists() {
         return skipped("cryptsetup is missing (Debian package cryptsetup-bin)");
     }
+
     let mkfs = std::process::Command::new("mkfs.ext4").arg("-V").output();
     if mkfs.is_err() { skipped("mkfs.ext4 is missing (Debian package e2fsprogs)") } else { Ok(()) }
 }
@@ -83,6 +94,7 @@ async fn set_up(story: &mut Narrator, dir: &Path) -> Result<LocalCluster, CliErr
     cluster.start().await?;
     cluster.grant(&"helen".parse::<OperatorName>()?, &[Role::HelpDesk]).await?;
     cluster.administrator()?.create_agent_ca(1).await?;
+
     story.note("helen is help desk; devices that come with a token get their certificates")?;
     story.pass()?;
     Ok(cluster)
@@ -94,15 +106,19 @@ async fn enrol(
     dir: &Path,
 ) -> Result<Laptop, CliError> {
     story.begin("A laptop enrols with a one-time token")?;
+
     let failed = |error: std::io::Error| CliError::failed(error.to_string());
     let token = EnrolmentToken::generate(&mut system_rng());
-    let (binding, ttl) = (TokenBinding::group("laptops".parse()?, 1)?, Duration::from_secs(3600));
+    let binding = TokenBinding::group("laptops".parse()?, 1)?;
+    let ttl = Duration::from_secs(3600);
     cluster.administrator()?.create_group(&binding.group).await?;
     let issued = cluster.administrator()?.issue_token(NewToken { token, binding, ttl }).await?;
     let file = dir.join("setup.toml");
     replace_private(&file, issued.setup.expose_text().as_bytes()).map_err(failed)?;
+
     let help_desk = cluster.client(&cluster.operator(&"helen".parse::<OperatorName>()?)?)?;
     let laptop = Laptop { config: dir.join("agent.toml"), disk: dir.join("disk"), help_desk };
+
     let mut config = toml::Table::new();
     for (key, value) in [("state_dir", dir.join("agent")), ("socket", dir.join("agent.sock"))] {
         config.insert(key.to_owned(), value.display().to_string().into());
@@ -117,6 +133,7 @@ async fn enrol(
     keys.insert("seal_with".to_owned(), "host".into());
     config.insert("keys".to_owned(), keys.into());
     replace_private(&laptop.config, config.to_string().as_bytes()).map_err(failed)?;
+
     laptop.agent(&["enrol", &file.display().to_string()], "").await?;
     story.note(
         "the servers have assigned its id; its private key was generated on it and never leaves it",
@@ -129,15 +146,21 @@ async fn protect(story: &mut Narrator, laptop: &Laptop) -> Result<Child, CliErro
     story.begin("Its disk, a plain ext4 with files on it, is given to the agent")?;
     laptop.make_disk().await?;
     let agent = laptop.start_agent()?;
+
     wait_for("the agent answers", STEP_TIMEOUT, || async {
         let socket = laptop.config.with_file_name("agent.sock");
         tokio::net::UnixStream::connect(socket).await.map(drop).map_err(|error| error.to_string())
     })
     .await?;
+
     let disk = laptop.disk.display().to_string();
-    let done = laptop.agent(&["protect", "--wait", &disk], PASSPHRASE).await?;
-    story.note("a recovery key was generated, encrypted, and stored by a majority of the servers; only its receipt let encryption begin")?;
-    story.note(done.pointer("/volumes/0/summary").and_then(Value::as_str).unwrap_or_default())?;
+    let status = laptop.agent(&["protect", "--wait", &disk], PASSPHRASE).await?;
+    story.note(
+        "a recovery key was generated, encrypted, and stored by a majority of the servers; \
+         only its receipt let encryption begin",
+    )?;
+    story.note(status.pointer("/volumes/0/summary").and_then(Value::as_str).unwrap_or_default())?;
+
     if !laptop.unlocks(PASSPHRASE).await? {
         return Err(CliError::failed("the user's passphrase does not open the disk"));
     }
@@ -149,12 +172,15 @@ async fn protect(story: &mut Narrator, laptop: &Laptop) -> Result<Child, CliErro
 async fn show_report(story: &mut Narrator, laptop: &Laptop) -> Result<(), CliError> {
     story.begin("The agent reports, and the compliance report has the laptop's drives")?;
     laptop.agent(&["report"], "").await?;
-    let (report, computer) = (Report::ComputerDrives.name().to_owned(), HOST_NAME.to_owned());
+
+    let report = Report::ComputerDrives.name().to_owned();
+    let computer = HOST_NAME.to_owned();
     let request = v1::RunReportRequest { report, computer, ..Default::default() };
     let report = laptop.help_desk.report(&request).await?;
     let heading = report_heading(&report.head);
     let view = read(report, heading).await?;
     story.show(&view)?;
+
     if !view.text_output().as_str().contains(&laptop.disk.display().to_string()) {
         return Err(CliError::failed("the report lacks the disk"));
     }
@@ -169,6 +195,7 @@ async fn disclose(story: &mut Narrator, laptop: &Laptop) -> Result<String, CliEr
     if found.keys.is_empty() {
         return Err(CliError::failed(format!("key {}... was not found", key.prefix())));
     }
+
     let request = DisclosureRequest {
         protector: key,
         version: KeyVersion::NONE,
@@ -181,11 +208,13 @@ async fn disclose(story: &mut Narrator, laptop: &Laptop) -> Result<String, CliEr
     let disclosed = laptop.help_desk.disclose(&request).await?;
     let text = disclosed.recovery_key.expose_secret().to_owned();
     let shown = text.get(..8).unwrap_or_default();
+
     story.note(format!(
         "{} -> {shown}-... (audit record {})",
         key.prefix(),
         disclosed.audit.sequence
     ))?;
+
     if !laptop.unlocks(&text).await? {
         return Err(CliError::failed("the disclosed key does not open the disk"));
     }
@@ -198,6 +227,7 @@ async fn rotate(story: &mut Narrator, laptop: &Laptop, old: &str) -> Result<(), 
     story.begin("The user sets a new passphrase with that key, and the agent replaces the key")?;
     let before = laptop.key().await?;
     laptop.agent(&["report"], "").await?;
+
     let mut command = laptop.command()?;
     command.arg("set-passphrase");
     run(command, &format!("{old}\n{NEW_PASSPHRASE}\n{NEW_PASSPHRASE}\ny\n")).await?;
@@ -205,6 +235,7 @@ async fn rotate(story: &mut Narrator, laptop: &Laptop, old: &str) -> Result<(), 
         return Err(CliError::failed("the new passphrase has not replaced the forgotten one"));
     }
     story.note("the new passphrase opens the disk, and the forgotten one is removed")?;
+
     // The agent answers this request once the rotation is complete.
     laptop.agent(&["report"], "").await?;
     let after = laptop.key().await?;
@@ -213,6 +244,7 @@ async fn rotate(story: &mut Narrator, laptop: &Laptop, old: &str) -> Result<(), 
         return Err(CliError::failed("the disclosed key still opens the disk"));
     }
     story.note("the key that was read out no longer opens the disk")?;
+
     let request = DisclosureRequest {
         protector: after,
         version: KeyVersion::NONE,
@@ -222,10 +254,11 @@ async fn rotate(story: &mut Narrator, laptop: &Laptop, old: &str) -> Result<(), 
         with_package: false,
         approval: None,
     };
-    let new = laptop.help_desk.disclose(&request).await?;
-    if !laptop.unlocks(new.recovery_key.expose_secret()).await? {
+    let disclosed = laptop.help_desk.disclose(&request).await?;
+    if !laptop.unlocks(disclosed.recovery_key.expose_secret()).await? {
         return Err(CliError::failed("the new key does not open the disk"));
     }
+
     story.note("the new one does")?;
     story.pass()
 }
@@ -237,18 +270,22 @@ impl Laptop {
         let program = program.map_err(|error| CliError::failed(error.to_string()))?;
         let mut command = Command::new(program);
         command.args(["setup", "demo-agent", "--config"]).arg(&self.config).kill_on_drop(true);
+
         // These variables would override the demo's configuration file and make it use the state of
         // a real agent.
-        let of_agent = |name: &OsString| name.as_encoded_bytes().starts_with(AGENT_ENV_PREFIX);
-        for (name, _) in std::env::vars_os().filter(|(name, _)| of_agent(name)) {
+        let is_agent_variable =
+            |name: &OsString| name.as_encoded_bytes().starts_with(AGENT_ENV_PREFIX);
+        for (name, _) in std::env::vars_os().filter(|(name, _)| is_agent_variable(name)) {
             command.env_remove(name);
         }
+
         Ok(command)
     }
 
     fn start_agent(&self) -> Result<Child, CliError> {
         let log = std::fs::File::create(self.config.with_file_name("agent.log"));
         let log = log.map_err(|error| CliError::failed(error.to_string()))?;
+
         let mut command = self.command()?;
         command.args(["run"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         command.spawn().map_err(|error| CliError::failed(error.to_string()))
@@ -260,10 +297,14 @@ impl Laptop {
         command.args(args).args(["-o", "json"]);
         let output = run(command, input).await?;
         if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            let said = format!("{said}{}", String::from_utf8_lossy(&output.stdout));
-            return Err(CliError::failed(format!("holdfast-agent {}: {said}", args.join(" "))));
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            let stdout = String::from_utf8_lossy(&output.stdout);
+            return Err(CliError::failed(format!(
+                "holdfast-agent {}: {stderr}{stdout}",
+                args.join(" ")
+            )));
         }
+
         serde_json::from_slice(&output.stdout).map_err(|error| CliError::failed(error.to_string()))
     }
 
@@ -279,10 +320,11 @@ impl Laptop {
     async fn make_disk(&self) -> Result<(), CliError> {
         let disk = std::fs::File::create(&self.disk).and_then(|disk| disk.set_len(96 * MIB));
         disk.map_err(|error| CliError::failed(error.to_string()))?;
+
         let mut mkfs = Command::new("mkfs.ext4");
         mkfs.args(["-q", "-F"]).arg(&self.disk).arg("56M");
-        let made = run(mkfs, "").await?;
-        if made.status.success() { Ok(()) } else { Err(CliError::failed("mkfs.ext4 failed")) }
+        let output = run(mkfs, "").await?;
+        if output.status.success() { Ok(()) } else { Err(CliError::failed("mkfs.ext4 failed")) }
     }
 
     /// Returns true if cryptsetup accepts `secret` as a passphrase of the disk.
@@ -297,10 +339,12 @@ async fn run(mut command: Command, input: &str) -> Result<Output, CliError> {
     let failed = |error: std::io::Error| CliError::failed(error.to_string());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.kill_on_drop(true).spawn().map_err(failed)?;
+
     if let Some(mut stdin) = child.stdin.take() {
         // Ignore write errors: if the child exits without reading its input, its exit code reports
         // the outcome.
         drop(stdin.write_all(input.as_bytes()).await);
     }
+
     child.wait_with_output().await.map_err(failed)
 }

@@ -16,10 +16,15 @@ use super::{DemoState, escrow, set_up};
 const REPLACEMENT_NODES: [u64; 2] = [4, 5];
 
 pub(super) async fn run_disaster(story: &mut Narrator, dir: PathBuf) -> Result<(), CliError> {
-    story.line("The cluster survives one failed server. This shows what happens when two are lost permanently, and then all three.")?;
+    story.line(
+        "The cluster survives one failed server. This shows what happens when two are lost \
+         permanently, and then all three.",
+    )?;
+
     let mut stage = set_up(story, dir.clone()).await?;
     escrow(story, &mut stage).await?;
-    let (backup, one_disk) = (dir.join("night.backup"), dir.join("one-disk.backup"));
+    let backup = dir.join("night.backup");
+    let one_disk = dir.join("one-disk.backup");
 
     story.begin("An administrator takes a backup, and checks it without any server")?;
     holdfast(story, &stage, &["backup", "create", "--to", text(&backup)]).await?;
@@ -34,6 +39,7 @@ pub(super) async fn run_disaster(story: &mut Narrator, dir: PathBuf) -> Result<(
         destroy_node(&mut stage, node).await?;
     }
     stage.cluster.kill_node(3).await?;
+
     let disk = stage.cluster.node(3)?.data_dir();
     let recover = [
         "backup",
@@ -79,11 +85,13 @@ async fn restore(
     let restore = ["backup", "restore", "--keep-node-id", "--config", text(&config), backup];
     holdfast(story, stage, &restore).await?;
     stage.cluster.start_node(node).await?;
+
     let address = stage.cluster.node(node)?.ports().client_address();
     let confirm =
         ["cluster", "confirm-restore", "--config", text(&config), "--yes", "--addr", &address];
     holdfast(story, stage, &confirm).await?;
     holdfast(story, stage, &["root-key", "unseal", "--auto", "--addr", &address]).await?;
+
     let help_desk = stage.cluster.operator(&"helen".parse::<OperatorName>()?)?;
     let help_desk = stage.cluster.client_of_node(node, &help_desk)?;
     for key in &stage.keys {
@@ -93,6 +101,7 @@ async fn restore(
         }
         story.note(format!("{prefix} -> {} (same as escrowed)", key.display_text()))?;
     }
+
     Ok(())
 }
 
@@ -100,6 +109,7 @@ async fn restore(
 /// output.
 async fn holdfast(story: &Narrator, stage: &DemoState, args: &[&str]) -> Result<(), CliError> {
     story.note(format!("$ holdfast {}", args.join(" ")))?;
+
     let administrator = stage.cluster.operator(&"admin".parse::<OperatorName>()?)?;
     let mut command = Command::new(stage.cluster.program());
     command
@@ -110,13 +120,14 @@ async fn holdfast(story: &Narrator, stage: &DemoState, args: &[&str]) -> Result<
         .env("HOLDFAST_KEY", administrator.private_key)
         .stdin(Stdio::null())
         .kill_on_drop(true);
-    let ended = command.output().await.map_err(|error| CliError::failed(error.to_string()))?;
-    let said = if ended.status.success() { &ended.stdout } else { &ended.stderr };
-    let said = String::from_utf8_lossy(said);
-    if !ended.status.success() {
-        return Err(CliError::failed(format!("holdfast {}: {}", args.join(" "), said.trim())));
+
+    let output = command.output().await.map_err(|error| CliError::failed(error.to_string()))?;
+    let printed = if output.status.success() { &output.stdout } else { &output.stderr };
+    let printed = String::from_utf8_lossy(printed);
+    if !output.status.success() {
+        return Err(CliError::failed(format!("holdfast {}: {}", args.join(" "), printed.trim())));
     }
-    said.lines().try_for_each(|line| story.note(format!("  {line}")))
+    printed.lines().try_for_each(|line| story.note(format!("  {line}")))
 }
 
 fn text(path: &Path) -> &str {

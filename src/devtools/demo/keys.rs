@@ -80,8 +80,10 @@ impl DemoKey {
 
     /// Returns true if the key's receipt refers to this position in the audit log.
     pub(super) fn is_recorded_at(&self, head: AuditPosition) -> bool {
-        let facts = self.receipt.as_ref().map(|receipt| &receipt.fields);
-        facts.is_some_and(|f| f.audit_sequence == head.sequence && f.audit_hash == head.hash)
+        let fields = self.receipt.as_ref().map(|receipt| &receipt.fields);
+        fields.is_some_and(|fields| {
+            fields.audit_sequence == head.sequence && fields.audit_hash == head.hash
+        })
     }
 }
 
@@ -93,6 +95,7 @@ pub(crate) fn all(device: DeviceId) -> Result<Vec<DemoKey>, CliError> {
             .map_err(|error| CliError::failed(error.to_string()))?;
         keys.push(DemoKey::new("BitLocker key", reason, device, key)?);
     }
+
     let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
     keys.push(DemoKey::new("LUKS2 key    ", "OS_FILES_CHANGED", device, key)?);
     Ok(keys)

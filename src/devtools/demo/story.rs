@@ -66,6 +66,7 @@ impl Narrator {
         self.step_started = Instant::now();
         let number = self.steps.len().saturating_add(1);
         self.steps.push(StepView { number, title: title.to_owned(), seconds: 0.0, held: false });
+
         self.line("")?;
         self.line(format!("{number:>2}. {title}"))
     }

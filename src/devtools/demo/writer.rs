@@ -34,7 +34,8 @@ impl Writers {
     pub(super) fn start(client: &Client, device: DeviceId, count: usize) -> Self {
         let log = Arc::new(Mutex::new(WriteStats::default()));
         let tasks = (0..count).map(|_| {
-            let (client, log) = (client.clone(), Arc::clone(&log));
+            let client = client.clone();
+            let log = Arc::clone(&log);
             tokio::spawn(async move {
                 if let Err(error) = write(&client, device, &log).await {
                     log.lock().failure.get_or_insert_with(|| error.to_string());
@@ -71,6 +72,7 @@ impl Writers {
                 Ok(()) | Err(_) => {}
             }
         }
+
         self.acknowledged()
     }
 }
@@ -91,12 +93,14 @@ async fn write(client: &Client, device: DeviceId, log: &Mutex<WriteStats>) -> Re
         host_name: Text::name("host_name", "background-writer")?,
         users: Vec::new(),
     };
+
     loop {
         let kind = ProtectorKind::BitLockerRecoveryPassword;
         let key = RecoveryKey::generate(kind, &mut system_rng());
         let receipt = client.escrow(&next, &key, None).await?;
         next.expected_version = receipt.fields.version;
         next.protector = ProtectorId::new(Uuid::new_v4());
+
         let now = Instant::now();
         let mut log = log.lock();
         if let Some(last) = log.last {

@@ -8,15 +8,18 @@ use super::DevView;
 /// defines a function to switch identity (`as admin`), and sets each server's process id.
 pub(super) fn environment(view: &DevView) -> String {
     let program = shell_quoted(view.program.parent().unwrap_or(&view.program));
-    let (servers, ca) = (&view.endpoints, shell_quoted(&view.node_ca));
-    let who = shell_quoted(&view.identities);
+    let servers = &view.endpoints;
+    let ca = shell_quoted(&view.node_ca);
+    let identities = shell_quoted(&view.identities);
     let processes: String =
         view.nodes.iter().map(|node| process(node.node_id, node.pid) + "\n").collect();
+
     format!(
         "PATH={program}:$PATH\n\
          export HOLDFAST_ADDR={servers} HOLDFAST_CACERT={ca}\n\
          export HOLDFAST_AGENT_SERVERS={servers} HOLDFAST_AGENT_NODE_CA={ca}\n\
-         as() {{ export HOLDFAST_CERT={who}/operator-\"$1\".pem HOLDFAST_KEY={who}/operator-\"$1\".key; }}\n\
+         as() {{ export HOLDFAST_CERT={identities}/operator-\"$1\".pem \
+         HOLDFAST_KEY={identities}/operator-\"$1\".key; }}\n\
          {processes}"
     )
 }

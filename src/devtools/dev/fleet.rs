@@ -95,6 +95,16 @@ pub(super) struct Device {
     escrow: NewEscrow,
 }
 
+/// The steps at which a device reports something new.
+struct Milestones {
+    /// The first report.
+    first: usize,
+    /// The encryption of the disk.
+    encrypted: usize,
+    /// The last report.
+    last: usize,
+}
+
 fn pick<T: Copy + Default>(choices: &[T], number: usize) -> T {
     choices.get(number % choices.len()).copied().unwrap_or_default()
 }
@@ -110,6 +120,7 @@ impl Device {
         let mut stories = STORIES.iter().enumerate();
         let story = stories.find(|(offset, (_, interval))| number % interval == *offset);
         let story = story.map_or(Story::Healthy, |(_, (story, _))| *story);
+
         let account = format!("{}.{}", pick(&GIVEN_NAMES, number), pick(&SURNAMES, number));
         // The factor spreads the devices with a story over the range of asset numbers.
         let name = format!("{}-LT-{:04}", pick(&OFFICES, number).1, (number * 389 + 517) % 10_000);
@@ -122,23 +133,24 @@ impl Device {
             host_name: Text::name("host_name", name)?,
             users: vec![User::new("CORP", account)?],
         };
+
         let identity = pki.issue(&Subject::Agent(escrow.device), CERTIFICATE_DAYS, directory, now);
         Ok(Self { number, story, identity: identity.map_err(LocalError::from)?, escrow })
     }
 
     /// Returns the steps of the device's first report, of its encryption and of its last report.
     /// Devices join over four weeks, and some are encrypted only weeks later, as in a rollout.
-    fn steps(&self) -> [usize; 3] {
+    fn steps(&self) -> Milestones {
         let first = pick(&[0, 0, 0, 1, 0, 2, 1, 0, 3, 0, 4], self.number);
         match self.story {
-            Story::Silent => [0, 0, self.number % 2],
+            Story::Silent => Milestones { first: 0, encrypted: 0, last: self.number % 2 },
             Story::Healthy => {
                 let delay = pick(&[0, 1, 0, 0, 2, 0, 0, 3, 0, 1, 0, 0, 5], self.number);
                 let encrypted = LAST_STEP.min(first + delay);
                 let last = LAST_STEP - pick(&[0, 0, 1, 0, 0, 2, 0, 1], self.number);
-                [first, encrypted, last.max(encrypted)]
+                Milestones { first, encrypted, last: last.max(encrypted) }
             }
-            _ => [first, first, LAST_STEP],
+            _ => Milestones { first, encrypted: first, last: LAST_STEP },
         }
     }
 
@@ -151,8 +163,7 @@ impl Device {
     }
 
     fn is_encrypted(&self, step: usize) -> bool {
-        let [_, encrypted, _] = self.steps();
-        step >= encrypted
+        step >= self.steps().encrypted
             && !matches!(self.story, Story::NotEncrypted | Story::Exempt | Story::AsksForExemption)
     }
 
@@ -167,6 +178,7 @@ impl Device {
         if !self.is_encrypted(step) {
             return plain;
         }
+
         let method = match self.is_linux() {
             true => v1::UnlockMethod::Password,
             // One in seven laptops of the finance group still lacks its PIN.
@@ -177,6 +189,7 @@ impl Device {
         let key_id =
             if has_key { self.escrow.protector.to_string() } else { Uuid::new_v4().to_string() };
         let verified_at_ms = now.as_millis();
+
         v1::VolumeCompliance {
             encryption_state: v1::EncryptionState::Encrypted.into(),
             protection_on: self.story != Story::Suspended,
@@ -201,6 +214,7 @@ impl Device {
         } else {
             ["Windows 11 Enterprise", "Windows 11 Pro"]
         };
+
         v1::ReportComplianceRequest {
             device_id: self.escrow.device.to_string(),
             host_name: self.escrow.host_name.to_string(),
@@ -226,11 +240,12 @@ impl Device {
         step: usize,
         now: Timestamp,
     ) -> Result<(), CliError> {
-        let steps @ [first, encrypted, last] = self.steps();
+        let Milestones { first, encrypted, last } = self.steps();
         let is_routine = step == MIDDLE_STEP && (first..last).contains(&step);
-        if !steps.contains(&step) && !is_routine {
+        if ![first, encrypted, last].contains(&step) && !is_routine {
             return Ok(());
         }
+
         let agent = cluster.client(&self.identity)?;
         if step == encrypted && self.is_encrypted(step) && self.story != Story::NoKey {
             let kind = match self.is_linux() {
@@ -240,6 +255,7 @@ impl Device {
             let key = RecoveryKey::generate(kind, &mut system_rng());
             agent.escrow(&self.escrow, &key, None).await?;
         }
+
         agent.report_compliance(self.report(step, now)).await?;
         if step == first {
             let office = pick(&OFFICES, self.number).0;
@@ -247,6 +263,7 @@ impl Device {
                 administrator.add_to_group(self.escrow.device, &group.parse()?).await?;
             }
         }
+
         Ok(())
     }
 
@@ -256,11 +273,15 @@ impl Device {
         administrator: &Client,
         help_desk: &Client,
     ) -> Result<(), CliError> {
-        let (id, whole) = (self.escrow.device, &ExemptionSubject::Device);
-        let (protector, version) = (self.escrow.protector, KeyVersion::NONE);
+        let id = self.escrow.device;
+        let whole = &ExemptionSubject::Device;
+        let protector = self.escrow.protector;
+        let version = KeyVersion::NONE;
         let code = pick(&["LOST_PIN", "BIOS_CHANGED", "TPM_RESET"], self.number);
-        let (reason, user) = (Reason::new(code, "")?, self.escrow.users.first().cloned());
+        let reason = Reason::new(code, "")?;
+        let user = self.escrow.users.first().cloned();
         let ticket = Text::name("ticket", format!("INC-{}", 20_400 + self.number))?;
+
         match self.story {
             Story::Disclosed if self.number < MAX_HELP_DESK_DEVICES => {
                 let request = DisclosureRequest {
@@ -293,6 +314,7 @@ impl Device {
             Story::Lost => administrator.mark_device_lost(id, "Left on a train").await?,
             _ => {}
         }
+
         Ok(())
     }
 }

@@ -52,31 +52,37 @@ pub(super) async fn create(cluster: &mut LocalCluster, count: u16) -> Result<(),
 async fn run_steps(cluster: &LocalCluster, clock: &PastClock, count: u16) -> Result<(), CliError> {
     let administrator = &cluster.administrator()?;
     let help_desk = &cluster.client(&Identities::create(cluster).await?.help_desk)?;
+
     // Without this CA, no device could enrol with a set-up file from the console.
     administrator.create_agent_ca(1).await?;
     for group in OFFICES.map(|(group, _)| group).into_iter().chain(["finance"]) {
         administrator.create_group(&group.parse()?).await?;
     }
     administrator.set_compliance_policy(0, POLICY).await?;
+
     // The devices never call again, so their certificates are not kept.
     let scratch = tempfile::tempdir_in(cluster.dir())
         .map_err(|error| CliError::failed(format!("creating a temporary directory: {error}")))?;
     let device = |number| Device::new(number, cluster.pki(), scratch.path(), clock.now());
     let devices = (0..usize::from(count)).map(device).collect::<Result<Vec<_>, _>>()?;
-    let all = || futures::stream::iter(&devices).map(Ok);
+    let all_devices = || futures::stream::iter(&devices).map(Ok);
+
     for (step, age_h) in STEP_AGES_H.into_iter().enumerate() {
         clock.0.store(age_h * HOUR_MS, Ordering::Relaxed);
         if step > 0 {
             wait_for_yesterdays_totals(help_desk, clock.now()).await?;
         }
-        all()
+        all_devices()
             .try_for_each_concurrent(CONCURRENT_DEVICES, |device| {
                 device.run_agent(cluster, administrator, step, clock.now())
             })
             .await?;
     }
-    all()
-        .try_for_each_concurrent(CONCURRENT_DEVICES, |one| one.act_out(administrator, help_desk))
+
+    all_devices()
+        .try_for_each_concurrent(CONCURRENT_DEVICES, |device| {
+            device.act_out(administrator, help_desk)
+        })
         .await
 }
 
@@ -87,14 +93,17 @@ async fn wait_for_yesterdays_totals(reader: &Client, now: Timestamp) -> Result<(
         let day = line.cells.first().and_then(|cell| cell.value.as_ref());
         matches!(day, Some(Value::TimeMs(ms)) if *ms >= yesterday)
     };
+
     let recorded = wait_for("the leader records the day's totals", TOTALS_TIMEOUT, || async {
         let report = Report::OverTime.name().to_owned();
         let request = v1::RunReportRequest { report, ..Default::default() };
         let mut days = reader.report(&request).await.map_err(|error| error.to_string())?;
+
         let mut is_recorded = days.head.lines.iter().any(is_new);
         while let Some(part) = days.next().await.map_err(|error| error.to_string())? {
             is_recorded |= part.lines.iter().any(is_new);
         }
+
         is_recorded.then_some(()).ok_or_else(|| "they are missing".to_owned())
     });
     Ok(recorded.await?)

@@ -43,16 +43,23 @@ impl DevPortal {
         let dir = std::path::absolute(dir)
             .map_err(|source| LocalError::Io { path: dir.to_owned(), source })?;
         let dir = dir.join("portal");
+
         // The URLs are among the cluster's settings, so a later start must use the same ports.
         let path = dir.join(PORTS_FILE);
         if !path.exists() {
-            let ((own, first), (providers, second)) = (choose_one()?, choose_one()?);
-            return Ok(Self { dir, ports: [own, providers], _claims: vec![first, second] });
+            let (portal_port, portal_claim) = choose_one()?;
+            let (provider_port, provider_claim) = choose_one()?;
+            return Ok(Self {
+                dir,
+                ports: [portal_port, provider_port],
+                _claims: vec![portal_claim, provider_claim],
+            });
         }
+
         let read = std::fs::read(&path).map_err(|error| error.to_string());
         let ports =
             read.and_then(|json| serde_json::from_slice(&json).map_err(|error| error.to_string()));
-        let ports: [u16; 2] = ports.map_err(|what| LocalError::Description { path, what })?;
+        let ports: [u16; 2] = ports.map_err(|problem| LocalError::Description { path, problem })?;
         Ok(Self { dir, ports, _claims: ports.into_iter().filter_map(claim).collect() })
     }
 
@@ -80,6 +87,7 @@ impl DevPortal {
         let texts = |pairs: [(&str, toml::Value); 4]| -> toml::Table {
             pairs.map(|(name, value)| (name.to_owned(), value)).into_iter().collect()
         };
+
         let portal = texts([
             ("url", url.into()),
             ("cert", path("portal.pem")),
@@ -93,8 +101,9 @@ impl DevPortal {
             ("algorithms", vec!["EdDSA"].into()),
         ]);
         let claims: toml::Table = [("CORP".to_owned(), ACCOUNT.into())].into_iter().collect();
-        let own = [("claims".to_owned(), claims.into())].into_iter().collect();
-        [("portal", portal), ("oidc", oidc), ("self_service", own)]
+        let self_service = [("claims".to_owned(), claims.into())].into_iter().collect();
+
+        [("portal", portal), ("oidc", oidc), ("self_service", self_service)]
             .map(|(name, table)| (name.to_owned(), table.into()))
             .into_iter()
             .collect()
@@ -111,10 +120,12 @@ impl DevPortal {
             ("group/auditors", Role::Auditor),
             ("group/administrators", Role::Administrator),
         ] {
-            if !known.iter().any(|one| one.grantee == group && one.role() == wire::role(role)) {
+            if !known.iter().any(|grant| grant.grantee == group && grant.role() == wire::role(role))
+            {
                 client.grant_for(&group.parse()?, role, &DeviceScope::ALL).await?;
             }
         }
+
         Ok(())
     }
 
@@ -130,8 +141,10 @@ impl DevPortal {
                 .await
                 .map_err(|error| CliError::failed(format!("127.0.0.1:{port}: {error}")))
         };
-        let [own, providers] = self.ports;
-        tasks.spawn(forward(listen(own).await?, servers));
+
+        let [portal_port, provider_port] = self.ports;
+        tasks.spawn(forward(listen(portal_port).await?, servers));
+
         let operators = cluster.pki().ca_path(CaKind::Operator);
         let failed =
             |error: &dyn std::error::Error| CliError::failed(format!("the provider: {error}"));
@@ -139,14 +152,17 @@ impl DevPortal {
             Authority::from_pem_file("operator", &operators).map_err(|error| failed(&error))?;
         let files = (&*self.file("portal.pem"), &*self.file("portal.key"));
         let config = browser_port_config(&operators, files).map_err(|error| failed(&error))?;
+
         let (sender, config) = watch::channel(config);
         let (running, ended) = watch::channel(false);
-        let connections = incoming(listen(providers).await?, config, IncomingOptions::default());
+        let connections =
+            incoming(listen(provider_port).await?, config, IncomingOptions::default());
         let pages = provider::router(self.urls()[1].clone())?;
         tasks.spawn(async move {
             serve_pages(connections, pages, HttpLimits::INTERNAL, Arc::default(), ended).await;
             drop((sender, running));
         });
+
         Ok(())
     }
 
@@ -156,11 +172,12 @@ impl DevPortal {
         if self.file("portal.key").exists() {
             return Ok(());
         }
-        let made = certificate()
+
+        let PortalCertificate { ca, certificate, key } = certificate()
             .map_err(|error| CliError::failed(format!("the portal's certificate: {error}")))?;
+
         std::fs::create_dir_all(&self.dir)
             .map_err(|error| CliError::failed(format!("{}: {error}", self.dir.display())))?;
-        let [ca, certificate, key] = made;
         write_json(&self.file(PORTS_FILE), &self.ports)?;
         write_atomically(&self.file("ca.pem"), ca.as_bytes())?;
         write_atomically(&self.file("portal.pem"), certificate.as_bytes())?;
@@ -170,29 +187,39 @@ impl DevPortal {
     }
 }
 
-/// Generates a CA, a certificate for localhost and its private key, all in PEM.
-fn certificate() -> Result<[String; 3], rcgen::Error> {
+/// A CA, a certificate for localhost and its private key, all in PEM.
+struct PortalCertificate {
+    ca: String,
+    certificate: String,
+    key: String,
+}
+
+/// Generates the portal's certificate and its CA.
+fn certificate() -> Result<PortalCertificate, rcgen::Error> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.distinguished_name.push(DnType::CommonName, "holdfast dev");
     let ca_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let ca = params.self_signed(&ca_key)?;
+
     let issuer = Issuer::new(params, ca_key);
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let leaf = CertificateParams::new(vec!["localhost".to_owned()])?.signed_by(&key, &issuer)?;
-    Ok([ca.pem(), leaf.pem(), key.serialize_pem()])
+    Ok(PortalCertificate { ca: ca.pem(), certificate: leaf.pem(), key: key.serialize_pem() })
 }
 
 /// Forwards each connection to the first server that accepts it, as a load balancer would.
 async fn forward(listener: TcpListener, servers: Vec<String>) {
-    let (servers, mut open) = (Arc::new(servers), JoinSet::new());
+    let servers = Arc::new(servers);
+    let mut open = JoinSet::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = open.join_next() => continue,
         };
         let Ok((mut browser, _)) = accepted else { continue };
+
         let servers = Arc::clone(&servers);
         open.spawn(async move {
             for server in servers.iter() {

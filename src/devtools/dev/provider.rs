@@ -48,7 +48,13 @@ pub(super) struct Provider {
     /// The public key that verifies the provider's tokens, in base64url as in a JWK.
     public: String,
     /// Logins whose authorization code has not been redeemed yet.
-    codes: Mutex<BTreeMap<String, (AuthorizationRequest, String)>>,
+    codes: Mutex<BTreeMap<String, PendingLogin>>,
+}
+
+/// An authorization request, and the user whom the visitor chose for it.
+struct PendingLogin {
+    request: AuthorizationRequest,
+    user: String,
 }
 
 /// The parameters of an OAuth authorization request.
@@ -85,6 +91,7 @@ pub(super) fn router(issuer: String) -> Result<Router, CliError> {
         public: URL_SAFE_NO_PAD.encode(pair.public_key_raw()),
         codes: Mutex::default(),
     });
+
     Ok(Router::new()
         .route("/.well-known/openid-configuration", get(describe))
         .route("/keys", get(keys))
@@ -105,7 +112,9 @@ async fn describe(State(provider): State<Arc<Provider>>) -> Json<Value> {
 
 async fn keys(State(provider): State<Arc<Provider>>) -> Json<Value> {
     let x = &provider.public;
-    let key = json!({ "kty": "OKP", "crv": "Ed25519", "alg": "EdDSA", "use": "sig", "kid": KEY_ID, "x": x });
+    let key = json!({
+        "kty": "OKP", "crv": "Ed25519", "alg": "EdDSA", "use": "sig", "kid": KEY_ID, "x": x
+    });
     Json(json!({ "keys": [key] }))
 }
 
@@ -119,13 +128,14 @@ async fn authorize(
     if !local.iter().any(|local| request.redirect_uri.starts_with(local)) {
         return (StatusCode::BAD_REQUEST, "redirect_uri: is not on this machine").into_response();
     }
+
     let query = |pairs: &[(&str, &str)]| {
         let mut query = form_urlencoded::Serializer::new(String::new());
         query.extend_pairs(pairs).finish()
     };
     let Some(who) = who.or_else(|| session_user(&headers).filter(|_| prompt.is_none())) else {
         let link = |(name, group): (&str, &str)| {
-            let own = query(&[
+            let parameters = query(&[
                 ("client_id", &request.client_id),
                 ("redirect_uri", &request.redirect_uri),
                 ("state", &request.state),
@@ -133,25 +143,27 @@ async fn authorize(
                 ("code_challenge", &request.code_challenge),
                 ("who", name),
             ]);
-            let own = own.replace('&', "&amp;");
-            format!("<a id=\"{name}\" href=\"/authorize?{own}\"><b>{name}</b> {group}</a>")
+            let parameters = parameters.replace('&', "&amp;");
+            format!("<a id=\"{name}\" href=\"/authorize?{parameters}\"><b>{name}</b> {group}</a>")
         };
         let links: String = USERS.into_iter().map(link).collect();
         return Html(include_str!("provider.html").replace("{links}", &links)).into_response();
     };
+
     let code = holdfast_core::runtime::random_uuid().to_string();
-    let back = query(&[("code", &code), ("state", &request.state)]);
-    let back = Redirect::to(&format!("{}?{back}", request.redirect_uri));
+    let parameters = query(&[("code", &code), ("state", &request.state)]);
+    let redirect = Redirect::to(&format!("{}?{parameters}", request.redirect_uri));
     let cookie = format!("{}; Secure; HttpOnly; SameSite=Lax", query(&[(SESSION_COOKIE, &who)]));
-    provider.codes.lock().insert(code, (request, who));
-    ([(SET_COOKIE, cookie)], back).into_response()
+
+    provider.codes.lock().insert(code, PendingLogin { request, user: who });
+    ([(SET_COOKIE, cookie)], redirect).into_response()
 }
 
 /// Returns the user whom the visitor chose last.
 fn session_user(headers: &HeaderMap) -> Option<String> {
     let cookies = headers.get(COOKIE)?.to_str().ok()?.split(';');
     let mut pairs = cookies.flat_map(|cookie| form_urlencoded::parse(cookie.trim().as_bytes()));
-    pairs.find(|(name, _)| name == SESSION_COOKIE).map(|(_, who)| who.into_owned())
+    pairs.find(|(name, _)| name == SESSION_COOKIE).map(|(_, user)| user.into_owned())
 }
 
 async fn token(
@@ -159,33 +171,38 @@ async fn token(
     Form(TokenRequest { code, code_verifier }): Form<TokenRequest>,
 ) -> Response {
     let refused = || (StatusCode::BAD_REQUEST, Json(json!({ "error": "invalid_grant" })));
-    let Some((request, who)) = provider.codes.lock().remove(&code) else {
+    let Some(PendingLogin { request, user }) = provider.codes.lock().remove(&code) else {
         return refused().into_response();
     };
     if URL_SAFE_NO_PAD.encode(Sha256::digest(code_verifier)) != request.code_challenge {
         return refused().into_response();
     }
+
     let now = SystemClock.now().as_millis() / 1000;
     let groups: Vec<_> = USERS
         .iter()
-        .filter(|(name, _)| who.split('-').next() == Some(name))
+        .filter(|(name, _)| user.split('-').next() == Some(name))
         .map(|(_, group)| group)
         .collect();
     let claims = |audience: &str| {
         json!({
-            "iss": provider.issuer, "aud": audience, "sub": who, "iat": now, "exp": now + TOKEN_TTL_SECS,
+            "iss": provider.issuer, "aud": audience, "sub": user, "iat": now,
+            "exp": now + TOKEN_TTL_SECS,
         })
     };
-    let (mut access, mut id) = (claims(AUDIENCE), claims(&request.client_id));
+
+    let mut access = claims(AUDIENCE);
+    let mut id = claims(&request.client_id);
     if let (Some(access), Some(id)) = (access.as_object_mut(), id.as_object_mut()) {
         access.insert("groups".to_owned(), json!(groups));
-        access.insert(ACCOUNT.to_owned(), json!(who));
+        access.insert(ACCOUNT.to_owned(), json!(user));
         id.insert("groups".to_owned(), json!(groups));
-        id.insert(ACCOUNT.to_owned(), json!(who));
-        id.insert("preferred_username".to_owned(), json!(who));
+        id.insert(ACCOUNT.to_owned(), json!(user));
+        id.insert("preferred_username".to_owned(), json!(user));
         id.insert("auth_time".to_owned(), json!(now));
         id.insert("nonce".to_owned(), json!(request.nonce));
     }
+
     let header = Header { kid: Some(KEY_ID.to_owned()), ..Header::new(Algorithm::EdDSA) };
     let signed = |claims: &Value| encode(&header, claims, &provider.key);
     match (signed(&access), signed(&id)) {

@@ -18,6 +18,7 @@ impl LocalCluster {
     pub async fn wait_caught_up(&mut self, id: u64, limit: Duration) -> Result<u64, LocalError> {
         let status = self.wait_healthy(limit).await?;
         let goal = status.members.iter().map(|member| member.applied_index).max().unwrap_or(0);
+
         let client = self.administrator()?;
         let deadline = Instant::now().checked_add(limit);
         loop {
@@ -30,6 +31,7 @@ impl LocalCluster {
                 },
                 Err(error) => error.to_string(),
             };
+
             if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
                 return Err(timeout(format!("node {id} catches up"), limit, last));
             }
@@ -75,10 +77,11 @@ impl LocalCluster {
             let last = match client.status(true).await {
                 Ok(status) => match unhealthy(&status, running) {
                     None => return Ok(status),
-                    Some(why) => why,
+                    Some(reason) => reason,
                 },
                 Err(error) => error.to_string(),
             };
+
             if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
                 return Err(timeout("all running members work".to_owned(), limit, last));
             }
@@ -101,12 +104,12 @@ impl LocalCluster {
     }
 }
 
-pub(super) fn timeout(what: String, waited: Duration, last: String) -> LocalError {
-    LocalError::Timeout { what, waited, last }
+pub(super) fn timeout(condition: String, waited: Duration, last: String) -> LocalError {
+    LocalError::Timeout { condition, waited, last }
 }
 
 fn member(status: &v1::GetStatusResponse, id: u64) -> Option<&v1::MemberStatus> {
-    status.members.iter().find(|member| member.node.as_ref().is_some_and(|n| n.node_id == id))
+    status.members.iter().find(|member| member.node.as_ref().is_some_and(|node| node.node_id == id))
 }
 
 fn same_digest(status: &v1::GetStatusResponse) -> Result<(u64, String), String> {
@@ -123,6 +126,7 @@ fn same_digest(status: &v1::GetStatusResponse) -> Result<(u64, String), String> 
             return Err(format!("node {id} has another state at index {}", member.applied_index));
         }
     }
+
     Ok((first.applied_index, hex::encode(&first.state_digest)))
 }
 
@@ -130,6 +134,7 @@ fn unhealthy(status: &v1::GetStatusResponse, running: &[u64]) -> Option<String> 
     if status.leader_id == 0 {
         return Some("there is no leader".to_owned());
     }
+
     for id in running {
         match member(status, *id) {
             None => {}
@@ -143,6 +148,7 @@ fn unhealthy(status: &v1::GetStatusResponse, running: &[u64]) -> Option<String> 
             Some(_) => {}
         }
     }
+
     None
 }
 
@@ -156,8 +162,9 @@ where
     loop {
         let last = match poll().await {
             Ok(value) => return Ok(value),
-            Err(why) => why,
+            Err(reason) => reason,
         };
+
         if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
             return Err(timeout(what.to_owned(), limit, last));
         }
@@ -172,6 +179,7 @@ pub async fn http_get(address: &str, path: &str) -> std::io::Result<(u16, String
         let request =
             format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
+
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await?;
         Ok::<_, std::io::Error>(answer)
@@ -179,6 +187,7 @@ pub async fn http_get(address: &str, path: &str) -> std::io::Result<(u16, String
     let answer = tokio::time::timeout(Duration::from_secs(5), get)
         .await
         .map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))??;
+
     let text = String::from_utf8_lossy(&answer);
     let status = text.split(' ').nth(1).and_then(|status| status.parse().ok());
     let body = text.split_once("\r\n\r\n").map(|(_, body)| body.to_owned());

@@ -22,12 +22,12 @@ pub enum LocalError {
     },
     /// The local cluster's description file is malformed or has an unknown format, or a JSON file
     /// could not be encoded.
-    #[error("{}: {what}", path.display())]
+    #[error("{}: {problem}", path.display())]
     Description {
         /// Path of the local cluster's JSON file that could not be decoded or encoded.
         path: PathBuf,
         /// Why the JSON file could not be decoded or encoded.
-        what: String,
+        problem: String,
     },
     /// Another process runs a cluster in the directory.
     #[error("{} is in use: another `holdfast dev` or `demo` runs there", dir.display())]
@@ -36,7 +36,10 @@ pub enum LocalError {
         dir: PathBuf,
     },
     /// The directory is not empty and does not contain a cluster.
-    #[error("{} is not empty, and no cluster is in it: give a new or empty directory", dir.display())]
+    #[error(
+        "{} is not empty, and no cluster is in it: give a new or empty directory",
+        dir.display()
+    )]
     Foreign {
         /// The non-empty directory that contains no local cluster.
         dir: PathBuf,
@@ -44,7 +47,8 @@ pub enum LocalError {
     /// Another process listens on one of the cluster's ports. The ports cannot change, because the
     /// nodes address each other by them.
     #[error(
-        "port {port} of node {node} is taken; is the cluster running already? Stop whatever listens there"
+        "port {port} of node {node} is taken; is the cluster running already? Stop whatever \
+         listens there"
     )]
     PortTaken {
         node: u64,
@@ -66,10 +70,10 @@ pub enum LocalError {
         last: String,
     },
     /// An awaited condition of the local cluster did not hold before its deadline.
-    #[error("{what}: timed out after {waited:?}{}", because(last))]
+    #[error("{condition}: timed out after {waited:?}{}", because(last))]
     Timeout {
         /// Description of the condition that was awaited.
-        what: String,
+        condition: String,
         /// How long the condition was awaited before the timeout.
         waited: Duration,
         /// Why the condition did not hold at the last poll.

@@ -78,20 +78,27 @@ impl Description {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io(path)(error)),
         };
-        let bad = |what: String| LocalError::Description { path: path.to_owned(), what };
-        let read: Self = serde_json::from_slice(&text).map_err(|error| bad(error.to_string()))?;
-        if read.format != FORMAT {
-            return Err(bad(format!("has format {}, this program knows {FORMAT}", read.format)));
+
+        let bad = |problem: String| LocalError::Description { path: path.to_owned(), problem };
+        let description: Self =
+            serde_json::from_slice(&text).map_err(|error| bad(error.to_string()))?;
+        if description.format != FORMAT {
+            return Err(bad(format!(
+                "has format {}, this program knows {FORMAT}",
+                description.format
+            )));
         }
-        Ok(Some(read))
+
+        Ok(Some(description))
     }
 }
 
 /// Rejects a non-empty directory that contains no cluster files.
 pub(super) fn check_own(dir: &Path) -> Result<(), LocalError> {
-    let ours = ["lock", "pki", "local.json"].iter().any(|name| dir.join(name).exists());
+    let has_cluster_files =
+        ["lock", "pki", "local.json"].iter().any(|name| dir.join(name).exists());
     let mut entries = std::fs::read_dir(dir).map_err(io(dir))?;
-    if ours || entries.next().is_none() {
+    if has_cluster_files || entries.next().is_none() {
         return Ok(());
     }
     Err(LocalError::Foreign { dir: dir.to_owned() })
@@ -119,6 +126,7 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), LocalErr
     let parent = path.parent().unwrap_or_else(|| Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let temporary = parent.join(format!(".{name}.tmp"));
+
     let mut file = File::create(&temporary).map_err(io(&temporary))?;
     file.write_all(bytes).and_then(|()| file.sync_all()).map_err(io(&temporary))?;
     std::fs::rename(&temporary, path).map_err(io(path))?;
@@ -129,7 +137,7 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), LocalErr
 pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), LocalError> {
     let json = serde_json::to_vec_pretty(value).map_err(|error| LocalError::Description {
         path: path.to_owned(),
-        what: error.to_string(),
+        problem: error.to_string(),
     })?;
     write_atomically(path, &json)
 }
@@ -150,8 +158,9 @@ pub(super) fn last_lines(path: &Path, lines: usize) -> String {
     if read.is_err() {
         return String::new();
     }
+
     let text = String::from_utf8_lossy(&bytes);
-    let all: Vec<_> = text.lines().collect();
-    let skip = all.len().saturating_sub(lines);
-    all.into_iter().skip(skip).map(|line| format!("    {line}")).collect::<Vec<_>>().join("\n")
+    let tail: Vec<_> = text.lines().collect();
+    let skip = tail.len().saturating_sub(lines);
+    tail.into_iter().skip(skip).map(|line| format!("    {line}")).collect::<Vec<_>>().join("\n")
 }

@@ -30,6 +30,7 @@ impl LocalCluster {
         self.nodes.iter().try_for_each(|node| ports::check(node.ports()))?;
         let ids: Vec<u64> = self.nodes.iter().map(LocalNode::id).collect();
         let configs: Vec<PathBuf> = self.nodes.iter().map(LocalNode::config_path).collect();
+
         // Dropping the sender stops the servers, also if this future is cancelled.
         let (running, stop) = watch::channel(());
         // Dropping the servers' own runtime ends all their tasks, which releases their ports and
@@ -42,6 +43,7 @@ impl LocalCluster {
             let ended = servers.await.unwrap_or_else(|error| Err(error.into()));
             ended.map_err(|error| LocalError::InProcess(with_causes(error.as_ref())))
         };
+
         let client = async {
             let worked = async {
                 self.ensure_initialised().await?;
@@ -52,6 +54,7 @@ impl LocalCluster {
             drop(running);
             Ok(worked)
         };
+
         tokio::try_join!(servers, client)?.1
     }
 }
@@ -65,7 +68,9 @@ async fn serve(
     let config = ConfigSources { config: Some(config), ..Default::default() }.load()?;
     let credentials = Credentials::load(&config)?;
     let stop = async move { while stop.changed().await.is_ok() {} };
-    let (consensus, clock) = (Handle::current(), Arc::clone(clock));
+    let consensus = Handle::current();
+    let clock = Arc::clone(clock);
+
     match serve_node(
         (config, credentials),
         None,
@@ -78,6 +83,6 @@ async fn serve(
     {
         Outcome::Stopped => Ok(()),
         Outcome::Fenced => Err("the server is fenced".into()),
-        Outcome::Failed(why) => Err(why.into()),
+        Outcome::Failed(reason) => Err(reason.into()),
     }
 }

@@ -28,14 +28,16 @@ impl LocalCluster {
         let node = self.node_mut(id)?;
         let address = node.ports().http_address();
         let deadline = Instant::now().checked_add(START_TIMEOUT);
+
         loop {
             node.check_running()?;
             if http_get(&address, "/livez").await.is_ok_and(|(status, _)| status == 200) {
                 return Ok(());
             }
+
             if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
-                let what = format!("node {id} listens");
-                return Err(timeout(what, START_TIMEOUT, String::new()));
+                let condition = format!("node {id} listens");
+                return Err(timeout(condition, START_TIMEOUT, String::new()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -56,9 +58,11 @@ impl LocalCluster {
         for node in &self.nodes {
             ports::check(node.ports())?;
         }
+
         for node in &mut self.nodes {
             node.spawn(&binary)?;
         }
+
         for id in self.nodes.iter().map(LocalNode::id).collect::<Vec<_>>() {
             self.wait_live(id).await?;
         }
@@ -71,11 +75,14 @@ impl LocalCluster {
         if self.description.initialised {
             return Ok(());
         }
+
         let signer = self.pki.signer(ago(self.backdate_ms))?;
         let nodes = self.nodes.iter().map(|node| self.spec(node.id()));
         let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
-        let (client, admin) = (self.administrator()?, administrator()?);
-        let made = wait_for("the servers reach each other", START_TIMEOUT, || async {
+        let client = self.administrator()?;
+        let admin = administrator()?;
+
+        let initialised = wait_for("the servers reach each other", START_TIMEOUT, || async {
             match client.init_cluster(nodes.clone(), &admin, &signer).await {
                 Ok(_) => Ok(Ok(())),
                 // An earlier start initialised the cluster, but was killed before it recorded that.
@@ -88,11 +95,13 @@ impl LocalCluster {
                 Err(error) => Ok(Err(error)),
             }
         });
-        made.await??;
+        initialised.await??;
+
         if !self.settings.is_empty() {
             // A server that has not been unsealed yet applies the secrets a moment later.
             self.set_settings(&self.settings).await?;
         }
+
         self.description.initialised = true;
         self.save()
     }
@@ -120,6 +129,7 @@ impl LocalCluster {
         for node in &self.nodes {
             result = result.and(node.request_stop());
         }
+
         for node in &mut self.nodes {
             result = result.and(node.wait_stopped().await);
         }

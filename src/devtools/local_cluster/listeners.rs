@@ -13,12 +13,15 @@ impl LocalCluster {
             let (port, claim) = ports::choose_one()?;
             self.claims.push(claim);
             let address = format!("127.0.0.1:{port}");
+
             let path = node.config_path();
             let config = std::fs::read_to_string(&path).map_err(io(&path))?;
             let config = format!("{key} = \"{address}\"\n{config}");
             write_atomically(&path, config.as_bytes())?;
+
             addresses.push(address);
         }
+
         Ok(addresses)
     }
 }

@@ -66,6 +66,7 @@ impl LocalNode {
         extra: &toml::Table,
     ) -> Result<(), LocalError> {
         std::fs::create_dir_all(&self.dir).map_err(io(&self.dir))?;
+
         let mut tls = toml::Table::new();
         let mut put = |name: &str, path: &Path| {
             tls.insert(name.to_owned(), path.display().to_string().into());
@@ -75,6 +76,7 @@ impl LocalNode {
         put("operator_ca", &pki.ca_path(CaKind::Operator));
         put("cert", &identity.certificate);
         put("key", &identity.private_key);
+
         let mut config = toml::Table::new();
         let id = i64::try_from(self.ports.id).unwrap_or(i64::MAX);
         config.insert("node_id".to_owned(), id.into());
@@ -91,15 +93,18 @@ impl LocalNode {
             config.insert(name.to_owned(), text.into());
         }
         config.insert("tls".to_owned(), tls.into());
+
         for (name, value) in extra {
             config.insert(name.clone(), value.clone());
         }
+
         // Raise the per-device limit: benchmarks and tests use one device in place of many, and
         // escrow its keys repeatedly.
         let limits = config.entry("limits").or_insert_with(|| toml::Table::new().into());
         if let Some(limits) = limits.as_table_mut() {
             limits.entry("records_per_device").or_insert(1_000_000.into());
         }
+
         write_atomically(&self.config_path(), config.to_string().as_bytes())
     }
 
@@ -109,6 +114,7 @@ impl LocalNode {
         let log = open_log(&self.log_path())?;
         let mut command = Command::new(binary);
         command.arg("server").arg("--config").arg(self.config_path()).arg("--exit-with-stdin");
+
         // Only the file configures the server. The `HOLDFAST_` variables of this shell are meant
         // for clients.
         for (name, _) in std::env::vars_os() {
@@ -116,6 +122,7 @@ impl LocalNode {
                 command.env_remove(name);
             }
         }
+
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
         // Use a separate process group, so that Ctrl-C reaches only this process, which then stops
         // the servers cleanly.
@@ -146,6 +153,7 @@ impl LocalNode {
     /// fails if it does not exit in time.
     pub(super) async fn wait_stopped(&mut self) -> Result<(), LocalError> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
+
         // Keep the child's stdin open until it exits, because closing it would be a second stop
         // request.
         match tokio::time::timeout(STOP_TIMEOUT, wait_keeping_stdin(&mut child)).await {
@@ -205,13 +213,18 @@ impl LocalNode {
 /// server treats as a stop request.
 pub async fn wait_keeping_stdin(child: &mut Child) -> std::io::Result<ExitStatus> {
     // Returns stdin to the child even if this future is cancelled.
-    struct StdinGuard<'a>(&'a mut Child, Option<ChildStdin>);
+    struct StdinGuard<'a> {
+        child: &'a mut Child,
+        stdin: Option<ChildStdin>,
+    }
+
     impl Drop for StdinGuard<'_> {
         fn drop(&mut self) {
-            self.0.stdin = self.1.take();
+            self.child.stdin = self.stdin.take();
         }
     }
+
     let stdin = child.stdin.take();
-    let kept = StdinGuard(child, stdin);
-    kept.0.wait().await
+    let guard = StdinGuard { child, stdin };
+    guard.child.wait().await
 }

@@ -41,11 +41,11 @@ fn is_free(port: u16) -> Option<TcpListener> {
 
 /// Returns a free port and its reservation.
 pub fn choose_one() -> Result<(u16, Claim), LocalError> {
-    let found = (0..MAX_ATTEMPTS).find_map(|_| {
+    let chosen = (0..MAX_ATTEMPTS).find_map(|_| {
         let port = rand::rng().random_range(PORT_RANGE);
         Some((port, claim(port).filter(|_| is_free(port).is_some())?))
     });
-    found.ok_or(LocalError::NoPorts)
+    chosen.ok_or(LocalError::NoPorts)
 }
 
 /// Returns four free ports for each node, and their reservations.
@@ -56,6 +56,7 @@ pub(super) fn choose(nodes: &[u64]) -> Result<(Vec<NodePorts>, Vec<Claim>), Loca
         claims.push(claim);
         Ok::<_, LocalError>(port)
     };
+
     let ports = nodes
         .iter()
         .map(|id| {
@@ -88,11 +89,11 @@ mod tests {
     #[test]
     fn all_ports_of_a_cluster_are_different() {
         let (ports, _claims) = choose(&[1, 2, 3]).unwrap();
-        let all: std::collections::BTreeSet<_> = ports
+        let distinct: std::collections::BTreeSet<_> = ports
             .iter()
             .flat_map(|node| [node.client, node.peer, node.http, node.unlock])
             .collect();
-        assert_eq!(all.len(), 12);
+        assert_eq!(distinct.len(), 12);
     }
 
     #[test]
@@ -100,6 +101,7 @@ mod tests {
         let (ports, claims) = choose(&[7]).unwrap();
         assert!(is_free(ports[0].peer).is_some(), "nobody listens");
         assert!(claim(ports[0].peer).is_none());
+
         drop(claims);
         assert_eq!(claim_all(&ports).len(), 4);
     }
@@ -108,8 +110,10 @@ mod tests {
     fn port_in_use_error_names_the_port_and_node() {
         let (ports, _claims) = choose(&[7]).unwrap();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, ports[0].peer)).unwrap();
+
         let error = check(&ports[0]).unwrap_err().to_string();
         assert!(error.contains("node 7") && error.contains(&ports[0].peer.to_string()), "{error}");
+
         drop(listener);
         check(&ports[0]).unwrap();
     }

@@ -24,6 +24,7 @@ pub(super) fn split_off(config: &mut toml::Table) -> toml::Table {
             settings.insert(name.clone(), moved.into());
         }
     }
+
     config.retain(|_, section| section.as_table().is_none_or(|section| !section.is_empty()));
     settings
 }
@@ -34,7 +35,7 @@ impl LocalCluster {
     pub async fn set_settings(&self, settings: &toml::Table) -> Result<Vec<String>, LocalError> {
         let changes = assignments(settings, Path::new("")).map_err(ClientError::from)?;
         let client = self.administrator()?;
-        let done = client.set_settings(&changes, false).await?;
-        Ok(client.wait_for_settings(done.revision, START_TIMEOUT).await?)
+        let changed = client.set_settings(&changes, false).await?;
+        Ok(client.wait_for_settings(changed.revision, START_TIMEOUT).await?)
     }
 }

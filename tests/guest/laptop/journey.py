@@ -2,9 +2,16 @@
 
 import re
 import shlex
+import sys
+from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "support"))
+from cluster import Exit
 from machine import ESCAPE_SEQUENCE, Failure, check, log, wait_for
 from servers import HelpDesk
+
+# cryptsetup's exit code for a key that no slot accepts.
+WRONG_KEY = 2
 
 # `disk` encrypts its volumes with the same passphrase.
 INSTALLER_PASSPHRASE = "installer-passphrase-4711"
@@ -23,7 +30,7 @@ def unlocked_by(laptop, secret):
     for mount_point, device in laptop.volumes.items():
         test = f"printf %s {shlex.quote(secret)} | cryptsetup open --test-passphrase --key-file - {device}"
         code, output = laptop.attempt(test)
-        if code not in (0, 2):
+        if code not in (0, WRONG_KEY):
             raise Failure(f"cryptsetup: {output}")
         if code == 0:
             unlocked.append(mount_point)
@@ -75,7 +82,7 @@ def first_login(laptop, servers):
     laptop.run("holdfast-agent report")
     code, status = laptop.attempt("holdfast-agent status --check")
     log(status)
-    check("the exit code of status --check", code, 7)
+    check("the exit code of status --check", code, Exit.PARTIAL)
     log(f"the compliance report: {servers.compliance(laptop.name)}")
     check("the servers' verdict", servers.verdict(laptop.name), "Non-compliant")
     check("the report names the installer", "installer" in str(servers.compliance(laptop.name)), True)

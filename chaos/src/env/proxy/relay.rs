@@ -9,7 +9,7 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::{Rule, Rules, Shared};
+use super::{Ends, Rule, Rules, Shared};
 
 /// Maximum number of bytes forwarded at once.
 const CHUNK_BYTES: usize = 16 * 1024;
@@ -17,9 +17,6 @@ const CHUNK_BYTES: usize = 16 * 1024;
 const MAX_CHUNKS_IN_FLIGHT: usize = 64;
 /// Time allowed for the proxy port to close after its backend has stopped listening.
 const PORT_CLOSE_DELAY: Duration = Duration::from_millis(5);
-
-/// The sending and the receiving host.
-type Ends = (u64, u64);
 
 fn rule(rules: &Rules, ends: Ends) -> Rule {
     rules.get(&ends).copied().unwrap_or_default()
@@ -53,7 +50,7 @@ fn abort(stream: TcpStream) {
     drop(stream.set_zero_linger());
 }
 
-/// Relays a connection from `ends.0` to `ends.1` until it ends.
+/// Relays a connection from `ends.from` to `ends.to` until it ends.
 pub(super) async fn relay(
     shared: &Shared,
     mut stream: TcpStream,
@@ -68,21 +65,25 @@ pub(super) async fn relay(
         drop(rules.wait_for(|rules| !rule(rules, ends).no_new).await);
         return abort(stream);
     }
+
     let Some(mut server) = backend.connect().await else {
         backend.close_port_if_down().await;
         return abort(stream);
     };
     // Failing to set TCP_NODELAY is not fatal.
     drop((stream.set_nodelay(true), server.set_nodelay(true)));
+
     let reset = {
-        let ((from, answers), (asks, to)) = (stream.split(), server.split());
-        let there = pump(shared, from, to, ends, None);
-        let back = pump(shared, asks, answers, (ends.1, ends.0), Some(backend));
+        let (from_caller, to_caller) = stream.split();
+        let (from_server, to_server) = server.split();
+        let there = pump(shared, from_caller, to_server, ends, None);
+        let back = pump(shared, from_server, to_caller, ends.reversed(), Some(backend));
         tokio::select! {
             _ = async { tokio::join!(there, back) } => false,
             reset = rules.wait_for(|rules| rule(rules, ends).reset) => reset.is_ok(),
         }
     };
+
     if reset {
         shared.touch();
         abort(stream);
@@ -99,6 +100,7 @@ async fn pump(
     backend: Option<Backend<'_>>,
 ) {
     let (queue, mut queued) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
+
     let read = async move {
         let mut buffer = vec![0; CHUNK_BYTES];
         while let Ok(length) = from.read(&mut buffer).await {
@@ -108,21 +110,25 @@ async fn pump(
                 break;
             }
         }
+
         if let Some(backend) = backend {
             backend.close_port_if_down().await;
         }
     };
+
     let write = async move {
         let mut link = Link { shared, rules: shared.rules.subscribe(), ends };
-        while let Some((came, chunk)) = queued.recv().await {
-            link.pass(came, chunk.len()).await;
+        while let Some((received_at, chunk)) = queued.recv().await {
+            link.pass(received_at, chunk.len()).await;
             if to.write_all(&chunk).await.is_err() {
                 return;
             }
         }
+
         // A stream that is already closed needs no shutdown.
         drop(to.shutdown().await);
     };
+
     tokio::join!(read, write);
 }
 
@@ -135,19 +141,22 @@ struct Link<'a> {
 
 impl Link<'_> {
     /// Waits until a chunk may be forwarded.
-    async fn pass(&mut self, came: Instant, length: usize) {
-        let now = rule(&self.rules.borrow_and_update(), self.ends);
-        if now == Rule::default() {
+    async fn pass(&mut self, received_at: Instant, length: usize) {
+        let current = rule(&self.rules.borrow_and_update(), self.ends);
+        if current == Rule::default() {
             return;
         }
         self.shared.touch();
-        let (least, more) = now.delay;
-        let late = if more > 0 { least + rand::rng().random_range(0..=more) } else { least };
-        tokio::time::sleep_until(came + Duration::from_millis(late)).await;
-        if let Some(rate) = now.rate.filter(|rate| *rate > 0) {
+
+        let Rule { delay_ms, jitter_ms, .. } = current;
+        let jitter = if jitter_ms > 0 { rand::rng().random_range(0..=jitter_ms) } else { 0 };
+        tokio::time::sleep_until(received_at + Duration::from_millis(delay_ms + jitter)).await;
+
+        if let Some(rate) = current.rate.filter(|rate| *rate > 0) {
             let micros = (length as u64).saturating_mul(1_000_000).checked_div(rate).unwrap_or(0);
             tokio::time::sleep(Duration::from_micros(micros)).await;
         }
+
         let ends = self.ends;
         drop(self.rules.wait_for(|rules| !rule(rules, ends).hold).await);
     }

@@ -19,12 +19,14 @@ fn proc_net_address(address: SocketAddr) -> Option<String> {
 
 /// Returns the inode of the socket that opened a connection.
 fn inode(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u64> {
-    let (from, to) = (proc_net_address(from)?, proc_net_address(to)?);
+    let from = proc_net_address(from)?;
+    let to = proc_net_address(to)?;
+
     table.lines().find_map(|line| {
         let mut words = line.split_whitespace().skip(1);
-        let is_it = words.next() == Some(&from) && words.next() == Some(&to);
+        let is_match = words.next() == Some(&from) && words.next() == Some(&to);
         // The inode is the tenth field of the line.
-        if is_it { words.nth(6)?.parse().ok() } else { None }
+        if is_match { words.nth(6)?.parse().ok() } else { None }
     })
 }
 
@@ -56,8 +58,9 @@ mod tests {
         let to = listener.local_addr().unwrap();
         let stream = TcpStream::connect(to).unwrap();
         let from = stream.local_addr().unwrap();
-        let own = std::process::id();
-        assert_eq!(process_of(from, to, [(7, 1), (3, own)]), Some(3));
+        let own_pid = std::process::id();
+
+        assert_eq!(process_of(from, to, [(7, 1), (3, own_pid)]), Some(3));
         assert_eq!(process_of(from, to, [(7, u32::MAX)]), None);
     }
 }

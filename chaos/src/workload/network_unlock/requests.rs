@@ -45,8 +45,13 @@ pub(super) struct Requester {
 
 impl Requester {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
-        let (servers, steady, revoked, tasks) = Default::default();
-        Self { shared, servers, steady, revoked, tasks }
+        Self {
+            shared,
+            servers: Mutex::default(),
+            steady: Mutex::default(),
+            revoked: Mutex::default(),
+            tasks: Mutex::default(),
+        }
     }
 
     pub(super) fn add_servers(&self, servers: Vec<String>) {
@@ -76,11 +81,12 @@ impl Requester {
     pub(super) async fn repeat(&self) {
         for tick in (0..usize::MAX).take_while(|_| !self.shared.stopped()) {
             tokio::time::sleep(REPEAT_INTERVAL).await;
+
             let steady = locked(&self.steady).filter(|_| tick.is_multiple_of(STEADY_INTERVALS));
             let revoked = locked(&self.revoked);
             // The index decreases, so that it does not follow one binding through the queue.
             let older =
-                (usize::MAX - tick).checked_rem(revoked.len()).and_then(|at| revoked.get(at));
+                (usize::MAX - tick).checked_rem(revoked.len()).and_then(|index| revoked.get(index));
             for binding in [revoked.front(), older, steady.as_ref()].into_iter().flatten() {
                 self.ask_all(*binding);
             }
@@ -96,13 +102,14 @@ impl Requester {
 
 /// Sends one request and records it.
 async fn ask(shared: Arc<Shared>, server: String, binding: Binding) {
-    let unanswered = |why: String| ClientError::Unreachable {
+    let unanswered = |reason: String| ClientError::Unreachable {
         waited: Duration::ZERO,
         attempts: 1,
-        answers: format!("{server}: {why}"),
+        answers: format!("{server}: {reason}"),
         outcome_unknown: true,
         retry_after: None,
     };
+
     let answer = async {
         match post(&server, &binding.request).await {
             Ok((200, body)) => {
@@ -124,6 +131,7 @@ async fn ask(shared: Arc<Shared>, server: String, binding: Binding) {
             Err(error) => Err(unanswered(format!("{error:#}"))),
         }
     };
+
     let operation = UnlockOperation::Request {
         server: server.clone(),
         binding: binding.request.binding.to_string(),
@@ -135,12 +143,14 @@ async fn ask(shared: Arc<Shared>, server: String, binding: Binding) {
 
 /// Posts a request on a new connection, and returns the status and the body of the response.
 async fn post(server: &str, request: &ExchangeRequest) -> anyhow::Result<(u16, String)> {
-    let (path, jwk) = (request.path(), request.point.to_jwk());
+    let path = request.path();
+    let jwk = request.point.to_jwk();
     let request = format!(
         "POST {path} HTTP/1.1\r\nHost: {server}\r\nContent-Type: {CONTENT_TYPE}\r\n\
          Content-Length: {}\r\nConnection: close\r\n\r\n{jwk}",
         jwk.len()
     );
+
     let mut response = String::new();
     let exchange = async {
         let mut stream = TcpStream::connect(server).await?;
@@ -148,6 +158,7 @@ async fn post(server: &str, request: &ExchangeRequest) -> anyhow::Result<(u16, S
         stream.read_to_string(&mut response).await
     };
     tokio::time::timeout(FAILOVER_CALL_TIMEOUT, exchange).await??;
+
     let (head, body) = response.split_once("\r\n\r\n").context("no response")?;
     Ok((head.split(' ').nth(1).context("no status")?.parse()?, body.to_owned()))
 }

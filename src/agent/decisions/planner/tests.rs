@@ -50,13 +50,17 @@ fn untouched() -> ObservedState {
 
 #[test]
 fn volume_is_not_modified_before_the_receipt_for_its_key() {
-    let made =
+    let generated =
         ObservedState { key_in_memory: Some(key(1, 1)), escrow_pending: true, ..untouched() };
-    assert_eq!(made.next(), Step::AwaitReceipt);
+    assert_eq!(generated.next(), Step::AwaitReceipt);
+
     // A receipt for another key permits nothing, even if it has the same version.
     for other in [key(1, 2), key(2, 1)] {
-        let state =
-            ObservedState { receipt: Some(other), server_version: other.version, ..made.clone() };
+        let state = ObservedState {
+            receipt: Some(other),
+            server_version: other.version,
+            ..generated.clone()
+        };
         assert_eq!(state.next(), Step::AwaitReceipt);
         let state = ObservedState { escrow_pending: false, ..state };
         assert_eq!(state.next(), Step::GenerateKey(other.version.next().unwrap()));
@@ -72,18 +76,26 @@ fn header_is_created_and_key_verified_before_encryption() {
         ..untouched()
     };
     assert_eq!(state.next(), Step::BeginEncryption);
+
     state.phase = EncryptionPhase::Encrypting { begun: false };
     state.on_volume = vec![key(1, 1)];
     assert_eq!(state.next(), Step::VerifyKey);
+
     state.verified = Some(key(1, 1));
     assert_eq!(state.next(), Step::Encrypt);
+
     state.phase = EncryptionPhase::Encrypted;
-    (state.unlock_method_due, state.admin_key_due, state.rotation_due) = (true, true, true);
+    state.unlock_method_due = true;
+    state.admin_key_due = true;
+    state.rotation_due = true;
     assert_eq!(state.next(), Step::AddAdminKey);
+
     state.admin_key_due = false;
     assert_eq!(state.next(), Step::AddUnlockMethod);
+
     state.unlock_method_due = false;
     assert_eq!(state.next(), Step::GenerateKey(KeyVersion::new(2)));
+
     state.rotation_due = false;
     assert_eq!(state.next(), Step::Nothing);
 }
@@ -98,8 +110,10 @@ fn encrypted_volume_gets_its_key_added_and_verified() {
         ..untouched()
     };
     assert_eq!(state.next(), Step::AddKey);
+
     state.on_volume = vec![key(1, 1)];
     assert_eq!(state.next(), Step::VerifyKey);
+
     state.verified = Some(key(1, 1));
     assert_eq!(state.next(), Step::Nothing);
 }
@@ -108,12 +122,14 @@ fn encrypted_volume_gets_its_key_added_and_verified() {
 fn restart_without_plaintext_delivers_spool_then_generates_next_version() {
     let state = ObservedState { escrow_pending: true, ..untouched() };
     assert_eq!(state.next(), Step::AwaitReceipt);
+
     let state = ObservedState {
         receipt: Some(key(1, 1)),
         server_version: KeyVersion::new(1),
         ..untouched()
     };
     assert_eq!(state.next(), Step::GenerateKey(KeyVersion::new(2)));
+
     // The same applies if the key is already on the volume but was never verified.
     let state =
         ObservedState { phase: EncryptionPhase::Encrypted, on_volume: vec![key(1, 1)], ..state };
@@ -132,12 +148,13 @@ fn header_with_lost_key_is_removed_while_nothing_is_encrypted() {
         ..untouched()
     };
     assert_eq!(state.next(), Step::AbandonEncryption);
+
     // Once data is encrypted, the only option is to continue with a key from elsewhere; no other
     // key can be added.
-    for in_hand in [None, Some(key(2, 2))] {
+    for key_in_memory in [None, Some(key(2, 2))] {
         let state = ObservedState {
             phase: EncryptionPhase::Encrypting { begun: true },
-            key_in_memory: in_hand,
+            key_in_memory,
             ..state.clone()
         };
         assert_eq!(state.next(), Step::Encrypt);
@@ -157,13 +174,15 @@ fn nothing_is_encrypted_without_a_receipt_for_a_key_on_the_volume() {
             key_in_memory: receipt,
             ..by_hand.clone()
         };
+
         for state in [by_hand, never_there] {
             assert_eq!(state.next(), Step::AwaitVolume(FOREIGN_ENCRYPTION_REASON.to_owned()));
         }
     }
+
     // The encryption was started by an agent that has since lost its state.
-    let media = EncryptionPhase::Encrypting { begun: true };
-    let lost = ObservedState { phase: media, on_volume: vec![key(1, 1)], ..untouched() };
+    let phase = EncryptionPhase::Encrypting { begun: true };
+    let lost = ObservedState { phase, on_volume: vec![key(1, 1)], ..untouched() };
     assert_eq!(lost.next(), Step::AwaitVolume(FOREIGN_ENCRYPTION_REASON.to_owned()));
 }
 
@@ -177,18 +196,25 @@ fn only_key_is_escrowed_again_if_the_servers_lost_it() {
         ..untouched()
     };
     assert_eq!(lost.next(), Step::EscrowAgain(KeyVersion::new(5)));
+
     let waiting = ObservedState { escrow_pending: true, ..lost.clone() };
     assert_eq!(waiting.next(), Step::AwaitReceipt, "nothing more is encrypted without a receipt");
+
     let last = ObservedState { server_version: KeyVersion::new(u32::MAX), ..lost.clone() };
     assert_eq!(last.next(), Step::Exhausted);
+
     // The servers have the key under a different version than the volume records.
     let mut again =
         ObservedState { receipt: Some(key(5, 1)), server_version: KeyVersion::new(5), ..lost };
     assert_eq!(again.next(), Step::VerifyKey);
+
     again.verified = Some(key(1, 1));
     assert_eq!(again.next(), Step::Encrypt);
-    (again.phase, again.unlock_method_due) = (EncryptionPhase::Encrypted, true);
+
+    again.phase = EncryptionPhase::Encrypted;
+    again.unlock_method_due = true;
     assert_eq!(again.next(), Step::AddUnlockMethod);
+
     again.unlock_method_due = false;
     assert_eq!(again.next(), Step::GenerateKey(KeyVersion::new(6)));
 }
@@ -203,13 +229,18 @@ fn key_lost_by_servers_adds_unlock_methods_before_it_is_replaced() {
         ..untouched()
     };
     assert_eq!(state.next(), Step::AbandonEncryption);
+
     state.phase = EncryptionPhase::Encrypted;
     assert_eq!(state.next(), Step::VerifyKey);
-    (state.verified, state.admin_key_due, state.unlock_method_due) =
-        (state.key_in_memory, true, true);
+
+    state.verified = state.key_in_memory;
+    state.admin_key_due = true;
+    state.unlock_method_due = true;
     assert_eq!(state.next(), Step::AddAdminKey);
+
     state.admin_key_due = false;
     assert_eq!(state.next(), Step::AddUnlockMethod);
+
     state.unlock_method_due = false;
     assert_eq!(state.next(), Step::GenerateKey(KeyVersion::new(2)));
 }
@@ -224,8 +255,10 @@ fn key_is_removed_only_after_a_newer_one_is_verified() {
         ..protected()
     };
     assert_eq!(state.next(), Step::VerifyKey);
+
     state.verified = Some(key(2, 2));
     assert_eq!(state.next(), Step::RemoveKey(key(1, 1)));
+
     state.on_volume = vec![key(2, 2)];
     assert_eq!(state.next(), Step::Nothing);
 }
@@ -245,10 +278,13 @@ fn older_verified_key_never_causes_removal_of_a_newer_escrowed_key() {
 fn missing_or_changed_key_is_replaced() {
     let gone = ObservedState { on_volume: Vec::new(), ..protected() };
     assert_eq!(gone.next(), Step::GenerateKey(KeyVersion::new(2)));
+
     let changed = ObservedState { verified: None, ..protected() };
     assert_eq!(changed.next(), Step::GenerateKey(KeyVersion::new(2)));
+
     let due = ObservedState { rotation_due: true, ..protected() };
     assert_eq!(due.next(), Step::GenerateKey(KeyVersion::new(2)));
+
     assert_eq!(protected().next(), Step::Nothing);
 }
 

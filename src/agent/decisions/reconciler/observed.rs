@@ -13,7 +13,7 @@ use crate::servers::uploader::Servers;
 use crate::state::unlock_changes::Author;
 use crate::volume::store::VolumeRecord;
 use crate::volume::{
-    Change, KeyName, KeyStatus, ProtectorType, Volume, VolumeProvider, VolumeState,
+    AgentKey, Change, KeyName, KeyStatus, ProtectorType, Volume, VolumeProvider, VolumeState,
 };
 
 impl<P, S, U> Reconciler<P, S, U>
@@ -279,7 +279,7 @@ where
 /// Returns true if a key was being added when the agent or cryptsetup exited.
 pub(super) fn has_incomplete_key(volume: &Volume) -> bool {
     let mut own_keys = volume.protectors.iter().filter_map(|protector| protector.own);
-    own_keys.any(|(_, status)| status == KeyStatus::Incomplete)
+    own_keys.any(|key| key.status == KeyStatus::Incomplete)
 }
 
 fn is_admin_due(volume: &Volume, availability: &UnlockAvailability) -> bool {
@@ -295,8 +295,8 @@ fn recovery_keys(volume: &Volume) -> Vec<KeyName> {
     let protectors =
         volume.protectors.iter().filter(|protector| protector.kind == ProtectorType::RecoveryKey);
     let present = protectors.filter_map(|protector| match protector.own {
-        Some((name, KeyStatus::Present | KeyStatus::Incomplete)) => Some(name),
-        Some((_, KeyStatus::Changed)) | None => None,
+        Some(AgentKey { name, status: KeyStatus::Present | KeyStatus::Incomplete }) => Some(name),
+        Some(AgentKey { status: KeyStatus::Changed, .. }) | None => None,
     });
     present.collect()
 }

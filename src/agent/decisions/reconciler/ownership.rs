@@ -11,9 +11,10 @@ use crate::volume::{Change, KeyName, KeyStatus, Volume, VolumeProvider};
 
 /// Returns the recovery keys and admin keys of any agent that are on a volume.
 fn agent_keys(volume: &Volume) -> Vec<KeyName> {
-    let keys = volume.protectors.iter().filter_map(|protector| match protector.own? {
-        (_, KeyStatus::Incomplete) if protector.slot.is_none() => None,
-        (name, _) => Some(name),
+    let keys = volume.protectors.iter().filter_map(|protector| {
+        let key = protector.own?;
+        let has_no_slot = key.status == KeyStatus::Incomplete && protector.slot.is_none();
+        (!has_no_slot).then_some(key.name)
     });
     keys.collect()
 }

@@ -287,7 +287,7 @@ where
         let encrypted = matches!(volume.state, VolumeState::Protected | VolumeState::Locked);
         let is_present = |key: ProtectorId| {
             let mut own_keys = volume.protectors.iter().filter_map(|protector| protector.own);
-            own_keys.any(|(name, status)| name.id == key && status == KeyStatus::Present)
+            own_keys.any(|own_key| own_key.name.id == key && own_key.status == KeyStatus::Present)
         };
         let verification = record.and_then(|record| record.verification.as_ref());
         let verification = verification.filter(|verification| is_present(verification.protector));

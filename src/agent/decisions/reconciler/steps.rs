@@ -10,8 +10,8 @@ use crate::servers::uploader::Servers;
 use crate::state::unlock_changes::Author;
 use crate::volume::store::{RotationCause, VerificationRecord};
 use crate::volume::{
-    Change, EncryptionPlan, KeyName, KeyStatus, KeyVerification, NewKey, Progress, Protector,
-    ProtectorType, UnlockOrigin, UnlockSecret, Volume, VolumeProvider, VolumeState,
+    AgentKey, Change, EncryptionPlan, KeyName, KeyStatus, KeyVerification, NewKey, Progress,
+    Protector, ProtectorType, UnlockOrigin, UnlockSecret, Volume, VolumeProvider, VolumeState,
 };
 
 impl<P, S, U> Reconciler<P, S, U>
@@ -618,7 +618,9 @@ pub(super) fn admin_keys(volume: &Volume) -> impl Iterator<Item = ProtectorId> {
     let admins =
         volume.protectors.iter().filter(|protector| protector.kind == ProtectorType::AdminKey);
     admins.filter_map(|protector| match protector.own {
-        Some((name, KeyStatus::Present | KeyStatus::Incomplete)) => Some(name.id),
-        Some((_, KeyStatus::Changed)) | None => None,
+        Some(AgentKey { name, status: KeyStatus::Present | KeyStatus::Incomplete }) => {
+            Some(name.id)
+        }
+        Some(AgentKey { status: KeyStatus::Changed, .. }) | None => None,
     })
 }

@@ -264,11 +264,15 @@ const fn cipher(method: u32) -> (Option<&'static str>, Option<u32>) {
 
 /// Builds the user-facing error from the volume, the attempted operation and the error that Windows
 /// returned.
-pub(super) fn volume_error(path: &Path, what: &'static str, fault: BitLockerError) -> VolumeError {
+pub(super) fn volume_error(
+    path: &Path,
+    operation: &'static str,
+    fault: BitLockerError,
+) -> VolumeError {
     let path = path.to_owned();
     match fault {
         BitLockerError::Code(code) if code.is_transient() => VolumeError::Busy { path },
         BitLockerError::Code(Code::FVE_E_BAD_INFORMATION) => VolumeError::Damaged { path },
-        fault => VolumeError::BitLocker { path, what, fault },
+        fault => VolumeError::BitLocker { path, operation, fault },
     }
 }

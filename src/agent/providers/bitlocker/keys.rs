@@ -229,11 +229,8 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         verification: &KeyVerification,
         key: &RecoveryKey,
     ) -> Result<(), VolumeError> {
-        let refused = |reason| VolumeError::RemovalRefused {
-            id: old,
-            path: self.path().to_owned(),
-            why: reason,
-        };
+        let refused =
+            |reason| VolumeError::RemovalRefused { id: old, path: self.path().to_owned(), reason };
         if verification.key().id == old {
             return Err(refused("it is the verified key itself"));
         }

@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::api::EncryptableVolumes;
 use super::code::{BitLockerError, Code};
-use crate::volume::{Fingerprint, KeyName, KeyStatus, Protector, ProtectorType};
+use crate::volume::{AgentKey, Fingerprint, KeyName, KeyStatus, Protector, ProtectorType};
 
 const RECOVERY_KEY_NAME_PREFIX: &str = "Holdfast recovery key, version ";
 /// Friendly name of the regular unlock protectors that the agent adds.
@@ -107,7 +107,7 @@ impl ProtectorInfo {
         };
 
         let identity = Some(Fingerprint::new(Sha256::digest(&self.id).into()));
-        let own = self.own.map(|name| (name, KeyStatus::Present));
+        let own = self.own.map(|name| AgentKey { name, status: KeyStatus::Present });
         Protector { kind, own, slot: None, identity }
     }
 }

@@ -55,7 +55,7 @@ impl Luks2 {
             let path = storage.mounts.first().cloned().unwrap_or_default();
             let is_root = path == Path::new("/");
             let kind = if is_root { VolumeKind::OperatingSystem } else { VolumeKind::FixedData };
-            volumes.push(unknown(&path, kind, storage.mounts, storage.why));
+            volumes.push(unknown(&path, kind, storage.mounts, storage.reason));
         }
 
         for file in &self.options.files {

@@ -80,7 +80,7 @@ pub(super) struct Disk {
 pub(super) struct UnknownStorage {
     /// The sorted mount points. There is at least one.
     pub(super) mounts: Vec<PathBuf>,
-    pub(super) why: String,
+    pub(super) reason: String,
 }
 
 /// Everything on which the machine stores data.
@@ -274,7 +274,10 @@ fn inventory(graph: &Graph, swap_areas: &[SwapArea]) -> Inventory {
     Inventory {
         disks: graph.devices.iter().filter_map(describe).collect(),
         unknown: unknown
-            .map(|(reason, points)| UnknownStorage { mounts: owned(points), why: reason.clone() })
+            .map(|(reason, points)| UnknownStorage {
+                mounts: owned(points),
+                reason: reason.clone(),
+            })
             .collect(),
     }
 }

@@ -150,17 +150,20 @@ impl Luks2 {
             if volume.metadata.finished().is_some() {
                 self.finish(&volume).await?;
             } else {
-                let target = (id, path.as_path());
                 let is_file = probed.disk.is_file;
-                self.tool.resume_encryption(target, is_file, unlock, progress).await?;
+                self.tool.resume_encryption(id, path, is_file, unlock, progress).await?;
             }
         }
 
         if self.encrypting(path).await?.is_some() {
-            let why = "cryptsetup reported success, but the header shows that the encryption is \
+            let reason =
+                "cryptsetup reported success, but the header shows that the encryption is \
                  incomplete"
-                .to_owned();
-            return Err(VolumeError::UnexpectedToolOutput { what: "encrypt the volume", why });
+                    .to_owned();
+            return Err(VolumeError::UnexpectedToolOutput {
+                operation: "encrypt the volume",
+                reason,
+            });
         }
 
         self.recover_volume(path).await.map(drop)
@@ -174,7 +177,7 @@ impl Luks2 {
             Some(Conversion::Encryption) => Ok(Some(volume.id)),
             Some(Conversion::Other) => Err(VolumeError::Unsupported {
                 path: volume.disk.path,
-                why: Unsupported::Conversion,
+                reason: Unsupported::Conversion,
             }),
         }
     }
@@ -379,10 +382,13 @@ fn encryptable_file_system(probed: &ProbedDisk) -> Result<FileSystem, VolumeErro
             return Err(VolumeError::WrongState { path, is: "encrypted already" });
         }
         Content::Luks1(header) => {
-            return Err(VolumeError::Unsupported { path, why: super::luks1(&probed.disk, header) });
+            return Err(VolumeError::Unsupported {
+                path,
+                reason: super::luks1(&probed.disk, header),
+            });
         }
         Content::BitLocker { .. } => {
-            return Err(VolumeError::Unsupported { path, why: Unsupported::BitLocker });
+            return Err(VolumeError::Unsupported { path, reason: Unsupported::BitLocker });
         }
         Content::Ext(file_system) => Some(*file_system),
         Content::Other => None,

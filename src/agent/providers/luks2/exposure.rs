@@ -37,7 +37,7 @@ use super::Luks2;
 use super::disks::places::Access;
 use super::metadata::Metadata;
 use crate::VolumeError;
-use crate::volume::{Finding, FindingKind, KeyStatus, Protector, ProtectorType, Volume};
+use crate::volume::{AgentKey, Finding, FindingKind, KeyStatus, Protector, ProtectorType, Volume};
 
 /// Time after which one discovery starts no further key test. The next discovery continues.
 const TEST_TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -151,8 +151,9 @@ impl Luks2 {
         stop_at: Instant,
     ) -> Result<(), String> {
         // A token is only a claim about its slot, so only the agent's unchanged slots are skipped.
-        let is_foreign =
-            |protector: &Protector| !matches!(protector.own, Some((_, KeyStatus::Present)));
+        let is_foreign = |protector: &Protector| {
+            !matches!(protector.own, Some(AgentKey { status: KeyStatus::Present, .. }))
+        };
         if let Some(slot) =
             self.slot_opened_by(volume, is_foreign, TestedKey::EMPTY, stop_at).await?
         {

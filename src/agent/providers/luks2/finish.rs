@@ -30,8 +30,8 @@ impl Luks2 {
     /// from the LUKS2 header. The caller has already tested the volume's key.
     pub(super) async fn finish(&self, volume: &Luks2Volume) -> Result<(), VolumeError> {
         let unexpected = |reason: &str| VolumeError::UnexpectedToolOutput {
-            what: "encrypt the volume",
-            why: reason.to_owned(),
+            operation: "encrypt the volume",
+            reason: reason.to_owned(),
         };
         let Some((json, header_bytes)) = volume.metadata.finished() else {
             return Err(unexpected("the header does not show a completed encryption"));

@@ -15,7 +15,7 @@ use super::metadata::Metadata;
 use super::{Luks2, Luks2Volume, own, snapd};
 use crate::VolumeError;
 use crate::volume::{
-    Finding, FindingKind, KeyStatus, Protector, ProtectorType, UnlockSecret, Volume,
+    AgentKey, Finding, FindingKind, KeyStatus, Protector, ProtectorType, UnlockSecret, Volume,
 };
 
 const TOKEN_TYPE: &str = "holdfast-installer";
@@ -69,7 +69,7 @@ fn foreign_slots(metadata: &Metadata, header: &Header) -> Vec<ForeignSlot> {
     }
 
     let foreign = own::protectors(metadata, header).into_iter().filter_map(|protector| {
-        let is_changed = matches!(protector.own, Some((_, KeyStatus::Changed)));
+        let is_changed = matches!(protector.own, Some(AgentKey { status: KeyStatus::Changed, .. }));
         let number = protector.slot.filter(|_| protector.own.is_none() || is_changed)?;
         let may_be_typed = is_changed || protector.kind == ProtectorType::Passphrase;
         Some(ForeignSlot { number, id: slot_id(metadata, number), may_be_typed })
@@ -115,7 +115,8 @@ fn can_wipe_passwords(volume: &Volume) -> bool {
     let has =
         |kind: ProtectorType| volume.protectors.iter().any(|protector| protector.kind == kind);
     let is_recovery_key = |protector: &Protector| {
-        protector.kind == RecoveryKey && matches!(protector.own, Some((_, KeyStatus::Present)))
+        protector.kind == RecoveryKey
+            && matches!(protector.own, Some(AgentKey { status: KeyStatus::Present, .. }))
     };
     let passphrases = volume.protectors.iter().filter(|protector| protector.kind == Passphrase);
     let wiped: BTreeSet<_> = passphrases.map(|protector| protector.slot).collect();
@@ -277,7 +278,8 @@ mod tests {
         let name = KeyName { id: ProtectorId::from_bytes([1; 16]), version: KeyVersion::new(1) };
         let protector = |(slot, kind): (u8, &ProtectorType)| Protector {
             kind: kind.clone(),
-            own: (*kind == ProtectorType::RecoveryKey).then_some((name, KeyStatus::Present)),
+            own: (*kind == ProtectorType::RecoveryKey)
+                .then_some(AgentKey { name, status: KeyStatus::Present }),
             slot: Some(slot),
             identity: None,
         };

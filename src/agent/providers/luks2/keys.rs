@@ -210,8 +210,7 @@ impl Luks2 {
         volume.not_converting()?;
 
         let path = &volume.disk.path;
-        let refused =
-            |reason| VolumeError::RemovalRefused { id: old, path: path.clone(), why: reason };
+        let refused = |reason| VolumeError::RemovalRefused { id: old, path: path.clone(), reason };
         let old_key = volume.own(old)?;
         let new_slot = self.verified_slot(&volume, verification).await.map_err(refused)?;
         let old_slot = match old_key.location {

@@ -12,7 +12,7 @@ use super::header::Header;
 use super::metadata::{Metadata, Token};
 use super::token::{OwnToken, RECOVERY_TYPE, has_marker, read_label};
 use super::{binding, snapd};
-use crate::volume::{KeyName, KeyStatus, Protector, ProtectorType};
+use crate::volume::{AgentKey, KeyName, KeyStatus, Protector, ProtectorType};
 
 /// The LUKS2 key slot, if any, that holds one of the agent's keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,7 +153,7 @@ pub(super) fn protectors(metadata: &Metadata, header: &Header) -> Vec<Protector>
         let identity = metadata.fingerprint(slot, &[]);
         Protector {
             kind,
-            own: own_key.map(|key| (key.name, key.status())),
+            own: own_key.map(|key| AgentKey { name: key.name, status: key.status() }),
             slot: Some(slot),
             identity,
         }
@@ -163,7 +163,7 @@ pub(super) fn protectors(metadata: &Metadata, header: &Header) -> Vec<Protector>
     let without_slot = keys.iter().filter(|key| key.location == KeyLocation::NoSlot);
     protectors.extend(without_slot.map(|key| Protector {
         kind: kind_of(key),
-        own: Some((key.name, key.status())),
+        own: Some(AgentKey { name: key.name, status: key.status() }),
         slot: None,
         identity: None,
     }));

@@ -22,8 +22,8 @@ use crate::platform::timeouts;
 use crate::state::file::{State, StateFile};
 use crate::state::fs::StateFs;
 use crate::volume::{
-    Fingerprint, KeyName, KeyStatus, KeyVerification, NewKey, ProtectorType, StaleTpm, TpmRepair,
-    Volume,
+    AgentKey, Fingerprint, KeyName, KeyStatus, KeyVerification, NewKey, ProtectorType, StaleTpm,
+    TpmRepair, Volume,
 };
 
 /// The type of the token of a slot that the TPM unlocks (secboot, `internal/luksview/tokens.go`).
@@ -37,6 +37,14 @@ pub(super) const DATA_LABEL: &str = "ubuntu-data-enc";
 pub(super) const SAVE_LABEL: &str = "ubuntu-save-enc";
 /// The name of the agent's slot.
 const SLOT_NAME: &str = "holdfast";
+
+/// A key that snapd has generated, and has not necessarily stored in a slot yet.
+#[derive(Debug, Clone)]
+pub(super) struct PendingKey {
+    id: ProtectorId,
+    /// snapd's id for the key.
+    snapd_id: String,
+}
 
 /// The key in the agent's slot.
 #[derive(Serialize, Deserialize)]
@@ -71,7 +79,7 @@ fn agent_slot(metadata: &Metadata) -> Option<u8> {
 }
 
 fn snapd_error(path: &Path, reason: impl ToString) -> VolumeError {
-    VolumeError::Snapd { path: path.to_owned(), why: reason.to_string() }
+    VolumeError::Snapd { path: path.to_owned(), reason: reason.to_string() }
 }
 
 impl Luks2 {
@@ -105,7 +113,9 @@ impl Luks2 {
         if let Some((name, slot)) = self.snapd_key(metadata)? {
             let in_slot =
                 volume.protectors.iter_mut().filter(|protector| protector.slot == Some(slot));
-            in_slot.for_each(|protector| protector.own = Some((name, KeyStatus::Present)));
+            in_slot.for_each(|protector| {
+                protector.own = Some(AgentKey { name, status: KeyStatus::Present })
+            });
         }
         Ok(())
     }
@@ -129,7 +139,7 @@ impl Luks2 {
                 has_pin,
                 by_snapd: true,
                 name: "token:ubuntu-fde",
-                why: reason,
+                reason,
             };
             protector.kind = match status.as_deref() {
                 Ok("active" | "degraded") => continue,
@@ -197,7 +207,7 @@ impl Luks2 {
             .map_err(|_| snapd_error(path, "it returned a recovery key of an unknown format"))?;
 
         let name = KeyName { id: ProtectorId::new(uuid::Uuid::new_v4()), version };
-        *self.snapd_pending.lock() = Some((name.id, generated.key_id));
+        *self.snapd_pending.lock() = Some(PendingKey { id: name.id, snapd_id: generated.key_id });
         Ok(NewKey { name, key, package: None })
     }
 
@@ -210,8 +220,8 @@ impl Luks2 {
     ) -> Result<(), VolumeError> {
         let path = &volume.disk.path;
         let unusable = || VolumeError::VerificationFailed { id: name.id, path: path.clone() };
-        let pending = self.snapd_pending.lock().clone().filter(|(id, _)| *id == name.id);
-        let (_, key_id) = pending.ok_or_else(unusable)?;
+        let pending = self.snapd_pending.lock().clone().filter(|key| key.id == name.id);
+        let key_id = pending.ok_or_else(unusable)?.snapd_id;
 
         let exists = agent_slot(&volume.metadata).is_some();
         let install = api::install(&self.options.snapd_socket, &key_id, SLOT_NAME, exists);

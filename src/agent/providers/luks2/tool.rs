@@ -106,8 +106,8 @@ impl Cryptsetup {
             let Some((version_text, version)) = version(&text).filter(|_| answer.code == 0) else {
                 let reason = "it printed no version".to_owned();
                 return Err(VolumeError::UnexpectedToolOutput {
-                    what: "print its version",
-                    why: reason,
+                    operation: "print its version",
+                    reason,
                 });
             };
 
@@ -115,7 +115,7 @@ impl Cryptsetup {
                 let path = self.options.program.clone();
                 return Err(VolumeError::ToolTooOld {
                     path,
-                    found: version_text,
+                    version: version_text,
                     needed: MIN_VERSION_TEXT,
                 });
             }
@@ -135,7 +135,7 @@ impl Cryptsetup {
         let answer = self.query(operation, &args).await?;
         check_exit_code(operation, path, &answer)?;
         Metadata::parse(&answer.output)
-            .map_err(|reason| VolumeError::UnexpectedToolOutput { what: operation, why: reason })
+            .map_err(|reason| VolumeError::UnexpectedToolOutput { operation, reason })
     }
 
     /// Tests a key both against its own slot and as a user at a prompt would. An explicitly named
@@ -286,7 +286,8 @@ impl Cryptsetup {
     /// reports the progress.
     pub(super) async fn resume_encryption(
         &self,
-        (volume, path): (VolumeId, &Path),
+        volume: VolumeId,
+        path: &Path,
         is_file: bool,
         unlock: &UnlockSecret,
         progress: &(dyn Fn(Progress) + Send + Sync),
@@ -373,9 +374,9 @@ impl Cryptsetup {
             RunError::Start(source) => {
                 VolumeError::ToolMissing { path: self.options.program.clone(), source }
             }
-            RunError::TimedOut => VolumeError::ToolTimedOut { what: operation, after },
+            RunError::TimedOut => VolumeError::ToolTimedOut { operation, after },
             RunError::OutputTooLarge => {
-                VolumeError::UnexpectedToolOutput { what: operation, why: error.to_string() }
+                VolumeError::UnexpectedToolOutput { operation, reason: error.to_string() }
             }
             RunError::Pipe(source) => VolumeError::io("the pipes to cryptsetup", source),
         }
@@ -399,10 +400,10 @@ fn check_exit_code(
     match answer.code {
         0 => Ok(()),
         2 => Err(VolumeError::WrongSecret { path: path() }),
-        3 => Err(VolumeError::OutOfMemory { what: operation }),
+        3 => Err(VolumeError::OutOfMemory { operation }),
         4 => Err(VolumeError::Unreachable { path: path() }),
         5 => Err(VolumeError::Busy { path: path() }),
-        code => Err(VolumeError::ToolFailed { what: operation, code, said: answer.stderr.clone() }),
+        code => Err(VolumeError::ToolFailed { operation, code, stderr: answer.stderr.clone() }),
     }
 }
 

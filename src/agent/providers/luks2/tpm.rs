@@ -34,7 +34,7 @@ const MAX_TPM_TOKEN_BYTES: usize = 2048;
 const PIN_DIGITS: std::ops::RangeInclusive<usize> = 6..=20;
 
 fn failed(path: &Path, reason: impl ToString) -> VolumeError {
-    VolumeError::Tpm { path: path.to_owned(), why: reason.to_string() }
+    VolumeError::Tpm { path: path.to_owned(), reason: reason.to_string() }
 }
 
 impl Luks2 {

@@ -104,7 +104,7 @@ impl SystemUnlocks {
         if input.tpm2
             && let Err(reason) = self.credentials.try_tpm().await
         {
-            return Err(VolumeError::Tpm { path, why: reason });
+            return Err(VolumeError::Tpm { path, reason });
         }
 
         let content = ContentId::of(volume, self.credentials.deadline()).await?;
@@ -522,8 +522,8 @@ fn read_key(text: &[u8]) -> Result<RecoveryKey, VolumeError> {
         let reason = error.to_string();
         VolumeError::Credential {
             name: "of a key".to_owned(),
-            what: "understood",
-            why: reason,
+            operation: "understood",
+            reason,
             is_tpm_lockout: false,
         }
     })

@@ -86,18 +86,21 @@ fn unreachable_error() -> ClientError {
 async fn pending_entries_are_delivered_once_and_in_order() {
     let fs = disk();
     let mut spool = open(&fs);
-    for (of, version) in [(1, 1), (1, 2), (2, 1)] {
-        spool.put_escrow(&sealed(of, version), NOW).unwrap();
+    for (volume_number, version) in [(1, 1), (1, 2), (2, 1)] {
+        spool.put_escrow(&sealed(volume_number, version), NOW).unwrap();
     }
     spool.put_report(report("fd-0007"), NOW).unwrap();
+
     let servers = ScriptedServers::default();
     let round = deliver(&mut spool, &servers).await;
+
     assert_eq!(round.delivery_error, None);
     assert_eq!(round.events.len(), 4);
-    let one = volume(1).to_string();
-    let two = volume(2).to_string();
-    assert_eq!(servers.sent(), [(one.clone(), 1), (one, 2), (two, 1)]);
+    let first = volume(1).to_string();
+    let second = volume(2).to_string();
+    assert_eq!(servers.sent(), [(first.clone(), 1), (first, 2), (second, 1)]);
     assert_eq!(*servers.reported.lock(), ["fd-0007"]);
+
     let again = deliver(&mut spool, &servers).await;
     assert!(again.events.is_empty() && again.delivery_error.is_none());
     assert_eq!(servers.sent().len(), 3);
@@ -110,12 +113,14 @@ async fn entries_survive_an_outage_and_are_resent_byte_for_byte() {
     spool.put_escrow(&sealed(1, 1), NOW).unwrap();
     spool.put_escrow(&sealed(2, 1), NOW).unwrap();
     spool.put_report(report("fd-0007"), NOW).unwrap();
+
     let servers = ScriptedServers::answering([Err(unreachable_error())]);
     let round = deliver(&mut spool, &servers).await;
     assert!(round.events.is_empty());
     assert_eq!(round.delivery_error.unwrap().kind, ErrorKind::Unavailable);
     // The other volume's key and the report are not attempted, because they would fail too.
     assert_eq!((servers.sent().len(), servers.reported.lock().len()), (1, 0));
+
     drop(spool);
     let mut spool = open(&fs.crash(holdfast_core::fs::sim::Survivors::None));
     let round = deliver(&mut spool, &servers).await;
@@ -151,10 +156,12 @@ async fn errors_unrelated_to_the_bytes_leave_the_entry_pending() {
             "of this client's making",
         )),
     ];
+
     for answer in answers {
         let error_text = answer.to_string();
         let mut spool = open(&disk());
         spool.put_escrow(&sealed(1, 1), NOW).unwrap();
+
         let round = deliver(&mut spool, &ScriptedServers::answering([Err(answer)])).await;
         assert!(round.events.is_empty(), "{error_text}");
         assert!(round.delivery_error.unwrap().message.contains(&error_text));
@@ -169,21 +176,27 @@ async fn permanent_rejection_sets_entry_aside_and_reports_current_version() {
         refusal(ErrorKind::Conflict, "UNKNOWN_EPOCH", None),
         refusal(ErrorKind::Invalid, "BAD_FIELD", None),
     ];
+
     let mut currents = Vec::new();
     for answer in answers {
         let expected = answer.reason().to_owned();
         let mut spool = open(&disk());
         spool.put_escrow(&sealed(1, 1), NOW).unwrap();
+
         let servers = ScriptedServers::answering([Err(answer)]);
         let round = deliver(&mut spool, &servers).await;
-        let [UploadEvent::Refused { reason, current, volume: of, .. }] = &round.events[..] else {
+
+        let [UploadEvent::Refused { reason, current, volume: refused_volume, .. }] =
+            &round.events[..]
+        else {
             panic!("{round:?}");
         };
-        assert_eq!((reason, *of), (&expected, volume(1)));
+        assert_eq!((reason, *refused_volume), (&expected, volume(1)));
         currents.push(current.map(KeyVersion::get));
         assert_eq!((spool.waiting().count(), spool.refused().count()), (0, 1));
         assert_eq!(round.delivery_error, None);
     }
+
     assert_eq!(currents, [Some(4), None, None]);
 }
 
@@ -193,12 +206,14 @@ async fn volume_over_the_limit_does_not_block_other_volumes() {
     spool.put_escrow(&sealed(1, 1), NOW).unwrap();
     spool.put_escrow(&sealed(1, 2), NOW).unwrap();
     spool.put_escrow(&sealed(2, 1), NOW).unwrap();
+
     let full = refusal(ErrorKind::Exhausted, "TOO_MANY_VOLUMES", None);
     let servers = ScriptedServers::answering([Err(full)]);
     let round = deliver(&mut spool, &servers).await;
-    let one = volume(1).to_string();
-    let two = volume(2).to_string();
-    assert_eq!(servers.sent(), [(one, 1), (two, 1)]);
+
+    let first = volume(1).to_string();
+    let second = volume(2).to_string();
+    assert_eq!(servers.sent(), [(first, 1), (second, 1)]);
     assert_eq!(round.events.len(), 1);
     assert_eq!(round.delivery_error.unwrap().retry_after, Some(Duration::from_secs(7)));
     assert_eq!(spool.waiting().count(), 2);
@@ -213,20 +228,23 @@ async fn failing_key_blocks_neither_other_volumes_nor_the_report() {
     ] {
         let error_text = error.to_string();
         let mut spool = open(&disk());
-        for (of, version) in [(1, 1), (1, 2), (2, 1)] {
-            spool.put_escrow(&sealed(of, version), NOW).unwrap();
+        for (volume_number, version) in [(1, 1), (1, 2), (2, 1)] {
+            spool.put_escrow(&sealed(volume_number, version), NOW).unwrap();
         }
         spool.put_report(report("fd-0007"), NOW).unwrap();
+
         let servers = ScriptedServers::answering([Err(error)]);
         let round = deliver(&mut spool, &servers).await;
-        let one = volume(1).to_string();
-        let two = volume(2).to_string();
-        assert_eq!(servers.sent(), [(one.clone(), 1), (two, 1)], "{error_text}");
+
+        let first = volume(1).to_string();
+        let second = volume(2).to_string();
+        assert_eq!(servers.sent(), [(first.clone(), 1), (second, 1)], "{error_text}");
         assert_eq!((round.events.len(), spool.waiting().count()), (2, 2), "{error_text}");
         assert_eq!(*servers.reported.lock(), ["fd-0007"], "{error_text}");
         let error = round.delivery_error.unwrap();
         assert!(error.partial && error.message.contains(&error_text), "{}", error.message);
-        assert!(error.message.contains(&one), "{}", error.message);
+        assert!(error.message.contains(&first), "{}", error.message);
+
         let round = deliver(&mut spool, &servers).await;
         assert_eq!((round.delivery_error, spool.waiting().count()), (None, 0), "{error_text}");
     }
@@ -237,9 +255,11 @@ async fn delivery_error_names_both_the_failed_key_and_the_report() {
     let mut spool = open(&disk());
     spool.put_escrow(&sealed(1, 1), NOW).unwrap();
     spool.put_report(report("fd-0007"), NOW).unwrap();
+
     let bug = || refusal(ErrorKind::Internal, "BUG", None);
     let servers = ScriptedServers::answering([Err(bug())]);
     servers.reports.lock().push_back(Err(bug()));
+
     let error = deliver(&mut spool, &servers).await.delivery_error.unwrap();
     for name in [&volume(1).to_string(), "the compliance report"] {
         assert!(error.partial && error.message.contains(name), "{}", error.message);
@@ -250,6 +270,7 @@ async fn delivery_error_names_both_the_failed_key_and_the_report() {
 async fn retry_after_of_unavailable_server_is_passed_on() {
     let mut spool = open(&disk());
     spool.put_escrow(&sealed(1, 1), NOW).unwrap();
+
     let ClientError::Unreachable { waited, attempts, answers, outcome_unknown, .. } =
         unreachable_error()
     else {
@@ -258,6 +279,7 @@ async fn retry_after_of_unavailable_server_is_passed_on() {
     let pause = Some(Duration::from_secs(30));
     let busy =
         ClientError::Unreachable { waited, attempts, answers, outcome_unknown, retry_after: pause };
+
     let round = deliver(&mut spool, &ScriptedServers::answering([Err(busy)])).await;
     assert_eq!(round.delivery_error.unwrap().retry_after, pause);
 }
@@ -270,10 +292,12 @@ async fn entry_stays_pending_if_its_receipt_cannot_be_saved() {
     fs.set_capacity(Some(fs.used_bytes()));
     let servers = ScriptedServers::default();
     spool.put_report(report("fd-0007"), NOW).unwrap();
+
     let round = deliver(&mut spool, &servers).await;
     assert!(round.delivery_error.unwrap().message.contains("can't be saved"));
     assert!(matches!(round.events[..], [UploadEvent::Reported { .. }]), "the report is sent");
     assert_eq!(spool.waiting().count(), 1);
+
     fs.set_capacity(None);
     let round = deliver(&mut spool, &servers).await;
     assert_eq!((round.events.len(), spool.waiting().count()), (1, 0));
@@ -288,6 +312,7 @@ async fn rotation_requests_are_returned_and_invalid_ids_are_skipped() {
         rotation_due_volume_ids: vec![volume(3).to_string(), "C:".to_owned()],
         ..Default::default()
     }));
+
     let round = deliver(&mut spool, &servers).await;
     assert_eq!(
         round.events,
@@ -308,8 +333,10 @@ async fn report_stays_pending_unless_rejected_permanently() {
     servers.reports.lock().push_back(Err(unreachable_error()));
     let invalid = refusal(ErrorKind::Invalid, "BAD_FIELD", None);
     servers.reports.lock().push_back(Err(invalid));
+
     let round = deliver(&mut spool, &servers).await;
     assert!(round.delivery_error.is_some() && spool.report().is_some());
+
     let round = deliver(&mut spool, &servers).await;
     assert!(matches!(&round.events[..], [UploadEvent::ReportRefused(_)]), "{:?}", round.events);
     assert_eq!((round.delivery_error, spool.report()), (None, None));

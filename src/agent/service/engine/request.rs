@@ -139,7 +139,7 @@ impl Agent {
 
         // A secret supplied for a file applies to the loop device through which the file is in use.
         let volume = duplicate
-            .and_then(|duplicate| volumes.iter().find(|volume| volume.path == duplicate.of));
+            .and_then(|duplicate| volumes.iter().find(|volume| volume.path == duplicate.original));
         let volume = volume.unwrap_or(&named);
 
         if take_over {

@@ -7,7 +7,7 @@ use holdfast_core::domain::DAY_MS;
 use super::client::{PromptClient, unexpected_reply};
 use super::{
     Answer, Interface, MAX_MORE_SECRETS, MIN_PASSPHRASE_CHARS, PassphrasePlan, Prompt, PromptKind,
-    Reply, Typed, UserRequest, check_new_passphrase,
+    Reply, Typed, TypedPin, UserRequest, check_new_passphrase,
 };
 
 /// Maximum number of times that one question is asked in a conversation.
@@ -120,16 +120,17 @@ impl Conversation<'_> {
                 Some(refusal) => format!("Not accepted: {refusal}.\n\n{text}"),
             };
 
-            let Some((secret, repeated)) = self.user.ask_pin(&text, prompt.until_ms.is_some())?
+            let Some(TypedPin { pin, repeated }) =
+                self.user.ask_pin(&text, prompt.until_ms.is_some())?
             else {
                 return Ok(Outcome::Postponed);
             };
-            if secret != repeated {
+            if pin != repeated {
                 refusal = Some(CliError::usage("the two PINs differ"));
                 continue;
             }
 
-            answer.secret = secret;
+            answer.secret = pin;
             match self.agent.send(&request, &answer).await {
                 Ok(_) => break,
                 Err(error) if error.exit() == Exit::Usage => refusal = Some(error),

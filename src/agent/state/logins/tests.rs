@@ -29,8 +29,10 @@ fn ended_sessions_survive_a_restart_but_not_cloning() {
     observe(&history, &[("ivan@corp.example", Some(10))], 11);
     observe(&history, &[("eve", Some(20)), ("EVE", Some(15))], 21);
     observe(&history, &[], 30);
+
     let expected = ["eve 20", r"corp.example\ivan 10"];
     assert_eq!(listed(&LoginHistory::open(dir.path(), DEVICE)), expected);
+
     let other = DeviceId::from_bytes([8; 16]);
     assert!(LoginHistory::open(dir.path(), other).logins().is_empty());
 }
@@ -40,10 +42,12 @@ fn session_without_a_start_counts_from_its_first_observation_and_is_saved_once()
     let dir = tempfile::tempdir().unwrap();
     let history = LoginHistory::open(dir.path(), DEVICE);
     observe(&history, &[("ivan", None)], 10);
+
     std::fs::remove_file(history.file.path()).unwrap();
     observe(&history, &[("ivan", None)], 20);
     assert!(!history.file.path().exists(), "an unchanged history is not written");
     assert_eq!(listed(&history), ["ivan 10"]);
+
     observe(&history, &[], 30);
     observe(&history, &[("ivan", None)], 40);
     assert_eq!(listed(&history), ["ivan 40"]);
@@ -54,6 +58,7 @@ fn logins_with_equal_times_are_saved_once() {
     let dir = tempfile::tempdir().unwrap();
     let history = LoginHistory::open(dir.path(), DEVICE);
     observe(&history, &[("ivan", Some(10)), ("eve", Some(10))], 11);
+
     std::fs::remove_file(history.file.path()).unwrap();
     observe(&history, &[("eve", Some(10))], 12);
     assert!(!history.file.path().exists());
@@ -66,9 +71,11 @@ fn login_in_the_future_is_corrected_and_only_32_users_are_kept() {
     observe(&history, &[("ivan", Some(9000))], 9000);
     observe(&history, &[("ivan", Some(5))], 6);
     assert_eq!(listed(&history), ["ivan 5"]);
+
     for n in 10..42 {
         observe(&history, &[(&format!("u{n}"), Some(n))], n);
     }
+
     let logins = listed(&history);
     assert_eq!(logins.len(), 32);
     assert_eq!([logins.first().unwrap(), logins.last().unwrap()], ["u41 41", "u10 10"]);
@@ -81,9 +88,11 @@ fn failure_is_a_note_and_keeps_the_known_logins() {
     let history = LoginHistory::open(&state_dir, DEVICE);
     observe(&history, &[("ivan", Some(5))], 6);
     assert!(history.note().unwrap().contains("logins.json can't be written"));
+
     std::fs::create_dir(&state_dir).unwrap();
     history.observe(Err(io::Error::other("no logind")), Timestamp::from_millis(7));
     assert!(history.note().unwrap().contains("no logind"));
+
     observe(&history, &[], 8);
     assert_eq!(history.note(), None);
     assert_eq!(listed(&LoginHistory::open(&state_dir, DEVICE)), ["ivan 5"]);
@@ -126,6 +135,7 @@ fn active_days(history: &LoginHistory, name: &str) -> u32 {
 fn session_in_use_counts_every_day_and_short_or_inactive_sessions_count_none() {
     let dir = tempfile::tempdir().unwrap();
     let history = LoginHistory::open(dir.path(), DEVICE);
+
     for now in (0..20 * DAY_MS).step_by(5 * 60_000) {
         observe_activity(&history, &[("ivan", true), ("locked", false)], now);
         // Eve logs in for one second in every five minutes.
@@ -133,8 +143,10 @@ fn session_in_use_counts_every_day_and_short_or_inactive_sessions_count_none() {
         observe_activity(&history, &[("ivan", false), ("eve", true)], now + 1001);
         observe_activity(&history, &[("ivan", true), ("locked", false)], now + 1002);
     }
+
     let history = LoginHistory::open(dir.path(), DEVICE);
     assert_eq!(["ivan", "locked", "eve"].map(|name| active_days(&history, name)), [20, 0, 0]);
+
     for minute in [90, 60, 30] {
         observe_activity(&history, &[("ivan", minute < 90)], 20 * DAY_MS - minute * MINUTE_MS);
     }
@@ -149,11 +161,13 @@ fn day_needs_15_observed_minutes_and_a_jump_of_the_clock_adds_none() {
         observe_activity(&history, &[("ivan", is_active), ("ivan", is_active)], now);
         active_days(&history, "ivan")
     };
+
     for (is_active, minute) in [(true, 0), (true, 10), (false, 11), (true, 50)] {
         assert_eq!(days_at(is_active, minute * MINUTE_MS), 0);
     }
     assert_eq!([days_at(true, 55 * MINUTE_MS - 1), days_at(true, 55 * MINUTE_MS)], [0, 1]);
     assert_eq!([days_at(true, 30 * DAY_MS), days_at(true, DAY_MS)], [1, 1]);
+
     history.observe(Err(io::Error::other("no logind")), Timestamp::from_millis(DAY_MS));
     assert_eq!(days_at(true, DAY_MS + 20 * MINUTE_MS), 1, "a failed observation is no input");
 }
@@ -188,6 +202,7 @@ fn session_that_stays_unlocked_counts_only_the_days_with_input() {
         if day == 2 {
             history = LoginHistory::open(dir.path(), DEVICE);
         }
+
         for now in (day * DAY_MS..(day + 1) * DAY_MS).step_by(5 * 60_000) {
             let session = ConsoleSession {
                 user: "eve".parse().unwrap(),
@@ -198,6 +213,7 @@ fn session_that_stays_unlocked_counts_only_the_days_with_input() {
             };
             history.observe(Ok(vec![session]), Timestamp::from_millis(now));
         }
+
         assert_eq!(active_days(&history, "eve"), expected, "day {day}");
     }
 }

@@ -24,13 +24,13 @@ pub enum SpoolError {
     Broken(String),
     /// The spool is full, and no entry may be discarded.
     #[error(
-        "the spool is full: {what}; nothing is dropped from it, so no new key is generated until \
+        "the spool is full: {usage}; nothing is dropped from it, so no new key is generated until \
          a server has accepted some"
     )]
     Full {
         /// A description of the spool limit that was reached: the number of keys or their total
         /// size.
-        what: String,
+        usage: String,
     },
     /// The escrow or report to be spooled belongs to another device than the spool does.
     #[error("the escrow is for device {0}, but the spool belongs to another device")]

@@ -22,6 +22,7 @@ fn full_queue_refuses_requests_and_combines_later_changes() {
     }
     assert_eq!(history.pending.len(), 32);
     assert!(!history.expect_change_by(Author::Unknown));
+
     while let Some(request) = history.next_request(DEVICE, volume(1)) {
         history.delivered(&request.request_id);
     }
@@ -35,12 +36,14 @@ fn account_survives_a_restart_and_an_unreadable_volume_and_applies_once() {
     history.observe(&with_passphrase(1), Author::Unknown, None, NOW);
     let ivan = Author::from(&User::new("CORP", "ivan").unwrap());
     assert!(history.expect_change_by(ivan.clone()));
+
     history = serde_json::from_str(&serde_json::to_string(&history).unwrap()).unwrap();
     let damaged =
         Volume { state: VolumeState::Damaged, protectors: Vec::new(), ..with_passphrase(1) };
     for volume in [damaged, with_passphrase(2), with_passphrase(3)] {
         history.observe(&volume, Author::Unknown, None, NOW);
     }
+
     let authors: Vec<_> = history.pending.into_iter().map(|change| change.author).collect();
     assert_eq!(authors, [ivan, Author::Unknown]);
 }

@@ -27,7 +27,7 @@ fn listing(numbers: &[u8]) -> UnlockOrders {
 }
 
 fn step(present: &[&Binding], orders: &UnlockOrders, servers: &[&[u8]]) -> Option<BindingStep> {
-    let servers: Vec<Vec<SocketAddr>> = servers.iter().map(|all| hosts(all)).collect();
+    let servers: Vec<Vec<SocketAddr>> = servers.iter().map(|numbers| hosts(numbers)).collect();
     next_step(volume(1), present, orders, BindingGoal::Bound(&servers))
 }
 
@@ -39,9 +39,11 @@ fn old_binding_is_removed_only_after_a_passed_test_is_accepted() {
     orders.bindings[0].replace = true;
     orders.record_creation(volume(2), id(9));
     assert_eq!(step(&[&old], &orders, &[&[1]]), Some(Create(hosts(&[1]))));
+
     orders.record_creation(volume(1), id(2));
     orders.record_status(id(2), BindingStatus::Untested, "no route");
     assert_eq!(step(&[&old, &new], &orders, &[&[1]]), Some(Assess(orders.bindings[2].clone())));
+
     orders.record_status(id(2), BindingStatus::NotAtBoot, "no clevis");
     assert_eq!(step(&[&old, &new], &orders, &[&[1]]), Some(Remove(id(1))));
     assert_eq!(orders.of_volume(volume(2)).count(), 1);
@@ -66,20 +68,20 @@ fn interrupted_creation_is_rolled_back() {
 
 #[test]
 fn unwanted_binding_is_revoked_and_then_removed() {
-    let one = binding(1, &[1]);
+    let existing = binding(1, &[1]);
     let goal = BindingGoal::Unbound;
-    assert_eq!(next_step(volume(1), &[&one], &listing(&[1]), goal), Some(Revoke(id(1))));
-    assert_eq!(next_step(volume(1), &[&one], &listing(&[]), goal), Some(Remove(id(1))));
+    assert_eq!(next_step(volume(1), &[&existing], &listing(&[1]), goal), Some(Revoke(id(1))));
+    assert_eq!(next_step(volume(1), &[&existing], &listing(&[]), goal), Some(Remove(id(1))));
     assert_eq!(next_step(volume(1), &[], &listing(&[]), goal), None);
 }
 
 #[test]
 fn binding_of_a_refused_device_stays_untested_until_it_is_revoked() {
-    let one = binding(1, &[1]);
+    let existing = binding(1, &[1]);
     let refused = |numbers| UnlockOrders { allowed: false, ..listing(numbers) };
 
-    assert_eq!(step(&[&one], &refused(&[1]), &[]), None);
-    assert_eq!(step(&[&one], &refused(&[]), &[]), Some(Remove(id(1))));
+    assert_eq!(step(&[&existing], &refused(&[1]), &[]), None);
+    assert_eq!(step(&[&existing], &refused(&[]), &[]), Some(Remove(id(1))));
 }
 
 #[test]
@@ -127,25 +129,31 @@ fn volume_is_not_bound_against_its_other_methods_or_the_policy() {
     ] {
         let protectors = vec![Protector { kind: method, own: None, slot: Some(0), identity: None }];
         let bare = Volume::bare("/dev/vda".as_ref(), None, VolumeState::Protected);
-        let found = Volume { kind, protectors, ..bare };
+        let candidate = Volume { kind, protectors, ..bare };
 
-        assert_eq!(BindingBlocker::of(&found, rules, needs_several_factors), expected, "{found:?}");
+        assert_eq!(
+            BindingBlocker::of(&candidate, rules, needs_several_factors),
+            expected,
+            "{candidate:?}"
+        );
     }
 }
 
 #[test]
 fn only_a_certain_change_of_addresses_causes_rebinding() {
-    let one = binding(1, &[5, 6]);
+    let existing = binding(1, &[5, 6]);
     let mut orders = listing(&[1]);
     let kept = Some(Assess(orders.bindings[0].clone()));
-    assert_eq!(step(&[&one], &orders, &[&[6], &[1, 5]]), kept);
-    assert_eq!(step(&[&one], &orders, &[&[5], &[]]), kept);
-    assert_eq!(step(&[&one], &orders, &[&[7], &[]]), Some(Create(hosts(&[7]))));
-    assert_eq!(step(&[&one], &orders, &[]), kept);
+
+    assert_eq!(step(&[&existing], &orders, &[&[6], &[1, 5]]), kept);
+    assert_eq!(step(&[&existing], &orders, &[&[5], &[]]), kept);
+    assert_eq!(step(&[&existing], &orders, &[&[7], &[]]), Some(Create(hosts(&[7]))));
+    assert_eq!(step(&[&existing], &orders, &[]), kept);
     assert_eq!(step(&[], &listing(&[]), &[]), None);
-    assert_eq!(step(&[&one], &orders, &[&[1, 5], &[7]]), Some(Create(hosts(&[5, 7]))));
+    assert_eq!(step(&[&existing], &orders, &[&[1, 5], &[7]]), Some(Create(hosts(&[5, 7]))));
+
     orders.bindings[0].replace = true;
-    assert_eq!(step(&[&one], &orders, &[&[5], &[]]), Some(Create(hosts(&[5, 6]))));
+    assert_eq!(step(&[&existing], &orders, &[&[5], &[]]), Some(Create(hosts(&[5, 6]))));
 }
 
 #[test]
@@ -153,6 +161,7 @@ fn addresses_are_limited_and_malformed_orders_are_ignored() {
     let server_addresses = vec!["keys:7406".to_owned(); MAX_URLS + 1];
     let mut sent = v1::NetworkUnlockOrders { server_addresses, ..Default::default() };
     assert_eq!(UnlockOrders::of(&DEVICE.to_string(), &sent).unwrap().addresses.len(), MAX_URLS);
+
     sent.bindings.push(v1::BindingOrder::default());
     assert_eq!(UnlockOrders::of(&DEVICE.to_string(), &sent), None);
 }

@@ -16,6 +16,7 @@ fn permissions(change: Change, is_requested: bool) -> String {
         (usual.clone(), Some(HazardKind::OtherProduct)),
         (usual, Some(HazardKind::Server)),
     ];
+
     let permission = |(demands, hazard): (Demands, Option<HazardKind>)| {
         let find_hazard = |kind| Ok((Some(kind) == hazard).then_some(Refusal::Server));
         if change.check(Path::new("D:"), &demands, find_hazard).is_ok() { 'y' } else { '-' }
@@ -41,7 +42,7 @@ fn each_change_is_permitted_only_in_the_circumstances_of_its_row() {
             Change::AddBinding => ["y-yy-yyyy", "y-yy-yyyy"],
         };
 
-        let found = [false, true].map(|is_requested| permissions(change, is_requested));
-        assert_eq!(found, expected, "{change:?}");
+        let actual = [false, true].map(|is_requested| permissions(change, is_requested));
+        assert_eq!(actual, expected, "{change:?}");
     }
 }

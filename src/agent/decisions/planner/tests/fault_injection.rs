@@ -27,7 +27,7 @@ enum InjectedFault {
 }
 
 fn faults() -> impl Strategy<Value = Vec<InjectedFault>> {
-    let one = prop_oneof![
+    let fault = prop_oneof![
         6 => Just(InjectedFault::None),
         2 => Just(InjectedFault::CrashBefore),
         2 => Just(InjectedFault::CrashAfter),
@@ -36,7 +36,7 @@ fn faults() -> impl Strategy<Value = Vec<InjectedFault>> {
         1 => Just(InjectedFault::Rotate),
         1 => (0_u32..3).prop_map(InjectedFault::Restored),
     ];
-    proptest::collection::vec(one, 0..60)
+    proptest::collection::vec(fault, 0..60)
 }
 
 /// A model of a volume, the servers, and the agent's state about both.
@@ -77,13 +77,15 @@ impl World {
     fn execute(&mut self, step: Step, fault: InjectedFault) {
         let is_escrowed = self.state.on_volume.first().is_some_and(|key| self.has(*key));
         let state = &mut self.state;
+
         match step {
             Step::GenerateKey(version) => {
                 assert!(!state.escrow_pending, "another key is made while one waits");
+
                 self.ids = self.ids.wrapping_add(1);
-                let made = KeyName { version, id: ProtectorId::from_bytes([self.ids; 16]) };
-                state.key_in_memory = Some(made);
-                self.spooled = Some(made);
+                let key = KeyName { version, id: ProtectorId::from_bytes([self.ids; 16]) };
+                state.key_in_memory = Some(key);
+                self.spooled = Some(key);
                 state.escrow_pending = true;
             }
             Step::EscrowAgain(version) => {
@@ -91,6 +93,7 @@ impl World {
                 assert_eq!(state.phase, EncryptionPhase::Encrypting { begun: true });
                 let only = state.key_in_memory.unwrap();
                 assert_eq!(state.on_volume, [only]);
+
                 self.spooled = Some(KeyName { version, ..only });
                 state.escrow_pending = true;
             }
@@ -98,14 +101,18 @@ impl World {
             Step::BeginEncryption => {
                 let key = state.key_in_memory.unwrap();
                 assert!(self.escrowed.contains(&key), "{key:?} makes a header and has no receipt");
+
                 state.phase = EncryptionPhase::Encrypting { begun: false };
-                (state.on_volume, state.was_escrowed) = (vec![key], true);
+                state.on_volume = vec![key];
+                state.was_escrowed = true;
             }
             Step::AbandonEncryption => {
                 assert_eq!(state.phase, EncryptionPhase::Encrypting { begun: false });
                 let is_there = state.key_in_memory == Some(state.on_volume[0]);
                 assert!(!is_there || !is_escrowed, "its key is there, and here");
-                (state.phase, state.verified) = (EncryptionPhase::Plain, None);
+
+                state.phase = EncryptionPhase::Plain;
+                state.verified = None;
                 state.on_volume.clear();
                 state.was_escrowed = false;
             }
@@ -138,6 +145,7 @@ impl World {
                 );
                 assert!(newer != key && state.on_volume.contains(&newer));
                 assert!(self.escrowed.contains(&newer) && newer.version == state.server_version);
+
                 state.on_volume.retain(|other| *other != key);
             }
             Step::Encrypt => self.encrypt(is_escrowed),
@@ -148,13 +156,15 @@ impl World {
     fn encrypt(&mut self, is_escrowed: bool) {
         let state = &mut self.state;
         assert!(is_escrowed, "the only key of the volume is nowhere");
+
         state.phase = match state.phase {
             EncryptionPhase::Encrypting { begun: false } => {
                 assert_eq!(state.verified, state.key_in_memory);
                 EncryptionPhase::Encrypting { begun: true }
             }
             _ => {
-                (state.unlock_method_due, state.admin_key_due) = (true, true);
+                state.unlock_method_due = true;
+                state.admin_key_due = true;
                 EncryptionPhase::Encrypted
             }
         };
@@ -163,6 +173,7 @@ impl World {
     fn answer(&mut self, fault: InjectedFault) {
         let key = self.spooled.take().unwrap();
         self.state.escrow_pending = false;
+
         match fault {
             InjectedFault::Refused(more) => {
                 let known = self.state.server_version.get() + more;
@@ -191,7 +202,8 @@ impl World {
             InjectedFault::Rotate => self.state.rotation_due = true,
             InjectedFault::Restored(version) if !self.depends_on_servers() => {
                 self.escrowed.clear();
-                (self.state.receipt, self.state.server_version) = (None, KeyVersion::new(version));
+                self.state.receipt = None;
+                self.state.server_version = KeyVersion::new(version);
             }
             InjectedFault::Restored(_)
             | InjectedFault::None
@@ -199,6 +211,7 @@ impl World {
             | InjectedFault::CrashAfter
             | InjectedFault::Refused(_) => {}
         }
+
         let step = self.state.next();
         self.execute(step, fault);
         if matches!(fault, InjectedFault::CrashAfter) {
@@ -214,12 +227,14 @@ proptest! {
         for fault in faults {
             world.step(fault);
         }
+
         for _ in 0..200 {
             if world.state.next() == Step::Nothing {
                 break;
             }
             world.step(InjectedFault::None);
         }
+
         prop_assert_eq!(world.state.next(), Step::Nothing);
         prop_assert_eq!(&world.state.phase, &EncryptionPhase::Encrypted);
         let [newest] = world.state.on_volume[..] else {

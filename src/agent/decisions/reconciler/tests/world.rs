@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 use super::super::*;
 use crate::volume::{
-    EncryptionPlan, Fingerprint, KeyStatus, NewKey, Progress, Protector, ProtectorType,
+    AgentKey, EncryptionPlan, Fingerprint, KeyStatus, NewKey, Progress, Protector, ProtectorType,
     RecoveryOutcome, Slots, UnlockOrigin, UnlockSecret, Volume, VolumeState,
 };
 
@@ -141,7 +141,8 @@ impl World {
     pub(super) fn started_manually(done: u64) -> Self {
         let world = Self::new();
         let mut inner = world.0.lock();
-        (inner.disk, inner.passphrase) = (Disk::Encrypting { done }, true);
+        inner.disk = Disk::Encrypting { done };
+        inner.passphrase = true;
         inner.id = Some(VolumeId::new(uuid::Uuid::new_v4()));
         drop(inner);
         world
@@ -151,9 +152,9 @@ impl World {
     fn act<T>(&self, act: impl FnOnce(&mut Inner) -> T) -> Result<T, VolumeError> {
         let mut inner = self.0.lock();
         inner.step()?;
-        let done = act(&mut inner);
+        let result = act(&mut inner);
         inner.step()?;
-        Ok(done)
+        Ok(result)
     }
 }
 
@@ -162,6 +163,7 @@ impl Inner {
         if self.crash_at.is_some_and(|at| self.steps >= at) {
             return Err(VolumeError::io("the agent is dead", io::Error::other("dead")));
         }
+
         self.steps += 1;
         Ok(())
     }
@@ -206,21 +208,23 @@ impl VolumeProvider for World {
         if inner.unreadable {
             return Err(VolumeError::Unreachable { path: path.to_owned() });
         }
+
         let named = inner.slots.iter().filter(|(name, _)| Some(*name) != inner.tokenless);
-        let own = named.map(|(name, _)| Protector {
+        let agent_keys = named.map(|(name, _)| Protector {
             kind: ProtectorType::RecoveryKey,
-            own: Some((*name, KeyStatus::Present)),
+            own: Some(AgentKey { name: *name, status: KeyStatus::Present }),
             slot: Some(1),
             identity: None,
         });
         let incomplete = inner.incomplete.map(|name| Protector {
             kind: ProtectorType::RecoveryKey,
-            own: Some((name, KeyStatus::Incomplete)),
+            own: Some(AgentKey { name, status: KeyStatus::Incomplete }),
             slot: None,
             identity: None,
         });
-        let other =
+        let passphrase =
             Protector { kind: ProtectorType::Passphrase, own: None, slot: Some(0), identity: None };
+
         let state = match inner.disk {
             Disk::Plain => VolumeState::Plain { blocker: None },
             Disk::Encrypting { done } => VolumeState::Encrypting(Progress { done, total: 2 }),
@@ -235,7 +239,10 @@ impl VolumeProvider for World {
             state,
             cipher: None,
             key_bits: None,
-            protectors: own.chain(incomplete).chain(inner.passphrase.then_some(other)).collect(),
+            protectors: agent_keys
+                .chain(incomplete)
+                .chain(inner.passphrase.then_some(passphrase))
+                .collect(),
             findings: Vec::new(),
             volume_key_hash: None,
             is_foreign: false,
@@ -285,13 +292,18 @@ impl VolumeProvider for World {
             assert!(inner.has_receipt(name), "{name:?} is added and has no receipt");
             assert_eq!(inner.disk, Disk::Encrypted);
             assert!(!inner.full && inner.incomplete.is_none());
+
             if std::mem::take(&mut inner.interrupts_next_add) {
                 inner.incomplete = Some(name);
                 return Err(VolumeError::io("the disk", io::Error::other("was busy")));
             }
-            let spoilt =
-                std::mem::take(&mut inner.corrupts_next_key).then(|| "a bad sector".to_owned());
-            inner.slots.push((name, spoilt.unwrap_or_else(|| key.expose_secret().to_owned())));
+
+            let stored = if std::mem::take(&mut inner.corrupts_next_key) {
+                "a bad sector".to_owned()
+            } else {
+                key.expose_secret().to_owned()
+            };
+            inner.slots.push((name, stored));
             Ok(())
         })?
     }
@@ -345,7 +357,7 @@ impl VolumeProvider for World {
     }
 
     async fn add_tpm(&self, path: &Path, _: &UnlockSecret) -> Result<(), VolumeError> {
-        Err(VolumeError::Tpm { path: path.to_owned(), why: "the TPM is broken".to_owned() })
+        Err(VolumeError::Tpm { path: path.to_owned(), reason: "the TPM is broken".to_owned() })
     }
 
     async fn begin_encryption(
@@ -357,6 +369,7 @@ impl VolumeProvider for World {
         self.act(|inner| {
             assert!(inner.has_receipt(plan.key), "a header is made without a receipt");
             assert_eq!(inner.disk, Disk::Plain);
+
             inner.disk = Disk::Encrypting { done: 0 };
             inner.id = Some(plan.volume);
             inner.slots = vec![(plan.key, key.expose_secret().to_owned())];
@@ -367,7 +380,8 @@ impl VolumeProvider for World {
     async fn abandon_encryption(&self, _: &Path) -> Result<(), VolumeError> {
         self.act(|inner| {
             assert_eq!(inner.disk, Disk::Encrypting { done: 0 });
-            (inner.disk, inner.id) = (Disk::Plain, None);
+            inner.disk = Disk::Plain;
+            inner.id = None;
             inner.slots.clear();
         })
     }
@@ -382,6 +396,7 @@ impl VolumeProvider for World {
         if let Some(pause) = pause {
             pause.notified().await;
         }
+
         for done in 1..=2 {
             self.act(|inner| {
                 assert!(inner.unlocks(unlock), "what was given opens nothing");
@@ -418,6 +433,7 @@ impl UnlockProvider for World {
         if let Some(typed) = &inner.typed {
             return Ok(typed.last().map(|key| secret(key.clone().into_bytes())));
         }
+
         let known =
             if inner.passphrase { PASSPHRASE.to_vec() } else { inner.disclosed().into_bytes() };
         Ok(inner.secret_known.then(|| secret(known)))

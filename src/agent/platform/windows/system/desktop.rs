@@ -7,7 +7,7 @@ use holdfast_client::console::CliError;
 use winsafe::prelude::*;
 use winsafe::{HWND, co, gui};
 
-use crate::service::prompt::{Interface, Typed};
+use crate::service::prompt::{Interface, Typed, TypedPin};
 
 const TITLE: &str = "Disk encryption (Holdfast)";
 /// The dialog's layout, in pixels at 96 dpi.
@@ -148,13 +148,10 @@ impl Interface for Desktop {
         Ok(ask(text, &["Answer:"], is_long, true)?.and_then(|mut typed| typed.pop()))
     }
 
-    fn ask_pin(
-        &mut self,
-        text: &str,
-        may_postpone: bool,
-    ) -> Result<Option<(Typed, Typed)>, CliError> {
+    fn ask_pin(&mut self, text: &str, may_postpone: bool) -> Result<Option<TypedPin>, CliError> {
         let typed = ask(text, &["PIN:", "Repeat the PIN:"], false, may_postpone)?;
-        Ok(typed.and_then(|typed| <[Typed; 2]>::try_from(typed).ok()).map(Into::into))
+        let fields = typed.and_then(|typed| <[Typed; 2]>::try_from(typed).ok());
+        Ok(fields.map(|[pin, repeated]| TypedPin { pin, repeated }))
     }
 
     fn confirm(&mut self, text: &str) -> Result<bool, CliError> {

@@ -33,9 +33,11 @@ fn volume_without_protectors_returns_not_activated() {
     let windows = FakeWindows::new();
     let volume = device(&windows);
     let not_enabled = Err(BitLockerError::Code(Code::new(0x8031_0008)));
-    for (method, ask) in METADATA_CALLS.iter().chain(&SENSITIVE_CALLS) {
-        assert_eq!(ask(&windows, &volume, "{}"), not_enabled, "{method}");
+
+    for (method, call) in METADATA_CALLS.iter().chain(&SENSITIVE_CALLS) {
+        assert_eq!(call(&windows, &volume, "{}"), not_enabled, "{method}");
     }
+
     let key = escrowed(testing::volume(1), ProtectorId::from_bytes([1; 16]));
     assert_eq!(windows.enable_key_protectors(&volume, &key), not_enabled);
 }
@@ -50,12 +52,14 @@ async fn locked_volume_returns_only_protector_metadata() {
         volume.protectors[0].id.clone()
     });
     let locked = BitLockerError::Code(Code::new(0x8031_0000));
-    for (method, ask) in METADATA_CALLS {
-        assert_eq!(ask(&windows, &volume, &id), Ok(()), "{method}");
+
+    for (method, call) in METADATA_CALLS {
+        assert_eq!(call(&windows, &volume, &id), Ok(()), "{method}");
     }
-    for (method, ask) in SENSITIVE_CALLS {
-        assert_eq!(ask(&windows, &volume, &id), Err(locked.clone()), "{method}");
+    for (method, call) in SENSITIVE_CALLS {
+        assert_eq!(call(&windows, &volume, &id), Err(locked.clone()), "{method}");
     }
+
     assert_eq!(windows.get_conversion_status(&volume), Err(locked.clone()));
     let added = windows.protect_key_with_numerical_password(&volume, "", FOREIGN);
     assert_eq!(added, Err(locked));
@@ -66,6 +70,7 @@ fn recovery_password_is_48_digits_in_groups_divisible_by_11() {
     let windows = FakeWindows::new();
     let volume = device(&windows);
     let digits = FOREIGN.replace('-', "");
+
     for (password, valid) in [
         (FOREIGN.to_owned(), true),
         (FOREIGN.replace('-', " "), true),
@@ -90,6 +95,7 @@ async fn volume_without_bitlocker_is_unencrypted_and_has_no_keys() {
     let volume = provider.inspect(path).await.unwrap();
     assert_eq!(volume.state, VolumeState::Plain { blocker: None });
     assert!(volume.protectors.is_empty());
+
     let new_key = key(&provider, C, 1).await;
     // All protectors are removed behind the agent's back.
     windows.with(C, |volume| volume.protectors.clear());

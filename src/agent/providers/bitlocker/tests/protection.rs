@@ -12,12 +12,15 @@ async fn encryption_starts_after_key_is_verified_and_tpm_is_added() {
     let windows = FakeWindows::new();
     let provider = provider(&windows);
     let new_key = key(&provider, C, 1).await;
+
     let other = RecoveryKey::parse(KIND, FOREIGN).unwrap();
     let refused = provider.verify_key(Path::new(C), &other, new_key.name).await;
     assert!(matches!(refused, Err(VolumeError::VerificationFailed { .. })), "{refused:?}");
+
     let foreign = escrowed(testing::volume(9), new_key.name.id);
     let refused = provider.enforce(Path::new(C), foreign, demands()).await;
     assert!(matches!(refused, Err(VolumeError::WrongState { .. })), "{refused:?}");
+
     let stale = Demands { is_current: false, ..demands() };
     assert_eq!(enforce(&provider, C, &new_key, &stale).await.unwrap(), Enforcement::Report);
     assert_eq!(state(&provider, C).await, VolumeState::Plain { blocker: None });
@@ -27,6 +30,7 @@ async fn encryption_starts_after_key_is_verified_and_tpm_is_added() {
         ["ProtectKeyWithNumericalPassword", "ProtectKeyWithTPM", "Encrypt", "EnableKeyProtectors"];
     assert_eq!(windows.0.lock().changes, order);
     assert!(matches!(state(&provider, C).await, VolumeState::Encrypting(_)));
+
     finish(&provider, C, &new_key).await;
     assert_eq!(state(&provider, C).await, VolumeState::Protected);
 }
@@ -36,9 +40,11 @@ async fn key_removed_before_its_receipt_starts_no_encryption() {
     let windows = FakeWindows::new();
     let provider = provider(&windows);
     let new_key = key(&provider, C, 1).await;
-    windows.with(C, |volume| volume.protectors.retain(|found| found.kind == TPM));
+    windows.with(C, |volume| volume.protectors.retain(|protector| protector.kind == TPM));
+
     let refused = begin(&provider, C, &new_key).await;
     assert!(matches!(refused, Err(VolumeError::NotAgentKey { .. })), "{refused:?}");
+
     let added =
         provider.add_recovery_key(Path::new(C), &dummy_secret(), &new_key.key, new_key.name).await;
     assert!(matches!(added, Err(VolumeError::NotAgentKey { .. })), "{added:?}");
@@ -58,12 +64,14 @@ async fn encryption_completes_after_a_crash_between_any_two_changes() {
             break;
         }
         died += 1;
+
         windows.0.lock().crash_after = None;
         let next = provider(&windows);
         finish(&next, C, &key(&next, C, 1).await).await;
         assert_eq!(state(&next, C).await, VolumeState::Protected, "died after {steps}");
         assert_eq!(windows.with(C, |volume| volume.passwords().len()), 1);
     }
+
     assert_eq!(died, 4, "one for each change");
 }
 
@@ -73,14 +81,16 @@ async fn paused_encryption_is_resumed_and_decryption_is_reported() {
     let provider = provider(&windows);
     let new_key = key(&provider, C, 1).await;
     begin(&provider, C, &new_key).await.unwrap();
+
     windows.with(C, |volume| volume.conversion = Conversion { status: 4, percentage: 1 });
     windows.0.lock().percent_per_poll = 10;
-    let seen = finish(&provider, C, &new_key).await;
-    assert!(seen.len() >= 2 && seen.is_sorted() && seen[0] > 0, "{seen:?}");
+    let bytes_done = finish(&provider, C, &new_key).await;
+    assert!(bytes_done.len() >= 2 && bytes_done.is_sorted() && bytes_done[0] > 0, "{bytes_done:?}");
 
     windows.with(C, |volume| volume.conversion.status = 5);
     let decrypting = VolumeState::Unsupported(Unsupported::Decrypting);
     assert_eq!(state(&provider, C).await, decrypting);
+
     begin(&provider, C, &new_key).await.unwrap();
     assert_eq!(state(&provider, C).await, decrypting, "a decryption is not resumed");
 }
@@ -96,11 +106,15 @@ async fn clear_key_of_a_pre_encrypted_machine_is_removed() {
     });
     let provider = provider(&windows);
     assert_eq!(state(&provider, C).await, VolumeState::Suspended);
+
     let new_key = key(&provider, C, 1).await;
     assert_eq!(state(&provider, C).await, VolumeState::Suspended);
+
     begin(&provider, C, &new_key).await.unwrap();
     assert_eq!(state(&provider, C).await, VolumeState::Protected);
-    assert!(windows.with(C, |volume| volume.protectors.iter().any(|found| found.kind == TPM)));
+    assert!(
+        windows.with(C, |volume| volume.protectors.iter().any(|protector| protector.kind == TPM))
+    );
 }
 
 /// Suspends the protection of `C:`, and returns the demands that apply this long afterwards.
@@ -110,6 +124,7 @@ async fn suspend(windows: &FakeWindows, elapsed: Duration) -> Demands {
         windows.with(C, |volume| volume.clear_key = clear_key);
         demands.history.observe(&provider(windows).inspect(Path::new(C)).await.unwrap(), NOW);
     }
+
     let elapsed = u64::try_from(elapsed.as_millis()).unwrap();
     Demands { now: Timestamp::from_millis(NOW.as_millis() + elapsed), ..demands }
 }
@@ -122,8 +137,9 @@ async fn volume_during_pin_change_gets_no_way_around_the_pin() {
     let soon = suspend(&windows, Duration::from_secs(60)).await;
     let late = suspend(&windows, SUSPENSION_LIMIT * 2).await;
     windows.with(C, |volume| volume.protectors.truncate(1));
-    let held = enforce(&provider, C, &new_key, &soon).await.unwrap();
-    assert!(matches!(held, Enforcement::Blocked(_)), "{held:?}");
+
+    let enforcement = enforce(&provider, C, &new_key, &soon).await.unwrap();
+    assert!(matches!(enforcement, Enforcement::Blocked(_)), "{enforcement:?}");
     assert_eq!(enforce(&provider, C, &new_key, &late).await.unwrap(), Enforcement::Pin);
     assert!(windows.0.lock().changes.is_empty());
 }
@@ -134,6 +150,7 @@ async fn indefinite_suspension_ends_only_after_a_reboot_or_at_the_limit() {
     let (provider, new_key) = protected(&windows).await;
     let minute = Duration::from_secs(60);
     let month = Duration::from_secs(30 * 24 * 3600);
+
     for (uptime, elapsed, restarts, is_resumed) in [
         (minute * 2, minute, 0, false),
         (minute, minute * 2, 2, false),
@@ -143,6 +160,7 @@ async fn indefinite_suspension_ends_only_after_a_reboot_or_at_the_limit() {
     ] {
         windows.0.lock().uptime = uptime;
         windows.with(C, |volume| volume.suspend_count = Some(restarts));
+
         enforce(&provider, C, &new_key, &suspend(&windows, elapsed).await).await.unwrap();
         let is_protected = state(&provider, C).await == VolumeState::Protected;
         assert_eq!(is_protected, is_resumed, "{uptime:?} {elapsed:?} {restarts}");
@@ -159,20 +177,29 @@ async fn machine_stays_bootable_after_a_crash_while_its_pin_is_set() {
         demands.rules.tpm = Some(TpmRequirement::WithPin);
         let id = provider.inspect(Path::new(C)).await.unwrap().id.unwrap();
         let key = escrowed(id, new_key.name.id);
+
         let set = async |pin: &str| {
             provider
                 .set_pin(Path::new(C), key, demands.clone(), Secret::new(pin.into()), None)
                 .await
         };
+
         windows.0.lock().policy.insert("MinimumPIN".to_owned(), 8);
         assert_eq!(provider.min_pin_digits(Path::new(C)).await.unwrap(), 8);
         assert!(matches!(set("1234567").await, Err(VolumeError::InvalidPin(8))));
+
         windows.0.lock().crash_after = Some(steps);
         set("73914682").await.unwrap_err();
-        assert!(windows.with(C, |volume| volume.protectors.iter().any(|one| one.kind == TPM)));
+        assert!(
+            windows
+                .with(C, |volume| volume.protectors.iter().any(|protector| protector.kind == TPM))
+        );
+
         windows.0.lock().crash_after = None;
         set("73914682739146820573").await.unwrap();
-        let kinds = |volume: &mut FakeVolume| volume.protectors.iter().map(|it| it.kind).collect();
+        let kinds = |volume: &mut FakeVolume| {
+            volume.protectors.iter().map(|protector| protector.kind).collect()
+        };
         assert_eq!(windows.with::<Vec<_>>(C, kinds), [NUMERICAL_PASSWORD, TPM_AND_PIN]);
         set("58204716").await.unwrap_err();
     }
@@ -186,6 +213,7 @@ async fn grace_period_delays_only_an_encryption_that_nobody_requested() {
     let mut demands = Demands { is_requested: false, grace_ends: Some(NOW), ..demands() };
     demands.rules.enforce_on_windows = Some(true);
     assert_eq!(enforce(&provider, C, &new_key, &demands).await.unwrap(), Enforcement::GracePeriod);
+
     demands.is_requested = true;
     let begun = enforce(&provider, C, &new_key, &demands).await.unwrap();
     assert!(matches!(begun, Enforcement::Encrypting(_)), "{begun:?}");
@@ -194,12 +222,16 @@ async fn grace_period_delays_only_an_encryption_that_nobody_requested() {
 #[tokio::test]
 async fn removable_volume_with_the_key_of_another_agent_is_left_alone() {
     let windows = FakeWindows::new();
-    windows.with("E:", |volume| (volume.conversion.status, volume.clear_key) = (1, false));
+    windows.with("E:", |volume| {
+        volume.conversion.status = 1;
+        volume.clear_key = false;
+    });
     let provider = provider(&windows);
     let required = Some(Requirement::Required);
     let rules = Rules { encrypt_removable_data: required, ..Rules::default() };
     let managed = async || provider.required_volumes(&provider.discover().await.unwrap(), &rules);
     assert_eq!(managed().await, [Path::new("E:")]);
+
     key(&provider, "E:", 3).await;
     assert!(managed().await.is_empty());
 }
@@ -209,12 +241,15 @@ async fn data_volume_waits_for_os_volume_and_gets_auto_unlock() {
     let windows = FakeWindows::new();
     let first = VolumeState::Plain { blocker: Some(EncryptionBlocker::SystemFirst) };
     assert_eq!(state(&provider(&windows), "D:").await, first);
+
     let (provider, _) = protected(&windows).await;
     assert_eq!(state(&provider, "D:").await, VolumeState::Plain { blocker: None });
+
     // The agent is killed after adding the external key and before enabling automatic unlocking.
     windows.0.lock().fails = Some(("EnableAutoUnlock", BitLockerError::Wmi("killed".to_owned())));
     let new_key = key(&provider, "D:", 1).await;
     begin(&provider, "D:", &new_key).await.unwrap_err();
+
     finish(&provider, "D:", &new_key).await;
     assert_eq!(state(&provider, "D:").await, VolumeState::Protected);
     windows.with("D:", |volume| {
@@ -228,6 +263,7 @@ async fn data_volume_with_a_password_does_not_wait_for_the_os_volume() {
     let windows = FakeWindows::new();
     windows.with("D:", |volume| volume.protectors.push(FakeProtector::new(8, "", "")));
     let provider = provider(&windows);
+
     finish(&provider, "D:", &key(&provider, "D:", 1).await).await;
     assert_eq!(state(&provider, "D:").await, VolumeState::Protected);
     assert!(windows.with("D:", |volume| volume.auto_unlock.is_none()));
@@ -242,11 +278,14 @@ async fn naming_a_volume_permits_nothing_that_would_stop_a_system_from_starting(
             Err(VolumeError::Refused { refusal, .. }) => Some(refusal),
             other => other.map(|()| None).unwrap(),
         };
+
     windows.0.lock().is_server = true;
     windows.with("D:", |volume| volume.bus_type = Some(15));
     assert_eq!(hazard().await, None);
+
     windows.with("D:", |volume| volume.root_files = Some(vec!["Windows".to_owned()]));
     assert_eq!(hazard().await, Some(Refusal::SecondWindows));
+
     windows.0.lock().drivers.insert("veracrypt".to_owned(), 0);
     assert_eq!(hazard().await, Some(Refusal::OtherProduct("VeraCrypt")));
 }
@@ -259,6 +298,7 @@ async fn forced_recovery_is_not_repaired_while_the_servers_accept_no_report() {
     let mut demands = Demands { now: NOW.plus_days(1), ..demands() };
     demands.rules.tpm = Some(TpmRequirement::Required);
     demands.history.observe(&provider.inspect(Path::new(C)).await.unwrap(), NOW);
+
     for (is_current, changes) in [(false, &[][..]), (true, &["ProtectKeyWithTPM"])] {
         enforce(&provider, C, &new_key, &Demands { is_current, ..demands.clone() }).await.unwrap();
         assert_eq!(windows.0.lock().changes, changes);
@@ -269,8 +309,10 @@ async fn forced_recovery_is_not_repaired_while_the_servers_accept_no_report() {
 async fn volumes_that_cannot_be_encrypted_report_their_blocker() {
     let windows = FakeWindows::new();
     let (provider, _) = protected(&windows).await;
-    let found = provider.discover().await.unwrap();
-    let states: Vec<_> = found.into_iter().map(|volume| volume.state).collect();
+
+    let volumes = provider.discover().await.unwrap();
+    let states: Vec<_> = volumes.into_iter().map(|volume| volume.state).collect();
+
     let plain = |blocker| VolumeState::Plain { blocker };
     let expected = [
         VolumeState::Protected,
@@ -286,6 +328,7 @@ async fn nothing_is_encrypted_without_a_tpm() {
     let windows = FakeWindows::new();
     windows.0.lock().has_tpm = false;
     let new_key = key(&provider(&windows), C, 1).await;
+
     let error = begin(&provider(&windows), C, &new_key).await.unwrap_err().to_string();
     assert!(error.contains("no compatible TPM"), "{error}");
     assert_eq!(windows.with(C, |volume| volume.conversion.status), 0);

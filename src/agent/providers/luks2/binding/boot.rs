@@ -92,8 +92,9 @@ impl Image {
     fn read(path: &Path) -> io::Result<Self> {
         let mut file = File::open(path)?;
         let mut image = Self::default();
-        let section = pe_sections(&file)?.into_iter().find(|(name, ..)| name == b".initrd\0");
-        let (offset, bytes) = section.map_or((0, u64::MAX), |(_, offset, bytes)| (offset, bytes));
+        let section = pe_sections(&file)?.into_iter().find(|section| section.name == *b".initrd\0");
+        let (offset, bytes) =
+            section.map_or((0, u64::MAX), |section| (section.offset, section.bytes));
         file.seek(SeekFrom::Start(offset))?;
 
         match initramfs::read(file.take(bytes), &mut image)? {

@@ -30,11 +30,13 @@ impl Machine {
         for (file, text) in files {
             self.put(&format!("sys/devices/{at}/{file}"), &format!("{text}\n"));
         }
+
         let target = self.root.path().join("sys/devices").join(at);
         // The kernel lists each link between two devices on both of them.
         for holder in files.iter().filter_map(|(file, _)| file.strip_prefix("holders/")) {
             self.put(&format!("sys/devices/{holder}/slaves/{name}"), "");
         }
+
         let link = self.root.path().join("sys/class/block").join(name);
         std::os::unix::fs::symlink(target, link).unwrap();
         self.put(&format!("dev/{}", name.replace('!', "/")), "");
@@ -68,6 +70,7 @@ fn partitions_replace_their_disk_and_inherit_removable() {
     machine.device("sda/sda2", "8:2", &[("partition", "2"), ("ro", "0")]);
     machine.device("nvme0n1", "259:0", &[("removable", "0")]);
     machine.device("cciss!c0d0", "104:0", &[]);
+
     let list = machine.list();
     assert_eq!(machine.names(), ["cciss/c0d0", "nvme0n1", "sda1", "sda2"]);
     let flags: Vec<_> = list.iter().map(|(_, disk)| (disk.removable, disk.read_only)).collect();
@@ -94,14 +97,17 @@ fn unlocked_volume_has_the_mounts_of_its_unlisted_mapping() {
     machine.device("dm-0", "254:0", &[("dm/uuid", "CRYPT-LUKS2-11111111222233334444-home")]);
     machine.device("sdb", "8:16", &[("holders/dm-1", "")]);
     machine.device("dm-1", "254:1", &[("dm/uuid", "LVM-abc")]);
+
     let mounts = "22 1 254:0 / /home/two\\040words rw - ext4 /dev/dm-0 rw\n\
                   23 1 254:1 / /srv rw - ext4 /dev/dm-1 rw\n";
     machine.put("proc/self/mountinfo", mounts);
+
     let list = machine.list();
     assert_eq!(machine.names(), ["dm-1", "sda", "sdb"]);
     let (_, sda) = &list[1];
     assert!(sda.unlocked);
     assert_eq!(sda.mounts, [Path::new("/home/two words")]);
+
     let (_, sdb) = &list[2];
     assert!(!sdb.unlocked);
     assert_eq!(
@@ -122,13 +128,16 @@ fn mounts_are_found_through_encryption_and_lvm_layers() {
     machine.device("dm-1", "254:1", &[("dm/uuid", &between("overlay")), ("holders/dm-0", "")]);
     machine.device("dm-2", "254:2", &[("dm/uuid", &between("hotzone")), ("holders/dm-1", "")]);
     machine.device("dm-0", "254:0", &[("dm/uuid", "CRYPT-LUKS2-11111111222233334444-home")]);
+
     // A volume group in an unlocked volume.
     machine.device("sdb", "8:16", &[("holders/dm-3", "")]);
     machine.device("dm-3", "254:3", &[("dm/uuid", "CRYPT-LUKS2-5555-b"), ("holders/dm-4", "")]);
     machine.device("dm-4", "254:4", &[("dm/uuid", "LVM-abc")]);
+
     let mounts = "22 1 254:0 / /home rw - ext4 /dev/dm-0 rw\n\
                   23 1 254:4 / / rw - ext4 /dev/dm-4 rw\n";
     machine.put("proc/self/mountinfo", mounts);
+
     let list = machine.list();
     assert_eq!(machine.names(), ["dm-4", "sda", "sdb"]);
     let flags = |disk: &Disk| (disk.unlocked, disk.has_helper_devices, disk.mounts.clone());
@@ -151,6 +160,7 @@ fn file_is_in_use_by_its_loop_devices() {
     machine.put("volume", "12345");
     machine.device("loop0", "7:0", &[("loop/backing_file", file.to_str().unwrap())]);
     machine.device("loop1", "7:1", &[("loop/backing_file", "/elsewhere")]);
+
     let disk = look_up(&machine.kernel(), &[], &file).unwrap();
     assert!(disk.is_file);
     assert_eq!((disk.bytes, disk.users), (5, vec!["loop0".to_owned()]));
@@ -161,6 +171,7 @@ fn lookup_fails_for_missing_paths_and_directories() {
     let machine = Machine::new();
     let missing = look_up(&machine.kernel(), &[], &machine.root.path().join("none")).unwrap_err();
     assert_eq!(missing.kind(), io::ErrorKind::NotFound);
+
     let directory = look_up(&machine.kernel(), &[], machine.root.path()).unwrap_err();
     assert_eq!(directory.kind(), io::ErrorKind::InvalidInput);
 }
@@ -169,7 +180,7 @@ fn lookup_fails_for_missing_paths_and_directories() {
 fn file_is_encrypted_at_rest_if_all_underlying_devices_are() {
     let luks = "CRYPT-LUKS2-1854c11f-root";
     let plain = "part1-mpath";
-    for (uuids, encrypted) in [
+    for (uuids, expected) in [
         (&[luks][..], true),
         (&[plain], false),
         (&["CRYPT-INTEGRITY-root"], false),
@@ -180,14 +191,16 @@ fn file_is_encrypted_at_rest_if_all_underlying_devices_are() {
         let machine = Machine::new();
         machine.put("proc/self/mountinfo", "22 1 254:9 / / rw - ext4 /dev/dm-9 rw\n");
         assert!(!is_encrypted_at_rest(&machine.kernel(), Path::new("/none")).unwrap());
+
         machine.device("dm-9", "254:9", &[("dm/uuid", "LVM-root")]);
         for (number, uuid) in uuids.iter().enumerate() {
             let name = format!("dm-{number}");
             machine.device(&format!("vd{number}"), "8:0", &[(&format!("holders/{name}"), "")]);
             machine.device(&name, "254:0", &[("dm/uuid", uuid), ("holders/dm-9", "")]);
         }
-        let found = is_encrypted_at_rest(&machine.kernel(), Path::new("/none")).unwrap();
-        assert_eq!(found, encrypted, "{uuids:?}");
+
+        let is_encrypted = is_encrypted_at_rest(&machine.kernel(), Path::new("/none")).unwrap();
+        assert_eq!(is_encrypted, expected, "{uuids:?}");
     }
 }
 
@@ -201,6 +214,7 @@ fn loop_device_is_followed_to_a_device_and_out_of_a_cycle() {
                   22 1 7:0 / /home rw - ext4 /dev/loop0 rw\n\
                   23 1 7:1 / /srv rw - ext4 /dev/loop1 rw\n";
     machine.put("proc/self/mountinfo", mounts);
+
     let roles: Vec<_> = machine.list().into_iter().map(|(_, disk)| disk.role).collect();
     assert_eq!(roles, [Role::Plaintext, Role::Internal, Role::Candidate]);
 }

@@ -280,7 +280,7 @@ impl Search<'_> {
 
     /// Reads the sections `.initrd` and `.cmdline` of a unified kernel image.
     fn read_unified_image(&mut self, mut file: &File) -> io::Result<()> {
-        for (name, offset, bytes) in pe_sections(file)? {
+        for PeSection { name, offset, bytes } in pe_sections(file)? {
             file.seek(SeekFrom::Start(offset))?;
             if name == *b".cmdline" && bytes <= MAX_SMALL_FILE_BYTES {
                 self.result.command_lines.push(text(&read_exactly(&mut file, bytes)?));
@@ -325,10 +325,18 @@ fn text(content: &[u8]) -> Zeroizing<String> {
     Zeroizing::new(String::from_utf8_lossy(content).trim_end_matches('\0').to_owned())
 }
 
-/// Returns the name, offset and size in bytes of each section of a PE file; none for another file.
-pub(in crate::providers::luks2) fn pe_sections(
-    file: &File,
-) -> io::Result<Vec<([u8; 8], u64, u64)>> {
+/// A section of a PE file.
+pub(in crate::providers::luks2) struct PeSection {
+    /// The section's name, padded with zeros.
+    pub(in crate::providers::luks2) name: [u8; 8],
+    /// The offset of the section's content in the file.
+    pub(in crate::providers::luks2) offset: u64,
+    /// The size of the section's content.
+    pub(in crate::providers::luks2) bytes: u64,
+}
+
+/// Returns the sections of a PE file; none for another file.
+pub(in crate::providers::luks2) fn pe_sections(file: &File) -> io::Result<Vec<PeSection>> {
     let number = |offset: u64| {
         let mut bytes = [0; 4];
         file.read_exact_at(&mut bytes, offset).map(|()| u64::from(u32::from_le_bytes(bytes)))
@@ -346,12 +354,10 @@ pub(in crate::providers::luks2) fn pe_sections(
         let entry_offset = header + 24 + optional_bytes + 40 * index;
         let mut name = [0; 8];
         file.read_exact_at(&mut name, entry_offset)?;
+        let offset = number(entry_offset + 20)?;
         // The size in the file includes padding, and the virtual size does not.
-        Ok((
-            name,
-            number(entry_offset + 20)?,
-            number(entry_offset + 8)?.min(number(entry_offset + 16)?),
-        ))
+        let bytes = number(entry_offset + 8)?.min(number(entry_offset + 16)?);
+        Ok(PeSection { name, offset, bytes })
     };
     (0..count).map(section).collect()
 }

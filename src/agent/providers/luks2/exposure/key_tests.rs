@@ -48,7 +48,7 @@ struct SlotTests {
 
 /// The failure of the last test of a slot.
 struct Failure {
-    why: String,
+    reason: String,
     at: Instant,
     pause: Duration,
 }
@@ -57,11 +57,12 @@ impl KeyTests {
     /// Forgets the slots that none of the volumes has.
     pub(super) fn retain_slots_of(&mut self, volumes: &[Volume]) {
         let slots = volumes.iter().flat_map(|volume| &volume.protectors);
-        let slots: BTreeSet<_> = slots.filter_map(|one| Some(*one.identity?.as_bytes())).collect();
+        let slots: BTreeSet<_> =
+            slots.filter_map(|protector| Some(*protector.identity?.as_bytes())).collect();
         self.0.retain(|slot, _| slots.contains(slot));
     }
 
-    fn of(&mut self, slot: Fingerprint) -> &mut SlotTests {
+    fn for_slot(&mut self, slot: Fingerprint) -> &mut SlotTests {
         self.0.entry(*slot.as_bytes()).or_default()
     }
 }
@@ -69,16 +70,21 @@ impl KeyTests {
 impl SlotTests {
     /// Returns the result for a key, or the failure during the pause after it.
     fn outcome(&self, key: [u8; 32], now: Instant) -> Option<Result<bool, String>> {
-        let paused = self.failure.as_ref().filter(|it| now.duration_since(it.at) < it.pause);
-        self.results.get(&key).copied().map(Ok).or_else(|| Some(Err(paused?.why.clone())))
+        if let Some(opens) = self.results.get(&key) {
+            return Some(Ok(*opens));
+        }
+
+        let failure = self.failure.as_ref()?;
+        let is_paused = now.duration_since(failure.at) < failure.pause;
+        is_paused.then(|| Err(failure.reason.clone()))
     }
 
     fn record(&mut self, key: [u8; 32], outcome: Result<bool, String>, at: Instant) {
         let pause = self.failure.take().map_or(MIN_RETRY_INTERVAL, |last| last.pause * 2);
         match outcome {
             Ok(opens) => self.results.extend([(key, opens)]),
-            Err(why) => {
-                self.failure = Some(Failure { why, at, pause: pause.min(MAX_RETRY_INTERVAL) })
+            Err(reason) => {
+                self.failure = Some(Failure { reason, at, pause: pause.min(MAX_RETRY_INTERVAL) })
             }
         }
     }
@@ -109,49 +115,56 @@ impl Luks2 {
         for protector in &volume.protectors {
             let slot = protector.slot.zip(protector.identity).filter(|_| is_selected(protector));
             let Some((slot, identity)) = slot else { continue };
-            let is_known =
-                |it: &Finding| it.kind == FindingKind::ExposedKey && it.slot == Some(slot);
+            let is_known = |finding: &Finding| {
+                finding.kind == FindingKind::ExposedKey && finding.slot == Some(slot)
+            };
             if volume.findings.iter().any(is_known) {
                 continue;
             }
+
             let memory = &self.examinations.memory;
             let saved = key.origin.and_then(|origin| memory.lock().test_result(identity, origin));
             let tested = match saved {
                 Some(opens) => Ok(opens),
-                None => self.test_once(volume, (slot, identity), key.bytes, stop_at).await,
+                None => self.test_once(volume, slot, identity, key.bytes, stop_at).await,
             };
             if let (Ok(opens), Some(origin)) = (&tested, key.origin) {
                 memory.lock().record_test(identity, origin, *opens);
             }
+
             match tested {
                 Ok(true) => return Ok(Some(slot)),
                 Ok(false) => {}
-                Err(why) => outcome = Err(why),
+                Err(reason) => outcome = Err(reason),
             }
         }
+
         outcome
     }
 
     async fn test_once(
         &self,
         volume: &Volume,
-        (slot, identity): (u8, Fingerprint),
+        slot: u8,
+        identity: Fingerprint,
         key: &[u8],
         stop_at: Instant,
     ) -> Result<bool, String> {
         let hash = Sha256::digest(key).into();
-        let known = self.examinations.tests.lock().of(identity).outcome(hash, Instant::now());
+        let known = self.examinations.tests.lock().for_slot(identity).outcome(hash, Instant::now());
         if let Some(outcome) = known {
             return outcome;
         }
+
         if Instant::now() >= stop_at {
             return Err("the remaining key slots are tested in the next round".to_owned());
         }
-        if key.is_empty() && self.awaits_first_secret(volume, (slot, identity)).await? {
+        if key.is_empty() && self.awaits_first_secret(volume, slot, identity).await? {
             return Err(format!(
                 "key slot {slot} is tested when its passphrase is given, or after an hour"
             ));
         }
+
         let outcome = match self.tool.examine_slot(&volume.path, slot, key).await {
             Ok(()) => Ok(true),
             Err(VolumeError::WrongSecret { .. }) => Ok(false),
@@ -160,7 +173,12 @@ impl Luks2 {
             }
             Err(error) => Err(error.to_string()),
         };
-        self.examinations.tests.lock().of(identity).record(hash, outcome.clone(), Instant::now());
+
+        self.examinations.tests.lock().for_slot(identity).record(
+            hash,
+            outcome.clone(),
+            Instant::now(),
+        );
         outcome
     }
 
@@ -169,14 +187,18 @@ impl Luks2 {
     async fn awaits_first_secret(
         &self,
         volume: &Volume,
-        (slot, identity): (u8, Fingerprint),
+        slot: u8,
+        identity: Fingerprint,
     ) -> Result<bool, String> {
-        let passphrases =
-            volume.protectors.iter().filter(|it| it.kind == ProtectorType::Passphrase);
-        let is_only = passphrases.filter_map(|it| it.slot).eq([slot]);
+        let passphrases = volume
+            .protectors
+            .iter()
+            .filter(|protector| protector.kind == ProtectorType::Passphrase);
+        let is_only = passphrases.filter_map(|protector| protector.slot).eq([slot]);
         if !is_only || has_agent_key(volume) || volume.state.is_luks1() {
             return Ok(false);
         }
+
         let metadata = self.tool.metadata(&volume.path).await.map_err(|error| error.to_string())?;
         let now = SystemClock.now().as_millis();
         let waited_ms =
@@ -197,6 +219,7 @@ mod tests {
             slot.record([1; 32], Err("no memory".to_owned()), now);
             now += Duration::from_secs(minutes * 60 - 1);
             assert_eq!(slot.outcome([2; 32], now), Some(Err("no memory".to_owned())));
+
             now += Duration::from_secs(1);
             assert_eq!(slot.outcome([1; 32], now), None);
         }

@@ -464,7 +464,7 @@ impl Surveyor<'_> {
                     file.display()
                 );
                 let has_credential_key = |protector: &&Protector| {
-                    protector.own.is_some_and(|(key, _)| key.id == credential.key)
+                    protector.own.is_some_and(|key| key.name.id == credential.key)
                 };
                 let slot = volume
                     .protectors

@@ -44,8 +44,10 @@ fn slot_is_free_only_if_there_is_space_for_its_area() {
     // The header copies end at 32768; two areas are in use; there is space for one and a half more.
     header["config"]["keyslots_size"] = (258_048 * 7 / 2).to_string().into();
     assert_eq!(read(&header).unwrap().free_slots(), (1, Some(31)));
+
     header["config"]["keyslots_size"] = (258_048 * 2 + 4096).to_string().into();
     assert_eq!(read(&header).unwrap().free_slots(), (0, None));
+
     // A gap before the first area counts as well.
     header["keyslots"].as_object_mut().unwrap().remove("0");
     assert_eq!(read(&header).unwrap().free_slots(), (1, Some(31)));
@@ -56,6 +58,7 @@ fn unbound_slot_is_not_an_opening_slot() {
     let mut header = header();
     header["digests"]["0"]["keyslots"] = serde_json::json!(["0"]);
     header["digests"]["1"] = serde_json::json!({ "keyslots": ["3"], "segments": [] });
+
     let metadata = read(&header).unwrap();
     assert_eq!(metadata.opening_slots().into_iter().collect::<Vec<_>>(), [0]);
     assert!(metadata.fingerprint(3, b"area").is_none());
@@ -78,9 +81,11 @@ fn malformed_required_fields_are_rejected_and_unknown_fields_ignored() {
         *header.pointer_mut(at).unwrap() = bad.clone();
         assert!(read(&header).is_err(), "{at}: {bad}");
     }
+
     for garbage in ["", "{", "[]", "null", "\u{0}\u{1}", "{\"keyslots\":{}}"] {
         assert!(Metadata::parse(garbage.as_bytes()).is_err(), "{garbage:?}");
     }
+
     let mut header = header();
     header["new"] = serde_json::json!({ "things": [1, 2.5, null] });
     header["keyslots"]["0"]["new"] = true.into();
@@ -103,17 +108,21 @@ fn finishing_removes_the_reencryption_metadata() {
     let whole = header();
     let mut header = header();
     header["config"]["requirements"] = serde_json::json!({ "mandatory": ["online-reencrypt-v2"] });
-    header["keyslots"]["1"] = serde_json::json!({ "type": "reencrypt", "key_size": 1, "mode": "encrypt",
-        "area": { "type": "datashift", "offset": "548864", "size": "4096" } });
+    header["keyslots"]["1"] = serde_json::json!({
+        "type": "reencrypt", "key_size": 1, "mode": "encrypt",
+        "area": { "type": "datashift", "offset": "548864", "size": "4096" },
+    });
     header["digests"]["0"]["segments"] = serde_json::json!(["0", "1"]);
     header["digests"]["1"] = serde_json::json!({ "keyslots": ["1"], "segments": [] });
     let mut last = header["segments"]["0"].clone();
     last["flags"] = serde_json::json!(["backup-final"]);
     header["segments"]["1"] = last;
+
     let (json, bytes) = read(&header).unwrap().finished().unwrap();
     assert_eq!(bytes, 16 << 20);
     let finished: Value = serde_json::from_str(&json).unwrap();
     assert_eq!(finished, whole);
+
     // An encryption is not finished while any data is unencrypted or in a hotzone, or if none is in
     // progress.
     for (at, other) in [
@@ -126,6 +135,7 @@ fn finishing_removes_the_reencryption_metadata() {
         *header.pointer_mut(at).unwrap() = other;
         assert!(read(&header).unwrap().finished().is_none(), "{at}");
     }
+
     header["segments"]["0"]["flags"] = serde_json::json!(["in-reencryption"]);
     assert!(read(&header).unwrap().finished().is_none());
 }
@@ -135,12 +145,16 @@ fn a_requirement_is_a_conversion_or_unknown() {
     let mut header = header();
     header["config"]["requirements"] = serde_json::json!({ "mandatory": ["online-reencrypt-v2"] });
     assert_eq!(read(&header).unwrap().conversion(), Some(Conversion::Other));
-    header["keyslots"]["1"] = serde_json::json!({ "type": "reencrypt", "key_size": 1, "mode": "encrypt",
-        "area": { "type": "datashift", "offset": "548864", "size": "4096" } });
+
+    header["keyslots"]["1"] = serde_json::json!({
+        "type": "reencrypt", "key_size": 1, "mode": "encrypt",
+        "area": { "type": "datashift", "offset": "548864", "size": "4096" },
+    });
     let metadata = read(&header).unwrap();
     assert_eq!(metadata.conversion(), Some(Conversion::Encryption));
     assert_eq!(metadata.unknown_requirement(), None);
     assert!(!metadata.opening_slots().contains(&1));
+
     header["config"]["requirements"] = serde_json::json!({ "mandatory": ["opal"] });
     let metadata = read(&header).unwrap();
     assert_eq!((metadata.conversion(), metadata.unknown_requirement()), (None, Some("opal")));
@@ -157,6 +171,7 @@ fn progress_ignores_backup_segments() {
         "4": { "type": "crypt", "offset": "16777216", "size": "dynamic", "flags": ["backup-final"] },
         "5": { "type": "linear", "offset": "67108864", "size": "16777216", "flags": ["backup-moved-segment"] },
     });
+
     let metadata = read(&header).unwrap();
     let mib = 1024 * 1024;
     assert_eq!(metadata.progress(80 * mib), Progress { done: 32 * mib, total: 64 * mib });
@@ -172,6 +187,7 @@ fn encryption_begins_with_the_first_hotzone_not_the_header() {
     header["segments"] = serde_json::json!({ "0": plain, "1": moved });
     let done = |header: &Value| read(header).unwrap().progress(64 * 1024 * 1024).done;
     assert_eq!(done(&header), 0);
+
     // The encryption was interrupted inside the hotzone, so part of that may be encrypted.
     header["segments"]["0"]["flags"] = serde_json::json!(["in-reencryption"]);
     for kind in ["crypt", "linear"] {
@@ -193,8 +209,10 @@ fn fingerprint_depends_only_on_its_own_slot() {
         *header.pointer_mut(at).unwrap() = other;
         assert_ne!(read(&header).unwrap().fingerprint(3, b"area").unwrap(), before, "{at}");
     }
+
     assert_ne!(read(&header()).unwrap().fingerprint(3, b"arena").unwrap(), before);
     assert_ne!(read(&header()).unwrap().fingerprint(0, b"area").unwrap(), before);
+
     let mut header = header();
     header["keyslots"]["3"]["priority"] = 2.into();
     header["keyslots"].as_object_mut().unwrap().remove("0");

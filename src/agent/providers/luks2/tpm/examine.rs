@@ -52,7 +52,7 @@ impl TpmSlot {
                     has_pin,
                     by_snapd: false,
                     name,
-                    why: reason.clone(),
+                    reason: reason.clone(),
                 });
             }
             Health::Stale { is_other_tpm: true, .. } => "the TPM was cleared or replaced",

@@ -346,13 +346,13 @@ fn failed(purpose: Purpose, volume: VolumeId, action: &'static str, reason: Stri
 fn call_failed(
     purpose: Purpose,
     volume: VolumeId,
-    action: &'static str,
+    operation: &'static str,
     error: &ProgramError,
 ) -> VolumeError {
     VolumeError::Credential {
         name: format!("{volume}.{}", purpose.as_str()),
-        what: action,
-        why: error.to_string(),
+        operation,
+        reason: error.to_string(),
         is_tpm_lockout: matches!(error, ProgramError::TpmLockout),
     }
 }

@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use super::*;
-use crate::volume::{KeyStatus, Protector, ProtectorType};
+use crate::volume::{AgentKey, KeyStatus, Protector, ProtectorType};
 
 fn volume(path: &Path, id: Option<VolumeId>) -> Volume {
     let plain = VolumeState::Plain { blocker: None };
@@ -39,7 +39,7 @@ async fn admin_key_survives_a_busy_or_locked_tpm_but_not_a_replaced_one() {
     let id = VolumeId::new(uuid::Uuid::new_v4());
     let mut volume = volume(Path::new("/dev/vdb1"), Some(id));
     let (name, _) = unlocks.admin_key(&volume).await.unwrap().unwrap();
-    let own = Some((name, KeyStatus::Present));
+    let own = Some(AgentKey { name, status: KeyStatus::Present });
     volume.protectors.push(Protector {
         kind: ProtectorType::AdminKey,
         own,
@@ -53,11 +53,13 @@ async fn admin_key_survives_a_busy_or_locked_tpm_but_not_a_replaced_one() {
     assert!(failed.to_string().contains("the TPM is busy"), "{failed}");
     assert!(unlocks.admin_key(&volume).await.is_err(), "no other key takes its place");
     assert_eq!(unlocks.availability(&volume, id).admin, AdminKeyStatus::Stored(name.id));
+
     let lockout = dir.path().join("lockout");
     std::fs::rename(&busy, &lockout).unwrap();
     let failed = unlocks.admin_key(&volume).await.map(drop).unwrap_err();
     assert!(failed.to_string().contains("tpm2_dictionarylockout --clear-lockout"), "{failed}");
     assert_eq!(unlocks.availability(&volume, id).admin, AdminKeyStatus::Stored(name.id));
+
     std::fs::remove_file(&lockout).unwrap();
     let opener = unlocks.unlock_secret(&volume).await.unwrap().unwrap();
     assert_eq!(opener.origin(), UnlockOrigin::AdminKey);
@@ -75,7 +77,7 @@ async fn admin_key_cannot_be_decrypted_after_booting_another_system() {
     let unlocks = machine(dir.path());
     let mut volume = volume(Path::new("/dev/vdb1"), Some(VolumeId::new(uuid::Uuid::new_v4())));
     let (name, _) = unlocks.admin_key(&volume).await.unwrap().unwrap();
-    let own = Some((name, KeyStatus::Present));
+    let own = Some(AgentKey { name, status: KeyStatus::Present });
     volume.protectors.push(Protector {
         kind: ProtectorType::AdminKey,
         own,
@@ -83,6 +85,7 @@ async fn admin_key_cannot_be_decrypted_after_booting_another_system() {
         identity: None,
     });
     assert!(unlocks.unlock_secret(&volume).await.unwrap().is_some());
+
     write(&dir.path().join("pcr7"), b"Secure Boot is off");
     assert!(unlocks.unlock_secret(&volume).await.unwrap().is_none());
 }
@@ -93,13 +96,14 @@ async fn supplied_passphrase_is_tried_on_a_changed_agent_slot() {
     let unlocks = machine(dir.path());
     let mut volume = volume(Path::new("/dev/vdb1"), Some(VolumeId::new(uuid::Uuid::new_v4())));
     let name = KeyName { id: ProtectorId::new(uuid::Uuid::new_v4()), version: KeyVersion::new(1) };
-    let own = Some((name, KeyStatus::Changed));
+    let own = Some(AgentKey { name, status: KeyStatus::Changed });
     volume.protectors.push(Protector {
         kind: ProtectorType::RecoveryKey,
         own,
         slot: Some(1),
         identity: None,
     });
+
     let secret = Secret::new(b"correct horse".to_vec());
     let secret = UnlockSecret::new(UnlockOrigin::Passphrase, secret).ok();
     unlocks.supply(&volume, UnlockInput { secret, tpm2: false }).await.unwrap();
@@ -127,12 +131,15 @@ async fn input_for_one_disk_does_not_apply_to_another_at_its_path() {
     };
     let has_unlock_method =
         async || unlocks.pending_regular_unlock(&plain).await.map(|way| way.is_some());
+
     write(&path, &file_system(1));
     give().await;
     assert!(has_unlock_method().await.unwrap());
+
     write(&path, &file_system(2));
     let refused = has_unlock_method().await.unwrap_err();
     assert!(matches!(refused, VolumeError::Replaced { .. }), "{refused}");
+
     write(&path, &file_system(1));
     assert!(has_unlock_method().await.unwrap(), "the right one is back");
 
@@ -145,6 +152,7 @@ async fn input_for_one_disk_does_not_apply_to_another_at_its_path() {
     assert!(unlocks.pending_regular_unlock(&volume(&path, Some(id))).await.unwrap().is_some());
     let other = volume(&path, Some(VolumeId::new(uuid::Uuid::new_v4())));
     assert!(unlocks.pending_regular_unlock(&other).await.unwrap().is_none());
+
     // The same holds after a reboot, which loads what was saved for the first disk.
     let again = machine(dir.path());
     write(&path, &file_system(2));
@@ -165,11 +173,13 @@ async fn rotated_recovery_key_is_discarded_and_passphrase_is_retained() {
     let unlocks = machine(dir.path());
     let volume = volume(Path::new("/dev/vdb1"), Some(VolumeId::new(uuid::Uuid::new_v4())));
     let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
+
     for secret in [key.expose_secret().as_bytes(), b"correct horse"] {
         let secret = UnlockSecret::new(UnlockOrigin::Passphrase, Secret::new(secret.to_vec()));
         unlocks.supply(&volume, UnlockInput { secret: secret.ok(), tpm2: false }).await.unwrap();
     }
     assert!(unlocks.unlock_secret(&volume).await.unwrap().is_some());
+
     unlocks.forget_recovery(&volume);
     assert!(unlocks.unlock_secret(&volume).await.unwrap().is_none());
     assert!(unlocks.pending_regular_unlock(&volume).await.unwrap().is_some());
@@ -195,9 +205,11 @@ async fn input_for_a_volume_waiting_for_servers_survives_a_restart() {
         panic!("it is forgotten");
     };
     assert_eq!(known.expose_secret(), b"correct horse");
+
     // The input applies only to the original disk, and is wiped with the other saved secrets.
     write(&path, &file_system(2));
     assert!(matches!(next.pending_regular_unlock(&plain).await, Err(VolumeError::Replaced { .. })));
+
     next.wipe_saved(id).unwrap();
     let last = machine(dir.path());
     last.saved_key(&plain, id).await.unwrap();

@@ -49,7 +49,8 @@ impl Inner {
 
     /// Restores the servers from a backup that has the current epoch and the keys up to a version.
     pub(in crate::decisions::reconciler::tests) fn restore_to(&mut self, version: u32) {
-        (self.current, self.is_restored) = (KeyVersion::new(version), true);
+        self.current = KeyVersion::new(version);
+        self.is_restored = true;
         self.escrowed.retain(|_, (name, _)| name.version.get() <= version);
     }
 
@@ -59,6 +60,7 @@ impl Inner {
         self.of_lost_epoch.extend(self.escrowed.keys().copied());
         self.current = KeyVersion::new(version);
         self.escrowed.retain(|_, (name, _)| name.version < self.current);
+
         if version > 0 {
             let id = ProtectorId::from_bytes([0xee; 16]);
             let name = KeyName { id, version: self.current };
@@ -87,9 +89,11 @@ impl Servers for World {
         if !inner.servers_up {
             return Err(unreachable_error());
         }
+
         inner.of_lost_epoch.retain(|key| *key != escrow.protector);
         inner.sealed_package = package.map(|package| package.expose_secret().to_vec());
         inner.sealed.insert(escrow.protector, key.expose_secret().to_owned());
+
         let mut part = sealed_part(1, 87);
         part.encapsulated_key = Bytes::from([*escrow.protector.as_bytes(); 2].concat());
         let request = v1::EscrowRecoveryKeyRequest {
@@ -112,12 +116,14 @@ impl Servers for World {
         if inner.forged {
             return Err(ClientError::Receipt("it is for another key id".to_owned()));
         }
+
         let name = KeyName { id: sealed.protector(), version: sealed.version() };
         if let Some((known, before)) = inner.escrowed.get(&name.id)
             && *known == name
         {
             return Ok(before.clone());
         }
+
         if inner.refuses_all || inner.of_lost_epoch.contains(&name.id) {
             return Err(refusal("UNKNOWN_EPOCH", None));
         }
@@ -127,10 +133,12 @@ impl Servers for World {
         if let Some(claimed) = inner.claimed.take() {
             return Err(refusal("STALE_VERSION", Some(claimed)));
         }
+
         let may_skip = inner.is_restored && name.version > inner.current;
         if Some(name.version) != inner.current.next() && !may_skip {
             return Err(refusal("STALE_VERSION", Some(inner.current)));
         }
+
         let receipt = receipt(sealed);
         inner.current = name.version;
         inner.escrowed.insert(name.id, (name, receipt.clone()));
