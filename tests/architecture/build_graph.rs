@@ -62,7 +62,8 @@ fn fingerprint(units: &[Value], index: usize, known: &mut BTreeMap<usize, u64>) 
 /// Returns the units of a command whose package id starts with `source`, by their fingerprints.
 /// Each is described by its package and features.
 fn compiled(command: &str, source: &str) -> BTreeMap<u64, String> {
-    let (units, mut known) = (units(command), BTreeMap::new());
+    let units = units(command);
+    let mut known = BTreeMap::new();
     let package = |index: usize| units[index]["pkg_id"].as_str().unwrap();
     let selected = (0..units.len()).filter(|index| package(*index).starts_with(source));
     let described = selected.map(|index| {

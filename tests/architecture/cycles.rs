@@ -48,7 +48,8 @@ fn named(code: &str, module: &Module) -> Vec<Module> {
         if code[..at].ends_with("::") {
             continue;
         }
-        let (mut rest, mut parent) = (&code[at..], module.clone());
+        let mut rest = &code[at..];
+        let mut parent = module.clone();
         while let Some(above) = rest.strip_prefix("super::") {
             rest = above;
             parent.pop();
@@ -116,7 +117,8 @@ fn graph(source: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
 fn large_cycles(source: &Path) -> BTreeSet<Vec<String>> {
     let graph = graph(source);
     let within = |from: &Module| {
-        let (mut seen, mut next) = (BTreeSet::new(), vec![from.clone()]);
+        let mut seen = BTreeSet::new();
+        let mut next = vec![from.clone()];
         while let Some(module) = next.pop() {
             for other in graph.get(&module).into_iter().flatten() {
                 if seen.insert(other.clone()) {

@@ -117,7 +117,8 @@ fn events_page_lists_exactly_the_logged_events_in_order() {
 
 /// Returns the arguments of a macro call, given the text after its opening parenthesis.
 fn arguments(text: &str) -> &str {
-    let (mut depth, mut in_string) = (0, false);
+    let mut depth = 0;
+    let mut in_string = false;
     let mut characters = text.char_indices();
     while let Some((offset, character)) = characters.next() {
         match character {

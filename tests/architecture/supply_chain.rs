@@ -154,7 +154,8 @@ fn lock_files_agree_on_versions_of_shared_packages() {
         }
         versions
     };
-    let (product, fuzz) = (versions("."), versions("fuzz"));
+    let product = versions(".");
+    let fuzz = versions("fuzz");
     for (name, fuzzed) in fuzz {
         // A package that both lock files have must be fuzzed in the version that is shipped.
         let Some(shipped) = product.get(&name) else { continue };

@@ -7,6 +7,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::{holdfast_with, run_expecting};
+use crate::exit;
 
 const CLUSTER: &str = "07070707-0707-0707-0707-070707070707";
 
@@ -16,19 +17,20 @@ struct Host(tempfile::TempDir);
 impl Host {
     fn new() -> Self {
         let host = Self(tempfile::tempdir().unwrap());
-        let (pki, out) = (host.path("pki"), host.path("out"));
+        let pki = host.path("pki");
+        let out = host.path("out");
         run_expecting(
             &["cert", "init-pki", "--no-ca-passphrase", "--dir", &pki, "--cluster", CLUSTER],
-            0,
+            exit::OK,
         );
         let issue = ["cert", "issue", "--dir", &pki, "--out", &out, "node", "--id", "1"];
-        run_expecting(&[&issue[..], &["--host", "localhost"]].concat(), 0);
+        run_expecting(&[&issue[..], &["--host", "localhost"]].concat(), exit::OK);
         for name in ["node-ca.pem", "agent-ca.pem", "operator-ca.pem"] {
             std::fs::copy(format!("{pki}/{name}"), host.path(name)).unwrap();
         }
         std::fs::copy(format!("{out}/node-1.pem"), host.path("node.pem")).unwrap();
         std::fs::copy(format!("{out}/node-1.key"), host.path("node.key")).unwrap();
-        run_expecting(&["root-key", "generate", "--out", &host.path("root.key")], 0);
+        run_expecting(&["root-key", "generate", "--out", &host.path("root.key")], exit::OK);
         std::fs::create_dir(host.path("data")).unwrap();
         host
     }
@@ -45,9 +47,11 @@ impl Host {
 
     /// Replaces this host's certificate and key with those of node `number`.
     fn switch_to_node(&self, number: u64) {
-        let (pki, out, id) = (self.path("pki"), self.path("out"), number.to_string());
+        let pki = self.path("pki");
+        let out = self.path("out");
+        let id = number.to_string();
         let issue = ["cert", "issue", "--dir", &pki, "--out", &out, "node", "--id", &id];
-        run_expecting(&[&issue[..], &["--host", "localhost"]].concat(), 0);
+        run_expecting(&[&issue[..], &["--host", "localhost"]].concat(), exit::OK);
         for ending in ["pem", "key"] {
             let name = format!("{out}/node-{number}.{ending}");
             std::fs::copy(name, self.path(&format!("node.{ending}"))).unwrap();
@@ -88,10 +92,10 @@ fn every_example_configuration_is_valid() {
             host.switch_to_node(number);
         }
         let config = host.example(number, "");
-        let (out, _) = run_expecting(&["server", "check-config", "--config", &config], 0);
+        let (out, _) = run_expecting(&["server", "check-config", "--config", &config], exit::OK);
         assert!(out.contains(&format!("node {number} is valid")), "{out}");
         let (out, _) =
-            run_expecting(&["server", "check-config", "--config", &config, "-o", "json"], 0);
+            run_expecting(&["server", "check-config", "--config", &config, "-o", "json"], exit::OK);
         let answer: Value = serde_json::from_str(&out).unwrap();
         assert_eq!(answer, serde_json::json!({ "valid": true, "node_id": number }));
         let show = show_config(&config, &[], &[]);
@@ -127,9 +131,9 @@ fn flag_overrides_variable_and_variable_overrides_file() {
     // The path of the configuration file can itself come from a variable.
     let args = ["server", "check-config"];
     assert!(holdfast_with(&args, &[("HOLDFAST_CONFIG", &config)]).status.success());
-    assert_eq!(holdfast_with(&args, &[]).status.code(), Some(2));
+    assert_eq!(holdfast_with(&args, &[]).status.code(), Some(exit::USAGE));
     let bad = [("HOLDFAST_CONFIG", config.as_str()), ("HOLDFAST_RAFT_HEARTBEAT_MS", "soon")];
-    assert_eq!(holdfast_with(&args, &bad).status.code(), Some(2));
+    assert_eq!(holdfast_with(&args, &bad).status.code(), Some(exit::USAGE));
 }
 
 #[test]
@@ -137,7 +141,7 @@ fn an_unknown_key_is_named_by_check_and_by_the_server() {
     let host = Host::new();
     let config = host.config("[raft]\nheartbeat = 60\n");
     for command in [&["server", "check-config"][..], &["server"]] {
-        let (_, err) = run_expecting(&[command, &["--config", &config]].concat(), 2);
+        let (_, err) = run_expecting(&[command, &["--config", &config]].concat(), exit::USAGE);
         assert!(err.contains("heartbeat") && err.contains("server.toml"), "{err}");
     }
 }
@@ -148,7 +152,7 @@ fn show_prints_paths_of_secrets_but_not_their_contents() {
     let config = host.config("");
     for format in ["table", "json"] {
         let (out, _) =
-            run_expecting(&["server", "show-config", "--config", &config, "-o", format], 0);
+            run_expecting(&["server", "show-config", "--config", &config, "-o", format], exit::OK);
         assert!(out.contains("root.key") && out.contains("node.key"), "{out}");
         for secret in ["root.key", "node.key"] {
             let secret = std::fs::read_to_string(host.path(secret)).unwrap();
@@ -162,9 +166,9 @@ fn root_key_readable_by_others_or_inside_the_data_directory_is_refused() {
     let host = Host::new();
     let config = host.config("");
     let inside = host.path("data/root.key");
-    run_expecting(&["root-key", "generate", "--out", &inside], 0);
+    run_expecting(&["root-key", "generate", "--out", &inside], exit::OK);
     let open = host.path("open.key");
-    run_expecting(&["root-key", "generate", "--out", &open], 0);
+    run_expecting(&["root-key", "generate", "--out", &open], exit::OK);
     std::fs::set_permissions(&open, std::fs::Permissions::from_mode(0o440)).unwrap();
     let none = host.path("none.key");
     write(&none, "no key\n");
@@ -172,7 +176,7 @@ fn root_key_readable_by_others_or_inside_the_data_directory_is_refused() {
     for (file, why) in [(&inside, "inside the data directory"), (&open, "mode 0440"), (&none, "")] {
         for command in [&["server", "check-config"][..], &["server"]] {
             let args = [command, &["--config", &config, "--auto-unseal-key-file", file]].concat();
-            let (_, err) = run_expecting(&args, 2);
+            let (_, err) = run_expecting(&args, exit::USAGE);
             assert!(err.contains("auto_unseal_key_file") && err.contains(why), "{err}");
             assert!(err.contains(file.as_str()), "{err}");
         }
@@ -184,7 +188,7 @@ fn root_key_readable_by_others_or_inside_the_data_directory_is_refused() {
 #[track_caller]
 fn refused_by_check_and_server(host: &Host, config: &str, names: &[&str]) {
     for command in [&["server", "check-config"][..], &["server"]] {
-        let (_, err) = run_expecting(&[command, &["--config", config]].concat(), 2);
+        let (_, err) = run_expecting(&[command, &["--config", config]].concat(), exit::USAGE);
         for name in names {
             assert!(err.contains(name), "{command:?} does not name {name}: {err}");
         }
@@ -197,7 +201,7 @@ fn refused_by_check_and_server(host: &Host, config: &str, names: &[&str]) {
 fn foreign_certificates_and_keys_are_refused_by_check_and_server() {
     let host = Host::new();
     let config = host.config("");
-    run_expecting(&["server", "check-config", "--config", &config], 0);
+    run_expecting(&["server", "check-config", "--config", &config], exit::OK);
     let text = std::fs::read_to_string(&config).unwrap();
     let with = |from: &str, to: &str| {
         assert!(text.contains(from), "{text}");
@@ -235,7 +239,7 @@ fn invalid_syslog_settings_are_named_by_check_and_server() {
         refused_by_check_and_server(&host, &config, &names);
     }
     let config = host.config(&format!("[audit]\nsyslog_spool = {spool:?}\n"));
-    run_expecting(&["server", "check-config", "--config", &config], 0);
+    run_expecting(&["server", "check-config", "--config", &config], exit::OK);
     assert_eq!(show_config(&config, &[], &[])["audit"]["syslog_spool"], spool);
 }
 
@@ -251,9 +255,9 @@ fn root_key_credential_path_requires_the_credentials_directory() {
     let found =
         show_config(&path, &[], &[("CREDENTIALS_DIRECTORY", &host.0.path().display().to_string())]);
     assert_eq!(found["auto_unseal_key_file"], host.path("root.key"));
-    let (_, stderr) = run_expecting(&["server", "--config", &path], 2);
+    let (_, stderr) = run_expecting(&["server", "--config", &path], exit::USAGE);
     assert!(stderr.contains("auto_unseal_key_file: $CREDENTIALS_DIRECTORY is not set"), "{stderr}");
     // Commands that run beside the service never have the variable.
-    let (_, stderr) = run_expecting(&["server", "check-config", "--config", &path], 0);
+    let (_, stderr) = run_expecting(&["server", "check-config", "--config", &path], exit::OK);
     assert!(stderr.contains("the root key was not checked"), "{stderr}");
 }

@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use crate::exit;
+
 #[test]
 fn example_agent_configuration_is_valid_once_its_files_exist() {
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/examples/agent.toml");
@@ -25,7 +27,7 @@ fn example_agent_configuration_is_valid_once_its_files_exist() {
     let checked = check(&[]);
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
     let wrong = check(&["--report-every-s", "1"]);
-    assert_eq!(wrong.status.code(), Some(2));
+    assert_eq!(wrong.status.code(), Some(exit::USAGE));
     let stderr = String::from_utf8_lossy(&wrong.stderr).into_owned();
     assert!(stderr.contains("report.every_s: is 1"), "{stderr}");
 }

@@ -18,6 +18,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
+use crate::exit;
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, slowdown_factor,
     stable_leader_settings, temporary_dir, write_file,
@@ -73,9 +74,11 @@ impl Site {
         if failure == Failure::Refuses {
             first = format!("{first}\n{}", trace::command());
         }
-        let (dir, mut harness) = (temporary_dir(), Harness::not_started_with(&first));
+        let dir = temporary_dir();
+        let mut harness = Harness::not_started_with(&first);
         let logs = harness.cluster.nodes().iter().map(|node| LogPipe::create(node.log_path()));
-        let (logs, source) = (logs.collect(), harness.cluster.dir());
+        let logs = logs.collect();
+        let source = harness.cluster.dir();
         let certificates = Share::mount(source, dir.path().join("certificates")).await;
         let files = Share::mount(source, dir.path().join("files")).await;
         harness.reconfigure(|config| {
@@ -87,7 +90,8 @@ impl Site {
                 *path = moved(path, &certificates);
             }
             config["auto_unseal_key_file"] = moved(&config["auto_unseal_key_file"], &files);
-            let (id, at) = (&config["node_id"], files.point.display());
+            let id = &config["node_id"];
+            let at = files.point.display();
             let audit = format!(
                 "checkpoint_records = 1\ncheckpoint_file = '{at}/checkpoints-{id}'\n\
                  syslog_spool = '{at}/spool-{id}'"
@@ -103,8 +107,10 @@ impl Site {
     }
 
     async fn configure(&self) {
-        let ([smtp, syslog, https, _], ca) = (self.services.ports, &self.services.ca);
-        let (records, secret) = (self.files.point.join("a.jsonl"), self.dir.path().join("secret"));
+        let [smtp, syslog, https, _] = self.services.ports;
+        let ca = &self.services.ca;
+        let records = self.files.point.join("a.jsonl");
+        let secret = self.dir.path().join("secret");
         write_file(&secret, b"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
         let settings = format!(
             "[audit]\nrecords_file = {records:?}\nsyslog = 'tcp://127.0.0.1:{syslog}'\n\
@@ -130,8 +136,10 @@ impl Site {
     async fn change_settings(&self) {
         let unset = SettingEdit::unset_section("oidc");
         let unset: String = unset.iter().map(|edit| format!("{} = ''\n", edit.key())).collect();
-        let (port, ca) = (self.services.ports[3], &self.services.ca);
-        let (records, secret) = (self.files.point.join("b.jsonl"), self.dir.path().join("secret"));
+        let port = self.services.ports[3];
+        let ca = &self.services.ca;
+        let records = self.files.point.join("b.jsonl");
+        let secret = self.dir.path().join("secret");
         let settings = format!(
             "{unset}audit.records_file = {records:?}\nportal.url = 'https://localhost'\n\
              [directory]\ncontrollers = ['ldaps://localhost:{port}']\nca_file = {ca:?}\n\
@@ -244,14 +252,18 @@ impl Site {
 
     /// Escrows a key through each server, and runs a report. Returns the keys' protectors.
     async fn escrow_and_report(&self) -> Vec<ProtectorId> {
-        let (harness, mut protectors) = (&self.harness, Vec::new());
+        let harness = &self.harness;
+        let mut protectors = Vec::new();
         for node in 1..=3 {
-            let (agent, escrow) =
-                (harness.client_of_node(node, &harness.agent), new_escrow(harness.device));
+            let agent = harness.client_of_node(node, &harness.agent);
+            let escrow = new_escrow(harness.device);
             agent.escrow(&escrow, &new_key(), None).await.unwrap();
             protectors.push(escrow.protector);
         }
-        harness.run(&harness.reader, &["report", "enterprise-compliance"]).await.assert_code(0);
+        harness
+            .run(&harness.reader, &["report", "enterprise-compliance"])
+            .await
+            .assert_code(exit::OK);
         protectors
     }
 
@@ -295,13 +307,14 @@ async fn fail_while_running(failure: Failure) {
     // A rotation needs the root key file, so each server finds out before its periodic check.
     let rotations = harness.cluster.nodes().iter().map(|node| async move {
         let rotate = ["escrow-key", "rotate", "--addr", &node.ports().client_address()];
-        assert_ne!(harness.run(&harness.administrator, &rotate).await.code(), 0);
+        assert_ne!(harness.run(&harness.administrator, &rotate).await.code(), exit::OK);
     });
     tokio::join!(join_all(rotations), site.wait_for_faults(&COMPONENTS));
     site.escrow_report_and_disclose().await;
     let status = wait_for("the status command lists the faults", WAIT_TIMEOUT, || async {
         let status = harness.run(&harness.administrator, &["cluster", "status"]).await;
-        let is_listed = status.code() == 7 && status.stderr().contains("WARNING (directory");
+        let is_listed =
+            status.code() == exit::PARTIAL && status.stderr().contains("WARNING (directory");
         if is_listed { Ok(status.stderr()) } else { Err(status.stderr()) }
     });
     println!("{failure:?}:\n{}", status.await.unwrap());
@@ -335,7 +348,11 @@ async fn start_without_certificates(site: &mut Site) {
     (1..=3).for_each(|node| site.harness.cluster.spawn_node(node).unwrap());
     for node in 1..=3 {
         if site.failure == Failure::Refuses {
-            assert_eq!(site.harness.wait_for_exit(node).await.0, Some(1), "systemd retries");
+            assert_eq!(
+                site.harness.wait_for_exit(node).await.0,
+                Some(exit::START_FAILED),
+                "systemd retries"
+            );
             site.harness.wait_for_log(node, "error: tls.node_ca (").await;
         } else {
             site.harness.wait_for_log(node, "the start is waiting for tls.").await;

@@ -22,6 +22,8 @@ mod consensus;
 mod dependencies;
 mod devices;
 mod disclosure;
+#[path = "../support/exit.rs"]
+mod exit;
 mod installation;
 mod logins;
 #[path = "../support/programs.rs"]

@@ -7,9 +7,11 @@ use std::process::Command;
 use holdfast_cli::pki::Pki;
 use holdfast_core::crypto::{RootKey, system_rng};
 
-use crate::{require, write};
+use crate::{exit, require, write};
 
 const PASSPHRASE: &str = "größere Schlüssel ";
+/// The exit code of `grep` if it finds nothing.
+const GREP_NO_MATCH: i32 = 1;
 
 /// A directory in which commands run without a controlling terminal.
 struct Shell(tempfile::TempDir);
@@ -44,18 +46,22 @@ impl Shell {
 #[test]
 fn ca_keys_are_encrypted_by_default_and_every_use_needs_the_passphrase() {
     let shell = Shell::new();
-    shell.expect(2, "--ca-passphrase-file or --no-ca-passphrase", "holdfast cert init-pki");
-    shell.expect(2, "12 characters", "holdfast cert init-pki --ca-passphrase-file short");
-    shell.expect(0, "", "test ! -e pki; holdfast cert init-pki --ca-passphrase-file right");
-    shell.expect(1, "", "grep -r 'BEGIN PRIVATE KEY' pki");
+    shell.expect(
+        exit::USAGE,
+        "--ca-passphrase-file or --no-ca-passphrase",
+        "holdfast cert init-pki",
+    );
+    shell.expect(exit::USAGE, "12 characters", "holdfast cert init-pki --ca-passphrase-file short");
+    shell.expect(exit::OK, "", "test ! -e pki; holdfast cert init-pki --ca-passphrase-file right");
+    shell.expect(GREP_NO_MATCH, "", "grep -r 'BEGIN PRIVATE KEY' pki");
     for ca in ["node", "agent", "operator"] {
         let public_key = format!("openssl x509 -in pki/{ca}-ca.pem -noout -pubkey > public");
         let compare = format!("openssl pkey -in pki/{ca}-ca.key -passin file:right -pubout");
-        shell.expect(0, "", &format!("{public_key}; {compare} | cmp - public"));
+        shell.expect(exit::OK, "", &format!("{public_key}; {compare} | cmp - public"));
     }
-    shell.expect(0, ":PBES2", "openssl asn1parse -in pki/node-ca.key");
-    shell.expect(0, ":scrypt", "openssl asn1parse -in pki/node-ca.key");
-    shell.expect(0, "", "holdfast user create alice --ca-passphrase-file right");
+    shell.expect(exit::OK, ":PBES2", "openssl asn1parse -in pki/node-ca.key");
+    shell.expect(exit::OK, ":scrypt", "openssl asn1parse -in pki/node-ca.key");
+    shell.expect(exit::OK, "", "holdfast user create alice --ca-passphrase-file right");
     let who = "--addr 127.0.0.1:1 --cacert pki/node-ca.pem --cert operator-alice.pem --key operator-alice.key";
     let init = format!("--pki pki --node 1=a --admin alice {who}");
     for (ca, command) in [
@@ -69,15 +75,19 @@ fn ca_keys_are_encrypted_by_default_and_every_use_needs_the_passphrase() {
         ("agent", format!("bench escrow --leave-test-data --pki pki {who}")),
     ] {
         let missing = format!("{ca}-ca.key is encrypted: give --ca-passphrase-file");
-        shell.expect(2, &missing, &format!("holdfast {command}"));
+        shell.expect(exit::USAGE, &missing, &format!("holdfast {command}"));
     }
-    shell.expect(2, "does not decrypt", "holdfast user create bob --ca-passphrase-file other");
+    shell.expect(
+        exit::USAGE,
+        "does not decrypt",
+        "holdfast user create bob --ca-passphrase-file other",
+    );
     // A server's certificate needs two keys, and a pipe can be read only once.
     let piped =
         "cat right | holdfast cert issue node --id 1 --host a --ca-passphrase-file /dev/stdin";
-    shell.expect(0, "node-1.pem", piped);
+    shell.expect(exit::OK, "node-1.pem", piped);
     shell.expect(
-        1,
+        exit::FAILED,
         "chmod",
         "chmod 644 right; holdfast user create bob --ca-passphrase-file right",
     );
@@ -86,8 +96,13 @@ fn ca_keys_are_encrypted_by_default_and_every_use_needs_the_passphrase() {
 #[test]
 fn keys_that_openssl_has_encrypted_are_accepted_or_the_error_names_the_conversion() {
     let shell = Shell::new();
-    shell.expect(0, "", "holdfast cert init-pki --no-ca-passphrase; cp pki/operator-ca.key plain");
-    let (issued, convert) = ((0, "operator-bob.pem"), (1, "openssl pkcs8 -topk8"));
+    shell.expect(
+        exit::OK,
+        "",
+        "holdfast cert init-pki --no-ca-passphrase; cp pki/operator-ca.key plain",
+    );
+    let issued = (exit::OK, "operator-bob.pem");
+    let convert = (exit::FAILED, "openssl pkcs8 -topk8");
     for (command, (code, text)) in [
         ("pkey -aes256", issued),
         ("pkey -aes128", issued),
@@ -110,15 +125,16 @@ fn keys_that_openssl_has_encrypted_are_accepted_or_the_error_names_the_conversio
 #[test]
 fn the_copy_of_the_root_key_survives_a_change_of_its_passphrase_with_openssl() {
     let shell = Shell::new();
-    shell.expect(0, "", "holdfast cert init-pki --no-ca-passphrase");
-    let (dir, root) = (shell.0.path(), RootKey::generate(&mut system_rng()));
+    shell.expect(exit::OK, "", "holdfast cert init-pki --no-ca-passphrase");
+    let dir = shell.0.path();
+    let root = RootKey::generate(&mut system_rng());
     Pki::open(&dir.join("pki")).unwrap().write_root_key_copy(&root, &PASSPHRASE.into()).unwrap();
     let change = "openssl pkcs8 -topk8 -scrypt -scrypt_p 5 -passin file:right -passout file:other";
-    shell.expect(0, "", &format!("{change} -in pki/encrypted-root.key -out copy"));
+    shell.expect(exit::OK, "", &format!("{change} -in pki/encrypted-root.key -out copy"));
     let decrypt = "holdfast root-key decrypt copy --out root.key --ca-passphrase-file";
-    shell.expect(2, "does not decrypt", &format!("{decrypt} right"));
-    shell.expect(0, "400", &format!("{decrypt} other; stat -c %a root.key"));
+    shell.expect(exit::USAGE, "does not decrypt", &format!("{decrypt} right"));
+    shell.expect(exit::OK, "400", &format!("{decrypt} other; stat -c %a root.key"));
     assert_eq!(std::fs::read_to_string(dir.join("root.key")).unwrap(), *root.expose_file_text());
-    shell.expect(0, "", &format!("rm root.key; {change} -in pki/node-ca.key -out copy"));
-    shell.expect(2, "not an encrypted copy of a root key", &format!("{decrypt} other"));
+    shell.expect(exit::OK, "", &format!("rm root.key; {change} -in pki/node-ca.key -out copy"));
+    shell.expect(exit::USAGE, "not an encrypted copy of a root key", &format!("{decrypt} other"));
 }

@@ -32,7 +32,8 @@ impl Files {
             let output = Command::new(crate::programs::holdfast()).args(args).output().unwrap();
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         };
-        let (pki, out) = (path("pki").display().to_string(), dir.path().display().to_string());
+        let pki = path("pki").display().to_string();
+        let out = dir.path().display().to_string();
         run(&["cert", "init-pki", "--no-ca-passphrase", "--dir", &pki]);
         let node = ["cert", "issue", "node", "--dir", &pki, "--id", "2", "--host", "localhost"];
         run(&[&node[..], &["--out", &out]].concat());
@@ -188,7 +189,8 @@ fn every_detail() -> AuditDetails {
 
 #[test]
 fn independent_verifier_agrees_on_receipts_checkpoints_and_exports() {
-    let (files, chain) = (Files::new(), chain());
+    let files = Files::new();
+    let chain = chain();
     let now = holdfast_core::clock::Clock::now(&holdfast_core::clock::SystemClock);
     let long_ago = Timestamp::from_millis(now.as_millis() - 86_400_000);
     let good = [

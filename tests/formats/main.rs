@@ -12,6 +12,8 @@
 
 mod ca_keys;
 mod evidence;
+#[path = "../support/exit.rs"]
+mod exit;
 mod msi;
 #[path = "../support/programs.rs"]
 mod programs;

@@ -11,15 +11,11 @@ import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster import TIMEOUT, VOTERS, run, spawn, wait_for
+from cluster import TIMEOUT, VOTERS, Exit, run, spawn, wait_for
 from releases import HOME, LOGS, ROOT_KEY, agent_config, cluster, create_volume
 
 USER = "alice@corp.example"
 REASON = ["--reason", "test"]
-# Exit codes of `holdfast`.
-DENIED = 5
-REFUSED = 6
-PENDING = 8
 # Seconds between two keys of a load, unless a step waits for them. Without a pause, the load would take
 # most of the CPU time, and the final disclosure of all its keys would take minutes.
 LOAD_INTERVAL = 1
@@ -53,7 +49,7 @@ class Program:
             *arguments, "-o", "json", address=address, program=self.directory / "holdfast", **options
         )
 
-    def __call__(self, *arguments, code=0, **options):
+    def __call__(self, *arguments, code=Exit.OK, **options):
         done = self.attempt(*arguments, **options)
         assert done.returncode == code, (
             f"{self.name} client, {arguments[:5]}: exit code {done.returncode}: {done.stderr}"
@@ -63,7 +59,7 @@ class Program:
     def refusal(self, *arguments, **options):
         """Returns the exit code and the reason of a command that must fail."""
         done = self.attempt(*arguments, **options)
-        assert done.returncode != 0, f"{self.name} client, {arguments[:5]}: accepted"
+        assert done.returncode != Exit.OK, f"{self.name} client, {arguments[:5]}: accepted"
         return done.returncode, json.loads(done.stderr.splitlines()[-1])["error"]["reason"]
 
     def disclose(self, key, **options):
@@ -157,7 +153,7 @@ def administer(program, node):
     person, account = f"operator/{name}", f"{name}@corp.example"
     call("settings", "set", *(word for pair in SETTINGS.items() for word in pair))
     call("settings", "set", *(f"--unset={key.removesuffix('_file')}" for key in SETTINGS))
-    call("settings", "set", "retention.audit_days", "400", code=PENDING)
+    call("settings", "set", "retention.audit_days", "400", code=Exit.PENDING)
     pending = call("approval", "change", "list")["changes"]
     call("approval", "change", "cancel", *(change["change_id"] for change in pending))
     device = program.enrol(f"devices/{name}")
@@ -170,8 +166,8 @@ def administer(program, node):
     call("cert", "deny", person, *REASON)
     call("cert", "allow", person)
     call("approval", "exemption", "approve", "--device", device, *REASON)
-    call("device", "delete", device, *REASON, code=REFUSED)
-    call("device", "retire", device, *REASON, user="help_desk", code=DENIED)
+    call("device", "delete", device, *REASON, code=Exit.CONFLICT)
+    call("device", "retire", device, *REASON, user="help_desk", code=Exit.DENIED)
     for change in "mark-lost", "hold", "mark-found", "lift-hold", "retire":
         call("device", change, device, *REASON)
     call("device", "evidence", device, "--out", f"{name}.evidence", user="auditor")
@@ -217,7 +213,7 @@ class Site:
 
     def wait_until_safe(self):
         command = ["cluster", "status", "--safe-to-stop"]
-        self.wait("--safe-to-stop", lambda: self.old.attempt(*command).returncode == 0)
+        self.wait("--safe-to-stop", lambda: self.old.attempt(*command).returncode == Exit.OK)
 
     def wait_for_load(self):
         targets = {load: len(load.keys) + 2 for load in self.loads}
@@ -272,7 +268,7 @@ class Site:
         def leads():
             # On a busy machine, the leader refuses a transfer to a server that has answered late.
             done = self.new.attempt("cluster", "transfer", node)
-            return done.returncode == 0 and self.status()["leader_id"] == node
+            return done.returncode == Exit.OK and self.status()["leader_id"] == node
 
         self.wait(f"server {node} to lead", leads)
 
@@ -330,7 +326,7 @@ class Site:
 
         add = ["cluster", "add-node", cluster.prepare_server(node)]
         self.start(node, receiver)
-        self.wait("the learner to be added", lambda: receiver.attempt(*add).returncode == 0)
+        self.wait("the learner to be added", lambda: receiver.attempt(*add).returncode == Exit.OK)
         self.wait("the snapshot", lambda: "snapshot installed" in cluster.log(node).read_text())
         assert self.status()["leader_id"] == leader, "another server may have sent the snapshot"
         self.compare_digests()
@@ -346,7 +342,7 @@ class Site:
         is_shown = any(fault["kind"] == "upgrade_unfinished" for fault in status["faults"])
         assert is_shown == (max(supported) > active), f"wrong faults: {status['faults']}"
         if min(supported) < max(supported):
-            self.new("cluster", "finish-upgrade", code=REFUSED)
+            self.new("cluster", "finish-upgrade", code=Exit.CONFLICT)
         return max(supported)
 
     def finish(self, active):

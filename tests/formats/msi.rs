@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use tempfile::TempDir;
 
-use crate::{require, write};
+use crate::{exit, require, write};
 
 const FILES: [&str; 4] =
     ["holdfast-agent.exe", "holdfast-agentw.exe", "LICENSE.txt", "THIRD-PARTY-NOTICES.txt"];
@@ -150,7 +150,7 @@ fn msi_check_finds_what_msitools_accepts() {
 fn msi_is_not_built_with_a_version_that_windows_cannot_compare() {
     for version in ["1.2", "1.2.3.4", "1.2.3-rc1", "256.0.0", "1.256.0", "1.0.65536"] {
         let (dir, output) = build(version);
-        assert_eq!(output.status.code(), Some(2), "{version}");
+        assert_eq!(output.status.code(), Some(exit::USAGE), "{version}");
         assert!(!dir.path().join("agent.msi").exists());
     }
 }

@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
-from cluster import VOTERS, Cluster, attempt, enter_namespaces, run, spawn, terminate, wait_for
+from cluster import VOTERS, Cluster, Exit, attempt, enter_namespaces, run, spawn, terminate, wait_for
 
 HOME = Path("/run/installation")
 LOGS = Path("/run/logs")
@@ -51,7 +51,7 @@ holdfast = cluster.query
 def refused(remedy, *command):
     """Checks that a command fails, and names the remedy."""
     done = attempt(*command)
-    assert done.returncode != 0 and remedy in done.stderr, f"{command}: {done.stdout}{done.stderr}"
+    assert done.returncode != Exit.OK and remedy in done.stderr, f"{command}: {done.stdout}{done.stderr}"
 
 
 def agent_config(home, host_name):

@@ -96,7 +96,8 @@ async fn serve(
     let authorities = Arc::clone(&credentials.authorities);
     let peer = PeerApi::new(&node, Arc::clone(&authorities), Arc::clone(&clock)).into_server();
     // A simulated device escrows more in a minute than a real one in years.
-    let (own, deadlines) = (NodeId::new(id), Deadlines::default());
+    let own = NodeId::new(id);
+    let deadlines = Deadlines::default();
     let context = Context::new(node.clone(), clock, CLUSTER, own, deadlines)
         .with_records_per_device(1_000_000);
     let context = Arc::new(context);

@@ -35,7 +35,8 @@ impl Sites {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let round_trip_ms = [300, 300, 120, rng.random_range(20..300)][(seed / 4 % 4) as usize];
-        let (remote, appears_late) = (Some(seed % 4).filter(|id| *id < 3), rng.random_ratio(1, 4));
+        let remote = Some(seed % 4).filter(|id| *id < 3);
+        let appears_late = rng.random_ratio(1, 4);
         Self { rng, round_trip_ms, remote, appears_late }
     }
 

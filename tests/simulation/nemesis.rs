@@ -82,7 +82,8 @@ pub(crate) struct Nemesis {
 impl Nemesis {
     pub(crate) fn new(seed: u64, kinds: FaultProfile) -> Self {
         let rng = StdRng::seed_from_u64(seed.wrapping_mul(7919).wrapping_add(17));
-        let (repairs, isolated) = (Vec::new(), None);
+        let repairs = Vec::new();
+        let isolated = None;
         Self {
             rng,
             next: 1500,
@@ -323,7 +324,8 @@ impl Nemesis {
                 machine.disk.fail_sync(nth);
             }
             12 => {
-                let (nth, bytes) = (self.rng.random_range(1..30), self.rng.random_range(0..2000));
+                let nth = self.rng.random_range(1..30);
+                let bytes = self.rng.random_range(0..2000);
                 world.note(format!("n{victim}: power fails in write {nth} after {bytes} bytes"));
                 let mut machines = world.machines.lock();
                 let machine = machines.get_mut(&victim).unwrap();

@@ -101,7 +101,8 @@ fn guarded_channel(
     let connections = ConnectionCount::default();
     let count = Arc::clone(&connections);
     let channel = endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
-        let (count, closed) = (Arc::clone(&count), closed.load(Ordering::Relaxed));
+        let count = Arc::clone(&count);
+        let closed = closed.load(Ordering::Relaxed);
         async move {
             if closed {
                 return Err(io::ErrorKind::PermissionDenied.into());

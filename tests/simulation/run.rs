@@ -48,7 +48,8 @@ pub(crate) struct Report {
 
 pub(crate) fn run(seed: u64, faults: FaultProfile, echo: bool) -> Report {
     holdfast_core::bug_injection::announce().unwrap();
-    let (began, worked) = (Instant::now(), thread_cpu_time());
+    let began = Instant::now();
+    let worked = thread_cpu_time();
     holdfast_core::runtime::simulate(seed);
     if faults == FaultProfile::Slow {
         holdfast_core::runtime::slow_disks();

@@ -94,7 +94,8 @@ fn written(ops: &Caller) -> usize {
 
 /// Waits for `more` acknowledged escrows.
 async fn wait_for_escrows(ops: &Caller, more: usize, within: u64) {
-    let (before, began) = (written(ops), ops.world.millis());
+    let before = written(ops);
+    let began = ops.world.millis();
     while written(ops) < before + more {
         if ops.world.millis() > began + within {
             ops.world.violation(Check::Live, format!("no write was acknowledged for {within} ms"));
@@ -217,7 +218,8 @@ async fn wait_for_acknowledgement(leader: &Node) -> Duration {
 fn idle_leader_heartbeats_every_200_ms_and_survives_300_ms_but_not_750() {
     run_scenario(1, (5, 5), |mut ops| async move {
         let id = idle_cluster(&mut ops).await;
-        let (leader, followers) = (node(&ops, id), [id % 3 + 1, (id + 1) % 3 + 1]);
+        let leader = node(&ops, id);
+        let followers = [id % 3 + 1, (id + 1) % 3 + 1];
         let term = leader.metrics().term;
 
         let mut longest = Duration::ZERO;
@@ -255,7 +257,8 @@ fn leader_without_an_acknowledgement_in_its_term_knows_its_last_contact_with_a_q
     run_scenario(1, (5, 5), |mut ops| async move {
         let first = idle_cluster(&mut ops).await;
         let second = first % 3 + 1;
-        let (old_leader, new_leader) = (node(&ops, first), node(&ops, second));
+        let old_leader = node(&ops, first);
+        let new_leader = node(&ops, second);
         let transfer =
             tokio::spawn(async move { old_leader.transfer(Some(NodeId::new(second))).await });
         assert!(within(1_000, || new_leader.freshness().age == Duration::MAX).await);
@@ -275,10 +278,12 @@ fn responses_sent_before_a_read_do_not_confirm_it() {
         ops.world.stopping.store(true, Ordering::Relaxed);
         assert!(within(2_000, || ops.world.working.load(Ordering::Relaxed) == 0).await);
         let id = leader(&mut ops, 1).await;
-        let (leader, followers) = (node(&ops, id), [id % 3 + 1, (id + 1) % 3 + 1]);
+        let leader = node(&ops, id);
+        let followers = [id % 3 + 1, (id + 1) % 3 + 1];
         let entry = leader.read_barrier().await.unwrap() + 1;
         let command = empty_command(id, Timestamp::default());
-        let (writer, reader) = (leader.clone(), leader.clone());
+        let writer = leader.clone();
+        let reader = leader.clone();
         let write = tokio::spawn(async move { writer.propose(command).await });
         let has_it = |id: &u64| node(&ops, *id).metrics().last_log_index == entry;
         assert!(within(100, || followers.iter().all(has_it)).await);
@@ -363,7 +368,8 @@ fn leader_accepts_the_next_command_after_all_clocks_jump_together() {
 
 /// Returns machine 4 as a member, after a handshake from the node `from`.
 async fn learner(from: &Node) -> Member {
-    let (id, v1::NodeSpec { peer_address, client_address, .. }) = (NodeId::new(4), spec(4));
+    let id = NodeId::new(4);
+    let v1::NodeSpec { peer_address, client_address, .. } = spec(4);
     let incarnation = from.hello(id, &peer_address).await.unwrap().incarnation;
     Member { id, peer_address, client_address, incarnation }
 }
@@ -417,7 +423,8 @@ fn correct_clock_stops_being_ahead_when_one_of_two_wrong_peers_is_gone() {
 fn clock_is_reported_as_ahead_until_another_clock_agrees_with_it() {
     run_scenario(1, LATENCY, |mut ops| async move {
         let leader = idle_cluster(&mut ops).await;
-        let (id, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let id = leader % 3 + 1;
+        let other = (leader + 1) % 3 + 1;
         let clock = Arc::clone(&ops.world.machines.lock()[&id].clock);
         let is_ahead = || node(&ops, id).metrics().clock_ahead;
         clock.set_wrong_by(HOUR_MS);
@@ -435,7 +442,8 @@ fn clock_is_reported_as_ahead_until_another_clock_agrees_with_it() {
 fn adding_a_learner_can_be_retried_after_its_entry_is_discarded() {
     run_scenario(1, (5, 5), |mut ops| async move {
         let id = idle_cluster(&mut ops).await;
-        let (old_leader, followers) = (node(&ops, id), [id % 3 + 1, (id + 1) % 3 + 1]);
+        let old_leader = node(&ops, id);
+        let followers = [id % 3 + 1, (id + 1) % 3 + 1];
         let member = learner(&old_leader).await;
 
         // The leader confirms its majority, then contacts the new server, then appends the entry.
@@ -468,7 +476,8 @@ fn heartbeats_without_entries_do_not_make_the_state_recent() {
         init_cluster(&mut ops).await;
         let first = leader(&mut ops, 1).await;
         let second = first % 3 + 1;
-        let (first_node, second_node) = (node(&ops, first), node(&ops, second));
+        let first_node = node(&ops, first);
+        let second_node = node(&ops, second);
         let lag = |id: u64| node(&ops, id).apply_lag().as_millis();
 
         // Another leader adds the learner, so the first has no connection for entries to it.
@@ -497,7 +506,8 @@ fn erasure_finishes_on_every_node_although_all_lose_power_at_each_step() {
         idle_cluster(&mut ops).await;
         let command =
             |body| Command { body, ..empty_command(1, ops.world.machines.lock()[&1].clock.now()) };
-        let (user, device) = (User::new("CORP", "leaver").unwrap(), DeviceId::from_bytes([9; 16]));
+        let user = User::new("CORP", "leaver").unwrap();
+        let device = DeviceId::from_bytes([9; 16]);
         let person = DataSubject { user: user.clone(), logins: [].into() };
         let erase = EraseUser { person, reason: Text::free("reason", "left").unwrap() };
         // The refusal of the assignment names the user in the audit log.

@@ -33,7 +33,8 @@ impl Nemesis {
     /// Returns the sequence of binary versions for a node. Nodes that join later start with the new
     /// version.
     pub(super) fn programs(&self, id: u64) -> Vec<StateVersion> {
-        let (old, new) = (StateVersion::NEWEST, StateVersion::NEWEST.next());
+        let old = StateVersion::NEWEST;
+        let new = StateVersion::NEWEST.next();
         match self.kinds {
             FaultProfile::Upgrades if id <= 3 => vec![old, new, old, new],
             FaultProfile::Upgrades => vec![new],

@@ -5,6 +5,7 @@ use std::path::Path;
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_devtools::local_cluster::wait_for;
 
+use crate::exit;
 use crate::support::backups::{
     copy_dir, escrow, names, restore, start_restored_node, text, try_disclose_key, with_root_key,
 };
@@ -46,14 +47,15 @@ async fn assert_recovers_entries_before_corruption(
     evidence: &[&str],
 ) {
     let dir = temporary_dir();
-    let (damaged, less) = (dir.path().join("disk"), dir.path().join("less.backup"));
+    let damaged = dir.path().join("disk");
+    let less = dir.path().join("less.backup");
     copy_dir(disk, &damaged);
     corrupt_wal_before_end(&damaged.join("wal"));
     let recover = ["from-data-dir", text(&damaged), "--to", text(&less)];
-    let recovered = with_root_key(harness, &recover).await.assert_code(0);
+    let recovered = with_root_key(harness, &recover).await.assert_code(exit::OK);
     assert!(recovered.stderr().contains("the log is damaged"), "{}", recovered.stderr());
     let verify = [&["verify", text(&less)], evidence].concat();
-    let verified = with_root_key(harness, &verify).await.assert_code(0).json();
+    let verified = with_root_key(harness, &verify).await.assert_code(exit::OK).json();
     assert!(verified["missing"]["audit_records"].as_u64().unwrap() > 0, "{verified}");
 }
 
@@ -61,23 +63,25 @@ async fn assert_recovers_entries_before_corruption(
 async fn lost_cluster_is_restored_from_a_backup_or_from_one_disk() {
     let mut harness = Harness::start().await;
     let dir = temporary_dir();
-    let (backup, one_disk) = (dir.path().join("a.backup"), dir.path().join("b.backup"));
+    let backup = dir.path().join("a.backup");
+    let one_disk = dir.path().join("b.backup");
     let first = escrow(&harness).await;
     let create = ["backup", "create", "--to", text(&backup)];
-    harness.run(&harness.help_desk, &create).await.assert_code(5);
+    harness.run(&harness.help_desk, &create).await.assert_code(exit::DENIED);
     // A backup of a sealed cluster can be restored too.
     let admin = harness.client(&harness.administrator);
     wait_for_backup_keys(&harness).await;
     admin.seal_cluster("incident 7").await.unwrap();
-    harness.run(&harness.administrator, &create).await.assert_code(0);
+    harness.run(&harness.administrator, &create).await.assert_code(exit::OK);
     admin.unseal_cluster().await.unwrap();
     let second = (new_escrow(harness.device), new_key());
     let receipt = harness.client(&harness.agent).escrow(&second.0, &second.1, None).await.unwrap();
     let second = (second.0.protector, second.1);
-    let (receipts, checkpoints) = (dir.path().join("receipt"), dir.path().join("checkpoints"));
+    let receipts = dir.path().join("receipt");
+    let checkpoints = dir.path().join("checkpoints");
     write_file(&receipts, receipt.to_file().unwrap().as_bytes());
     let checkpoint = ["audit", "checkpoint", "--out", text(&checkpoints)];
-    harness.run(&harness.auditor, &checkpoint).await.assert_code(0);
+    harness.run(&harness.auditor, &checkpoint).await.assert_code(exit::OK);
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     for node in 1..=3 {
         harness.cluster.kill_node(node).await.unwrap();
@@ -86,18 +90,19 @@ async fn lost_cluster_is_restored_from_a_backup_or_from_one_disk() {
     let evidence = ["--checkpoints", text(&checkpoints), "--receipt", text(&receipts)];
     let lacks = async |backup: &Path| {
         let verify = [&["verify", text(backup)][..], &evidence].concat();
-        let missing = with_root_key(&harness, &verify).await.assert_code(0).json();
+        let missing = with_root_key(&harness, &verify).await.assert_code(exit::OK).json();
         let records = missing["missing"]["audit_records"].as_u64().unwrap();
         (records > 0, missing["missing"]["keys"].as_array().unwrap().len())
     };
     assert_eq!(lacks(&backup).await, (true, 1));
-    let verified = with_root_key(&harness, &["verify", text(&backup)]).await.assert_code(0).json();
+    let verified =
+        with_root_key(&harness, &["verify", text(&backup)]).await.assert_code(exit::OK).json();
     assert_eq!(verified["keys_opened"], 1);
 
     // The disk of a surviving server contains all of the data.
     let disk = harness.cluster.node(2).unwrap().data_dir();
     let recover = ["from-data-dir", text(&disk), "--to", text(&one_disk)];
-    with_root_key(&harness, &recover).await.assert_code(0);
+    with_root_key(&harness, &recover).await.assert_code(exit::OK);
     assert_eq!(lacks(&one_disk).await, (false, 0));
     assert_recovers_entries_before_corruption(&harness, &disk, &evidence).await;
     let administrator = harness.administrator.clone();
@@ -105,8 +110,8 @@ async fn lost_cluster_is_restored_from_a_backup_or_from_one_disk() {
         harness.cluster.add_node(node).unwrap();
     }
     let args = [text(&one_disk)];
-    restore(&harness, 4, &harness.help_desk.clone(), &args).await.assert_code(1);
-    let printed = restore(&harness, 4, &administrator, &args).await.assert_code(0).stdout();
+    restore(&harness, 4, &harness.help_desk.clone(), &args).await.assert_code(exit::FAILED);
+    let printed = restore(&harness, 4, &administrator, &args).await.assert_code(exit::OK).stdout();
     assert!(printed.contains("may have acknowledged more"), "{printed}");
     let epoch = start_restored_node(&mut harness, 4, first.0).await;
     try_disclose_key(&harness, 4, &first).await.unwrap();
@@ -125,7 +130,7 @@ async fn lost_cluster_is_restored_from_a_backup_or_from_one_disk() {
     })
     .await
     .unwrap();
-    restore(&harness, 5, &administrator, &[text(&backup)]).await.assert_code(0);
+    restore(&harness, 5, &administrator, &[text(&backup)]).await.assert_code(exit::OK);
     let later = start_restored_node(&mut harness, 5, first.0).await;
     assert!(later > epoch, "agents that have seen {epoch} refuse {later}");
     try_disclose_key(&harness, 5, &first).await.unwrap();
@@ -137,7 +142,10 @@ async fn lost_cluster_is_restored_from_a_backup_or_from_one_disk() {
 /// id.
 async fn assert_rejects_used_node_id(harness: &Harness, backup: &Path) {
     let refusal = async || {
-        restore(harness, 1, &harness.administrator, &[text(backup)]).await.assert_code(1).stderr()
+        restore(harness, 1, &harness.administrator, &[text(backup)])
+            .await
+            .assert_code(exit::FAILED)
+            .stderr()
     };
     let used = refusal().await;
     assert!(used.contains("a restore never overwrites it"), "{used}");
@@ -150,14 +158,16 @@ async fn assert_rejects_used_node_id(harness: &Harness, backup: &Path) {
 /// Asserts that two restores with one configuration get different node ids, and that a failed
 /// restore can be repeated.
 async fn assert_each_restore_draws_a_node_id(harness: &Harness, backup: &Path) {
-    let (dir, mut ids) = (temporary_dir(), Vec::new());
+    let dir = temporary_dir();
+    let mut ids = Vec::new();
     let config = harness.cluster.node(5).unwrap().config_path();
     for name in ["first", "second"] {
         let data = dir.path().join(name);
         let args = ["backup", "restore", text(backup), "--config", text(&config), "-ojson"];
         let args = [&args[..], &["--data-dir", text(&data)]].concat();
-        harness.run(&harness.help_desk, &args).await.assert_code(1);
-        let restored = harness.run(&harness.administrator, &args).await.assert_code(0).json();
+        harness.run(&harness.help_desk, &args).await.assert_code(exit::FAILED);
+        let restored =
+            harness.run(&harness.administrator, &args).await.assert_code(exit::OK).json();
         assert_eq!(restored["needs_certificate"], true);
         ids.push(restored["node_id"].as_u64().unwrap());
     }
@@ -173,7 +183,7 @@ async fn assert_rejects_corrupt_backup(harness: &mut Harness, backup: &Path) {
     bytes[in_content] ^= 1;
     let damaged = backup.with_extension("damaged");
     write_file(&damaged, &bytes);
-    restore(harness, 5, &administrator, &[text(&damaged)]).await.assert_code(1);
+    restore(harness, 5, &administrator, &[text(&damaged)]).await.assert_code(exit::FAILED);
     harness.cluster.spawn_node(5).unwrap();
     let (_, why) = harness.wait_for_exit(5).await;
     assert!(why.contains("half-restored"), "{why}");
@@ -186,7 +196,7 @@ async fn assert_status_counts_newer_keys(harness: &Harness) {
     let address = harness.cluster.node(5).unwrap().ports().client_address();
     let status = ["cluster", "status", "--addr", &address];
     // The restored server is the only voter.
-    let status = harness.run(&harness.administrator, &status).await.assert_code(7);
+    let status = harness.run(&harness.administrator, &status).await.assert_code(exit::PARTIAL);
     assert!(
         status
             .stdout()

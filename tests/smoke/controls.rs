@@ -8,6 +8,7 @@ use holdfast_core::domain::{ApprovalId, ProtectorId, RecoveryKey, Role};
 use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 
+use crate::exit;
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, operator, stable_leader_settings,
 };
@@ -19,10 +20,11 @@ async fn start_with_quota() -> (Harness, ProtectorId, RecoveryKey, IssuedPaths) 
     let harness = Harness::start_with(stable_leader_settings()).await;
     let second = harness.cluster.operator(&operator("ruth")).unwrap();
     harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
-    let (escrow, key) = (new_escrow(harness.device), new_key());
+    let escrow = new_escrow(harness.device);
+    let key = new_key();
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
     let policy = ["key", "controls", "set", "--per-hour", "1", "--approval-ttl", "30m"];
-    harness.run(&harness.administrator, &policy).await.assert_code(0);
+    harness.run(&harness.administrator, &policy).await.assert_code(exit::OK);
     (harness, escrow.protector, key, second)
 }
 
@@ -76,9 +78,9 @@ async fn approval_survives_leader_kill_and_is_single_use_across_nodes() {
     assert_eq!(waiting.reason, "APPROVAL_PENDING");
     let grant = ["approval", "key", "approve", &number.to_string(), "--reason", "called back"];
     // The help desk lacks the role to grant an approval. An administrator has it.
-    let own = harness.run(&harness.help_desk, &grant).await.assert_code(5);
+    let own = harness.run(&harness.help_desk, &grant).await.assert_code(exit::DENIED);
     assert!(own.stderr().contains("ROLE_MISSING"), "{}", own.stderr());
-    harness.run(&harness.administrator, &grant).await.assert_code(0);
+    harness.run(&harness.administrator, &grant).await.assert_code(exit::OK);
 
     let leader = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(leader).await.unwrap();
@@ -113,14 +115,14 @@ async fn approval_survives_leader_kill_and_is_single_use_across_nodes() {
     }
     let listed =
         harness.run(&harness.auditor, &["approval", "key", "list", "--all", "-o", "json"]).await;
-    let listed = listed.assert_code(0).json();
+    let listed = listed.assert_code(exit::OK).json();
     let approval = &listed["approvals"][0];
     assert_eq!(
         (&approval["state"], &approval["decided_by"]),
         (&"used".into(), &"operator/admin".into())
     );
     let records = ["audit", "list", "--action", "disclose", "-o", "json"];
-    let records = harness.run(&harness.auditor, &records).await.assert_code(0).stdout();
+    let records = harness.run(&harness.auditor, &records).await.assert_code(exit::OK).stdout();
     let expected = format!("approval {number} by operator/admin");
     assert_eq!(records.matches(&expected).count(), 1, "{records}");
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
@@ -133,21 +135,22 @@ async fn mass_recovery_needs_two_administrators_and_lifts_quotas_until_ended() {
     assert_over_quota(&harness, &[1, 2, 3], protector).await;
     harness.enter_two_person_mode().await;
     let propose = ["key", "mass-recovery", "start", "--for", "2h", "--reason", "bad update"];
-    let proposed = harness.run(&harness.administrator, &propose).await.assert_code(8);
+    let proposed = harness.run(&harness.administrator, &propose).await.assert_code(exit::PENDING);
     assert!(proposed.stderr().contains("change approve 2"), "{}", proposed.stderr());
     let confirm = ["approval", "change", "approve", "2"];
-    let alone = harness.run(&harness.administrator, &confirm).await.assert_code(5);
+    let alone = harness.run(&harness.administrator, &confirm).await.assert_code(exit::DENIED);
     assert!(alone.stderr().contains("SECOND_PERSON_REQUIRED"), "{}", alone.stderr());
     assert_over_quota(&harness, &[1, 2, 3], protector).await;
 
-    harness.run(&ruth, &confirm).await.assert_code(0);
+    harness.run(&ruth, &confirm).await.assert_code(exit::OK);
     for node in 1..=3 {
         harness.wait_for_metric(node, "holdfast_mass_recovery", 1.0).await;
         for _ in 0..2 {
             disclose(&harness, node, protector, None).await.unwrap();
         }
     }
-    let status = harness.run(&harness.administrator, &["cluster", "status"]).await.assert_code(0);
+    let status =
+        harness.run(&harness.administrator, &["cluster", "status"]).await.assert_code(exit::OK);
     assert!(status.stdout().contains("LIFTED BY A MASS RECOVERY"), "{}", status.stdout());
     // The mass recovery survives the loss of the leader that confirmed it.
     let leader = harness.cluster.leader().await.unwrap();
@@ -155,17 +158,20 @@ async fn mass_recovery_needs_two_administrators_and_lifts_quotas_until_ended() {
     let node = (1..=3).find(|id| *id != leader).unwrap();
     disclose(&harness, node, protector, None).await.unwrap();
     let records = ["audit", "list", "--action", "disclose", "-o", "json"];
-    let records = harness.run(&harness.auditor, &records).await.assert_code(0).stdout();
+    let records = harness.run(&harness.auditor, &records).await.assert_code(exit::OK).stdout();
     assert_eq!(records.matches("\"mass recovery 1\"").count(), 7, "{records}");
 
     harness.cluster.start_node(leader).await.unwrap();
     harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
-    harness.run(&harness.administrator, &["key", "mass-recovery", "end"]).await.assert_code(0);
+    harness
+        .run(&harness.administrator, &["key", "mass-recovery", "end"])
+        .await
+        .assert_code(exit::OK);
     for node in 1..=3 {
         harness.wait_for_metric(node, "holdfast_mass_recovery", 0.0).await;
     }
     assert_over_quota(&harness, &[1, 2, 3], protector).await;
-    let shown = harness.run(&ruth, &["key", "controls", "show"]).await.assert_code(0);
+    let shown = harness.run(&ruth, &["key", "controls", "show"]).await.assert_code(exit::OK);
     assert!(shown.stdout().contains("was ended by operator/admin"), "{}", shown.stdout());
 }
 
@@ -173,16 +179,19 @@ async fn mass_recovery_needs_two_administrators_and_lifts_quotas_until_ended() {
 async fn dual_control_device_requires_approval_on_every_node() {
     let (harness, protector, key, ruth) = start_with_quota().await;
     let device = harness.device.to_string();
-    harness.run(&harness.administrator, &["device", "group", "create", "vip"]).await.assert_code(0);
+    harness
+        .run(&harness.administrator, &["device", "group", "create", "vip"])
+        .await
+        .assert_code(exit::OK);
     let add = ["device", "group", "add", "vip", &device];
-    harness.run(&harness.administrator, &add).await.assert_code(0);
+    harness.run(&harness.administrator, &add).await.assert_code(exit::OK);
     harness.set_dual_control("vip").await;
     for node in 1..=3 {
         let refused = disclose(&harness, node, protector, None).await.unwrap_err();
         assert_eq!(refused.reason, "APPROVAL_REQUIRED", "node {node}");
         let number = request_approval(&harness, protector).await;
         let grant = ["approval", "key", "approve", &number.to_string()];
-        harness.run(&ruth, &grant).await.assert_code(0);
+        harness.run(&ruth, &grant).await.assert_code(exit::OK);
         let opened = disclose(&harness, node, protector, Some(number)).await.unwrap();
         assert_eq!(opened.recovery_key.expose_secret(), key.expose_secret());
     }

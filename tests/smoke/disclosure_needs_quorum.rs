@@ -45,7 +45,8 @@ async fn outcomes(client: &Client, protector: ProtectorId) -> Vec<(String, Strin
 #[tokio::test(flavor = "multi_thread")]
 async fn server_without_quorum_discloses_nothing_until_the_record_commits() {
     let mut harness = Harness::start().await;
-    let (escrow, key) = (new_escrow(harness.device), new_key());
+    let escrow = new_escrow(harness.device);
+    let key = new_key();
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
     // The leader survives. It can append the command to its log, but no follower acknowledges it.
     let left = harness.cluster.leader().await.unwrap();
@@ -99,7 +100,8 @@ async fn server_without_quorum_discloses_nothing_until_the_record_commits() {
 async fn repeated_disclosure_is_answered_again_with_its_own_audit_record() {
     // An election would add a repetition.
     let harness = Harness::start_with(stable_leader_settings()).await;
-    let (escrow, key) = (new_escrow(harness.device), new_key());
+    let escrow = new_escrow(harness.device);
+    let key = new_key();
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
     let message = request(escrow.protector);
     let mut answers = Vec::new();

@@ -3,6 +3,7 @@
 use holdfast_devtools::local_cluster::wait_for;
 use serde_json::Value;
 
+use crate::exit;
 use crate::support::backups::{confirm_and_unseal, escrow, restore, text, try_disclose_key};
 use crate::support::harness::{CommandOutput, Harness, WAIT_TIMEOUT, temporary_dir};
 
@@ -24,7 +25,7 @@ async fn on_host(harness: &Harness, node: u64, command: &str) -> Value {
     let args = ["server", command, "--config", text(&config), "-ojson"];
     // The root key may have been removed from a fenced host.
     let args = [&args[..], &["--auto-unseal-key-file", "/nonexistent/root.key"]].concat();
-    harness.run(&harness.administrator, &args).await.assert_code(0).json()
+    harness.run(&harness.administrator, &args).await.assert_code(exit::OK).json()
 }
 
 /// Waits until the former servers have these states, and the status has a fault exactly if one runs.
@@ -45,41 +46,46 @@ async fn wait_for_states(harness: &Harness, expected: &[&str]) -> Value {
 
 async fn assert_exits_fenced(harness: &mut Harness, node: u64) {
     let (code, why) = harness.wait_for_exit(node).await;
-    assert!(code == Some(70) && why.contains("server.fenced"), "{code:?}: {why}");
+    assert!(code == Some(exit::FATAL) && why.contains("server.fenced"), "{code:?}: {why}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn superseded_servers_are_reported_fenced_and_unfenced() {
-    let (mut harness, dir) = (Harness::start().await, temporary_dir());
-    let (backup, administrator) = (dir.path().join("a.backup"), harness.administrator.clone());
+    let mut harness = Harness::start().await;
+    let dir = temporary_dir();
+    let backup = dir.path().join("a.backup");
+    let administrator = harness.administrator.clone();
     let older = escrow(&harness).await;
-    harness.run(&administrator, &["backup", "create", "--to", text(&backup)]).await.assert_code(0);
-    harness.run(&administrator, &["cluster", "fence"]).await.assert_code(4);
+    harness
+        .run(&administrator, &["backup", "create", "--to", text(&backup)])
+        .await
+        .assert_code(exit::OK);
+    harness.run(&administrator, &["cluster", "fence"]).await.assert_code(exit::NOT_FOUND);
     // The backup does not know node 4.
     let ports = harness.cluster.add_node(4).unwrap().ports();
     let joiner = format!("4={},{}", ports.client_address(), ports.peer_address());
     harness.cluster.start_node(4).await.unwrap();
-    harness.run(&administrator, &["cluster", "add-node", &joiner]).await.assert_code(0);
+    harness.run(&administrator, &["cluster", "add-node", &joiner]).await.assert_code(exit::OK);
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     harness.cluster.kill_node(3).await.unwrap();
     let newer = escrow(&harness).await;
 
     // Neither a restore nor its confirmation stops a server.
     harness.cluster.add_node(RESTORED).unwrap();
-    restore(&harness, RESTORED, &administrator, &[text(&backup)]).await.assert_code(0);
+    restore(&harness, RESTORED, &administrator, &[text(&backup)]).await.assert_code(exit::OK);
     harness.cluster.start_node(RESTORED).await.unwrap();
     confirm_and_unseal(&harness, RESTORED).await;
     wait_for_states(&harness, &["running", "running", "unreachable", "running"]).await;
-    fence(&harness, &["1", "9"]).await.assert_code(4);
+    fence(&harness, &["1", "9"]).await.assert_code(exit::NOT_FOUND);
     // No order is stored without a confirmation, even for a server that does not respond.
     for (node, effect) in [("1", "is RUNNING"), ("3", "as soon as it responds")] {
-        let refusal = fence(&harness, &[node]).await.assert_code(6).stderr();
+        let refusal = fence(&harness, &[node]).await.assert_code(exit::CONFLICT).stderr();
         assert!(refusal.contains(effect) && refusal.contains("--yes"), "{refusal}");
     }
     wait_for_states(&harness, &["running", "running", "unreachable", "running"]).await;
     try_disclose_key(&harness, 1, &newer).await.unwrap();
 
-    fence(&harness, &["1", "2", "3", "--yes"]).await.assert_code(7);
+    fence(&harness, &["1", "2", "3", "--yes"]).await.assert_code(exit::PARTIAL);
     wait_for_states(&harness, &["fenced", "fenced", "ordered", "running"]).await;
     harness.cluster.kill_node(4).await.unwrap();
     for node in [1, 2] {
@@ -107,6 +113,6 @@ async fn superseded_servers_are_reported_fenced_and_unfenced() {
     let listed = wait_for_states(&harness, &["running", "running", "fenced", "unreachable"]).await;
     assert!(listed[0]["detail"].as_str().unwrap().contains("was undone"), "{listed}");
     try_disclose_key(&harness, 1, &newer).await.unwrap();
-    fence(&harness, &["1", "2", "--yes"]).await.assert_code(0);
+    fence(&harness, &["1", "2", "--yes"]).await.assert_code(exit::OK);
     assert_exits_fenced(&mut harness, 1).await;
 }

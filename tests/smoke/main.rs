@@ -18,6 +18,8 @@ mod device_states;
 mod disclosure_needs_quorum;
 mod escrow_and_disclose;
 mod evidence;
+#[path = "../support/exit.rs"]
+mod exit;
 mod failover;
 mod fence;
 mod policy;

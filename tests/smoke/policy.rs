@@ -1,20 +1,24 @@
 //! Tests of `holdfast policy` against three servers.
 
+use crate::exit;
 use crate::support::harness::{Harness, write_file};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dry_run_warns_of_an_unsatisfiable_policy_and_changes_nothing() {
     let mut harness = Harness::start().await;
-    let (device, volume) = (harness.device.to_string(), uuid::Uuid::new_v4().to_string());
+    let device = harness.device.to_string();
+    let volume = uuid::Uuid::new_v4().to_string();
     let report = ["device", "report", "--device", &device, "--volume", &volume];
-    harness.run(&harness.agent, &report).await.assert_code(0);
-    let run = async |args: &[&str]| harness.run(&harness.administrator, args).await.assert_code(0);
+    harness.run(&harness.agent, &report).await.assert_code(exit::OK);
+    let run =
+        async |args: &[&str]| harness.run(&harness.administrator, args).await.assert_code(exit::OK);
     run(&["device", "group", "create", "lab", "lba"]).await;
     for mistyped in [
         ["device", "group", "add", "Lab", &device].as_slice(),
         &["device", "list", "--group", "Lab"],
     ] {
-        let refused = harness.run(&harness.administrator, mistyped).await.assert_code(2).stderr();
+        let refused =
+            harness.run(&harness.administrator, mistyped).await.assert_code(exit::USAGE).stderr();
         assert!(refused.contains("holdfast device group create"), "{refused}");
     }
     run(&["device", "group", "add", "lab", &device]).await;

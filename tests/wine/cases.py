@@ -21,7 +21,7 @@ from bitlocker import (
     BitLocker,
 )
 from fixture import CASES, Machine, case, kinds
-from machine import Servers, Windows, until
+from machine import Exit, Servers, Windows, until
 
 MBAM = r"HKLM\SOFTWARE\Policies\Microsoft\FVE\MDOPBitLockerManagement"
 
@@ -47,7 +47,7 @@ def enrol(pc):
 def service(pc):
     pc.install()
     until("it has enrolled and is well", lambda: pc.windows.status().get("certificate") and pc.is_well())
-    assert "another agent answers" in pc.agent("run", exits=(6,))
+    assert "another agent answers" in pc.agent("run", exits=(Exit.CONFLICT,))
     pc.windows.stop()
     assert "stopping" in pc.windows.log()
     assert not pc.windows.status()["running"] and not pc.is_well()
@@ -57,7 +57,7 @@ def service(pc):
 def protect_c_and_d(pc):
     pc.install()
     until("it has enrolled", lambda: pc.windows.status().get("certificate"))
-    pc.agent("protect", "D:", exits=(6,))
+    pc.agent("protect", "D:", exits=(Exit.CONFLICT,))
     assert not pc.bitlocker.changes, "a data volume comes after that of Windows"
     for drive in pc.c, pc.d:
         assert "is being encrypted" in pc.agent("protect", drive.letter)
@@ -99,7 +99,7 @@ def locked_drive(pc):
     pc.agent("verify-keys")
     assert pc.protected(pc.d) is first and pc.is_well()
     pc.read_out(first)
-    assert "unlock it first" in pc.agent("report", exits=(7,))
+    assert "unlock it first" in pc.agent("report", exits=(Exit.PARTIAL,))
     assert first in pc.d.protectors and not pc.is_well()
     pc.d.locked = False
     pc.agent("report")
@@ -115,14 +115,14 @@ def suspended_protection(pc):
     pc.install("C:")
     key = pc.protected(pc.c)
     pc.c.clear_key, pc.c.suspend_count = True, 2
-    assert "protection is suspended" in pc.agent("report", exits=(7,))
+    assert "protection is suspended" in pc.agent("report", exits=(Exit.PARTIAL,))
     assert not pc.is_well()
     for restarts_left, is_resumed in (1, False), (0, True):
         pc.c.suspend_count = restarts_left
         pc.windows.restart()
         pc.windows.start()
         until("it answers", lambda: pc.windows.status()["running"])
-        pc.agent("report", exits=(0, 7))
+        pc.agent("report", exits=(Exit.OK, Exit.PARTIAL))
         assert pc.c.is_protected == is_resumed, f"suspended for {restarts_left} restarts"
     assert pc.protected(pc.c) is key
 
@@ -199,7 +199,7 @@ def tpm_and_pin_replaced_after_a_disclosure(pc):
     first = pc.protected(pc.c, beside=[pin])
     pc.agent("report")
     pc.read_out(first)
-    replace_pin(pc, pin, lambda: pc.agent("report", exits=(0, 7)))
+    replace_pin(pc, pin, lambda: pc.agent("report", exits=(Exit.OK, Exit.PARTIAL)))
     pc.agent("rotate", "C:")
     assert pc.protected(pc.c, beside=[pin]) is not first
 

@@ -3,7 +3,7 @@
 import uuid
 
 from bitlocker import PASSWORD
-from machine import UnexpectedExit, until
+from machine import Exit, UnexpectedExit, until
 
 CASES = []
 
@@ -82,7 +82,7 @@ class Machine:
         try:
             self.agent("status", "--check")
         except UnexpectedExit as error:
-            if error.code != 7:
+            if error.code != Exit.PARTIAL:
                 raise
             return False
         return True

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bitlocker import PASSWORD, TPM
 from fixture import case
-from machine import DIALOG, POLICY, run, until, windows_path
+from machine import DIALOG, POLICY, Exit, run, until, windows_path
 
 # Wine's exit codes have eight bits. They are 1603 for a launch condition and 1627 for an action.
 REFUSED, ACTION_FAILED = (1603 % 256,), (1627 % 256,)
@@ -198,7 +198,7 @@ def msi_removal_keeps_undelivered_keys(pc):
     try:
         with proxy(pc, is_open):
             first = pc.protected(pc.c)
-            pc.agent("rotate", "C:", exits=(0, 7))
+            pc.agent("rotate", "C:", exits=(Exit.OK, Exit.PARTIAL))
             assert len(windows.status()["spool"]["keys"]) == 1
             windows.msiexec("/x", windows.package)
         until("the service is gone", lambda: not windows.processes() and not windows.has_service())
@@ -234,7 +234,7 @@ def registry_settings_apply_without_a_restart(pc):
     first, known = pc.protected(pc.c), len(windows.events())
     windows.set_policy(policy | {"report.every_s": "often"})
     assert POLICY.split("\\")[-1] in wait_for_event(windows, known, 101)
-    pc.agent("config", "check", exits=(2,))
+    pc.agent("config", "check", exits=(Exit.USAGE,))
     windows.set_policy(policy | {"volumes": ["C:"]})
     assert pc.protected(pc.c) is first and windows.processes() == service
     assert 100 not in event_ids(windows, known), "the last valid configuration stayed in use"
@@ -282,5 +282,5 @@ def winhttp_proxy(pc):
         tunnels.clear()
         until("it answers", lambda: windows.status()["running"])
         # The direct connection fails if the resolver does not know the absolute name.
-        pc.agent("report", exits=(0, 3))
+        pc.agent("report", exits=(Exit.OK, Exit.UNAVAILABLE))
         assert not tunnels

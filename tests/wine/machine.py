@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
-from cluster import Cluster
+from cluster import Cluster, Exit
 
 # Timeout for all waits, in seconds.
 PATIENCE = 120
@@ -72,7 +72,7 @@ class Servers(Cluster):
     def prepare(self):
         self.start_dev()
         self.token = self.directory / "token"
-        self.ask("administrator", "cert", "agent-ca", "create", exits=(0, 6))
+        self.ask("administrator", "cert", "agent-ca", "create", exits=(Exit.OK, Exit.CONFLICT))
         self.ask("administrator", "device", "group", "create", "wine")
         self.ask(
             "administrator", "token", "create", "--group", "wine", "--count", "100", "--ttl", "1d", "--out", self.token
@@ -90,12 +90,12 @@ class Servers(Cluster):
         for node in self.about["nodes"]:
             os.kill(node["pid"], number)
 
-    def ask(self, who, *words, exits=(0,)):
+    def ask(self, who, *words, exits=(Exit.OK,)):
         return json.loads(run(self.command_line("-o", "json", *words, user=who), exits))
 
     def find(self, protector):
         """Returns the keys that the help desk finds by the digits on the recovery screen."""
-        return self.ask("help_desk", "key", "find", protector.digits, exits=(0, 4)).get("keys", [])
+        return self.ask("help_desk", "key", "find", protector.digits, exits=(Exit.OK, Exit.NOT_FOUND)).get("keys", [])
 
     def disclose(self, protector):
         # A foreign password may also have been imported.
@@ -203,11 +203,11 @@ class Windows:
     def wine(self, *words, exits=(0,), typed=""):
         return run(["wine", *words], exits, self.env, typed)
 
-    def agent(self, *words, exits=(0,), typed=""):
+    def agent(self, *words, exits=(Exit.OK,), typed=""):
         return self.wine(PROGRAM, *words, exits=exits, typed=typed)
 
     def status(self):
-        return json.loads(self.agent("status", "-o", "json", exits=(0, 4)))
+        return json.loads(self.agent("status", "-o", "json", exits=(Exit.OK, Exit.NOT_FOUND)))
 
     def set_policy(self, values):
         """Replaces the agent's settings in the registry, as a refresh of Group Policy does."""

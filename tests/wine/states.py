@@ -18,7 +18,7 @@ from bitlocker import (
     new_password,
 )
 from fixture import case
-from machine import until
+from machine import Exit, until
 
 FVE = r"HKLM\SOFTWARE\Policies\Microsoft\FVE"
 RESTART = {
@@ -82,7 +82,7 @@ def clear_policies(pc, drivers=()):
 
 def report(pc):
     until("it has enrolled", lambda: (status := pc.windows.status()).get("running") and status["certificate"])
-    pc.agent("report", exits=(0, 7))
+    pc.agent("report", exits=(Exit.OK, Exit.PARTIAL))
 
 
 def let_hours_pass(pc, hours):
@@ -122,10 +122,11 @@ def perform(pc, action, is_first):
     elif action == "pin":
         key = f"{pc.disclosed.password}\n" if pc.disclosed else ""
         for wrong in (PIN, new_password()) if key else ():
-            assert "not a current recovery key" in pc.agent("prompt", typed=f"{wrong}\n{PIN}\n{PIN}\n", exits=(5,))
+            refusal = pc.agent("prompt", typed=f"{wrong}\n{PIN}\n{PIN}\n", exits=(Exit.DENIED,))
+            assert "not a current recovery key" in refusal
         lengths = f"{pc.bitlocker.policy.get('MinimumPIN', 6)} to 20 digits"
-        assert lengths in pc.agent("prompt", typed=f"{key}12345\n12345\n", exits=(2,))
-        assert "repetition" in pc.agent("prompt", typed=f"{key}00000000\n00000000\n", exits=(2,))
+        assert lengths in pc.agent("prompt", typed=f"{key}12345\n12345\n", exits=(Exit.USAGE,))
+        assert "repetition" in pc.agent("prompt", typed=f"{key}00000000\n00000000\n", exits=(Exit.USAGE,))
         assert "The PIN is set" in pc.agent("prompt", typed=f"{key}{PIN}\n{PIN}\n")
         assert [protector.password for protector in pc.c.of_kind(TPM_AND_PIN)] == [PIN]
         assert "0x1" in pc.windows.wine("reg", "query", FVE, "/v", "UseAdvancedStartup")

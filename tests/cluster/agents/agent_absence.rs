@@ -3,6 +3,7 @@
 use holdfast_devtools::local_cluster::wait_for;
 
 use crate::certificates::enrolment::Fleet;
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, set_clock};
 use crate::support::machine::{Machine, PASSPHRASE, machine_of, require_encryption, stop};
 use crate::support::require;
@@ -27,7 +28,7 @@ impl Machine {
 
     async fn is_listed_as_expired(&self) -> bool {
         let report = self.fleet.admin(&["report", "expired-certificates"]).await;
-        report.assert_code(0).stdout().contains(&self.device().to_string())
+        report.assert_code(exit::OK).stdout().contains(&self.device().to_string())
     }
 }
 
@@ -44,7 +45,7 @@ async fn certificate_from_a_clock_that_was_ahead_is_replaced_once_it_is_correcte
     set_clocks("+0");
     let agent = machine.start().await;
     machine.wait_for_expired_renewals(1).await;
-    machine.run(&["report"], "").await.assert_code(0);
+    machine.run(&["report"], "").await.assert_code(exit::OK);
     stop(agent).await;
 }
 
@@ -58,15 +59,15 @@ async fn laptop_renews_after_an_absence_and_rotates_its_disclosed_key() {
     let disk = machine.disk.to_str().unwrap();
     machine.set_days(59, 59);
     let agent = machine.start().await;
-    machine.run(&["protect", "--wait", disk], PASSPHRASE).await.assert_code(0);
+    machine.run(&["protect", "--wait", disk], PASSPHRASE).await.assert_code(exit::OK);
     let key = machine.disk().await["key_id"].as_str().unwrap().to_owned();
     stop(agent).await;
 
     // Meanwhile, the key is disclosed and the agent CA is replaced.
     let harness = &machine.fleet.harness;
     let disclose = ["key", "disclose", &key, "--reason", "LOST_PIN", "--user", "CORP\\ivan"];
-    harness.run(&harness.help_desk, &disclose).await.assert_code(0);
-    machine.fleet.admin(&["cert", "agent-ca", "create", "--replace"]).await.assert_code(0);
+    harness.run(&harness.help_desk, &disclose).await.assert_code(exit::OK);
+    machine.fleet.admin(&["cert", "agent-ca", "create", "--replace"]).await.assert_code(exit::OK);
     machine.set_days(91, 91);
     assert!(!machine.is_listed_as_expired().await);
     let agent = machine.start().await;
@@ -94,7 +95,7 @@ async fn laptop_renews_after_an_absence_and_rotates_its_disclosed_key() {
     machine.set_days(200, 96);
     let agent = machine.start().await;
     machine.wait_for_expired_renewals(2).await;
-    machine.run(&["report"], "").await.assert_code(0);
+    machine.run(&["report"], "").await.assert_code(exit::OK);
     stop(agent).await;
 
     // The certificate of day 200 expires on day 290, and can be renewed until day 655.
@@ -105,7 +106,7 @@ async fn laptop_renews_after_an_absence_and_rotates_its_disclosed_key() {
     assert_eq!(machine.enrolment_count().await, 1);
     stop(agent).await;
     let retire = ["device", "retire", &machine.device().to_string(), "--reason", "sold"];
-    machine.fleet.admin(&retire).await.assert_code(0);
+    machine.fleet.admin(&retire).await.assert_code(exit::OK);
     wait_for("the retired device leaves the report", WAIT_TIMEOUT, || async {
         if machine.is_listed_as_expired().await { Err("it is listed".to_owned()) } else { Ok(()) }
     })

@@ -6,6 +6,7 @@ use std::time::Duration;
 use holdfast_devtools::local_cluster::wait_for;
 
 use crate::agents::agent_enrolment::machine_with_token_file;
+use crate::exit;
 use crate::support::harness::{WAIT_TIMEOUT, set_clock};
 use crate::support::machine::{PASSPHRASE, cpu_ticks, machine, stop};
 use crate::support::require;
@@ -23,18 +24,18 @@ async fn wrong_clock_is_reported_and_blocks_encryption_until_corrected() {
     set_clock(&clock, &format!("-{LARGE_CLOCK_OFFSET}"));
     let agent = machine.start().await;
     let disk = machine.disk.to_str().unwrap().to_owned();
-    machine.run(&["protect", &disk], PASSPHRASE).await.assert_code(7);
+    machine.run(&["protect", &disk], PASSPHRASE).await.assert_code(exit::PARTIAL);
     for (offset, words) in [("-", "is not valid yet"), ("+", "has expired")] {
         set_clock(&clock, &format!("{offset}{LARGE_CLOCK_OFFSET}"));
         wait_for("the status speaks of the clock", WAIT_TIMEOUT, || async {
             machine.run(&["report"], "").await;
-            let output = machine.run(&["status"], "").await.assert_code(0).stdout();
+            let output = machine.run(&["status"], "").await.assert_code(exit::OK).stdout();
             let is_reported = output.contains(words) && output.contains("this machine's clock");
             if is_reported { Ok(()) } else { Err(output) }
         })
         .await
         .unwrap();
-        machine.run(&["status", "--check"], "").await.assert_code(7);
+        machine.run(&["status", "--check"], "").await.assert_code(exit::PARTIAL);
         let used = cpu_ticks(&agent);
         // This sleep is a measurement window for something that must not happen, not a wait for a
         // condition.

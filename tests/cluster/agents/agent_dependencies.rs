@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::process::Child;
 
+use crate::exit;
 use crate::support::disk::Mount;
 use crate::support::harness::{WAIT_TIMEOUT, write_file};
 use crate::support::machine::{Machine, PASSPHRASE, machine, stop};
@@ -43,20 +44,22 @@ async fn wait_for_fault(machine: &Machine, component: &str, words: &str) {
     })
     .await
     .unwrap_or_else(|error| panic!("{error}\n{}", log()));
-    machine.run(&["status", "--check"], "").await.assert_code(7);
+    machine.run(&["status", "--check"], "").await.assert_code(exit::PARTIAL);
 }
 
 /// Has the agent report, and asserts that the servers' record of the device has changed.
 async fn assert_reports(machine: &Machine) {
-    let (harness, device) = (&machine.fleet.harness, machine.device().to_string());
+    let harness = &machine.fleet.harness;
+    let device = machine.device().to_string();
     let record = async || {
         let shown = harness.run(&harness.reader, &["device", "show", &device, "-o", "json"]).await;
-        (shown.code() == 0).then(|| shown.json()["device"]["last_contact_ms"].as_u64().unwrap())
+        (shown.code() == exit::OK)
+            .then(|| shown.json()["device"]["last_contact_ms"].as_u64().unwrap())
     };
     let before = record().await;
     let reported = machine.run(&["report"], "").await;
     // The command exits with 7 if a volume needs attention.
-    assert!([0, 7].contains(&reported.code()), "{}", reported.stderr());
+    assert!([exit::OK, exit::PARTIAL].contains(&reported.code()), "{}", reported.stderr());
     assert!(record().await > before, "the servers have received no report");
 }
 
@@ -89,7 +92,8 @@ fn fill_completely(disk: &Mount, state: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_with_a_full_or_read_only_disk_reports_and_encrypts_nothing() {
     let machine = machine("").await;
-    let (state, path) = (machine.dir.join("state"), machine.disk.to_str().unwrap());
+    let state = machine.dir.join("state");
+    let path = machine.disk.to_str().unwrap();
     // An encryption creates its header of 16 MiB in the state directory.
     let disk = Mount::ext4(state.clone(), 64);
     machine.enrol().await;
@@ -97,20 +101,24 @@ async fn agent_with_a_full_or_read_only_disk_reports_and_encrypts_nothing() {
     let agent = machine.start().await;
     assert_reports(&machine).await;
     wait_for_fault(&machine, "state directory", "No space left").await;
-    machine.run(&["protect", path], PASSPHRASE).await.assert_code(1);
+    machine.run(&["protect", path], PASSPHRASE).await.assert_code(exit::FAILED);
     stop(agent).await;
     let agent = machine.start_with(&["--volumes", path]).await;
     assert_reports(&machine).await;
     assert!(machine.is_unencrypted());
 
     disk.free();
-    machine.run(&["protect", "--wait", path], PASSPHRASE).await.assert_code(0);
+    machine.run(&["protect", "--wait", path], PASSPHRASE).await.assert_code(exit::OK);
     assert_eq!(fault(&machine, "state directory").await, None);
 
     // A rotation that the servers request waits for free space, and does not stop the reports.
     let key = machine.disk().await["key_id"].as_str().unwrap().to_owned();
     fill_completely(&disk, &state);
-    machine.fleet.admin(&["device", "rotate", &machine.device().to_string()]).await.assert_code(0);
+    machine
+        .fleet
+        .admin(&["device", "rotate", &machine.device().to_string()])
+        .await
+        .assert_code(exit::OK);
     for _ in 0..2 {
         assert_reports(&machine).await;
         let volume = machine.disk().await;
@@ -151,7 +159,7 @@ async fn agent_reports_if_it_starts_on_a_frozen_disk_and_escrows_on_a_slow_one()
 
     let slow_disk = slow_down(&agent, "fsync", 500).await;
     let path = machine.disk.to_str().unwrap();
-    machine.run(&["protect", path], PASSPHRASE).await.assert_code(0);
+    machine.run(&["protect", path], PASSPHRASE).await.assert_code(exit::OK);
     machine.wait_for_disk_status("protected").await;
     assert_eq!(fault(&machine, "state directory").await, None);
     drop(slow_disk);
@@ -195,7 +203,10 @@ async fn volume_on_a_hung_mount_stops_neither_other_volumes_nor_reports_nor_the_
     let agent = machine.start().await;
     wait_for_fault(&machine, "dependencies", "share/volume").await;
     let path = machine.disk.to_str().unwrap();
-    machine.run(&["--volumes", path, "protect", "--wait", path], PASSPHRASE).await.assert_code(0);
+    machine
+        .run(&["--volumes", path, "protect", "--wait", path], PASSPHRASE)
+        .await
+        .assert_code(exit::OK);
     for _ in 0..5 {
         assert_reports(&machine).await;
     }
@@ -207,14 +218,15 @@ async fn volume_on_a_hung_mount_stops_neither_other_volumes_nor_reports_nor_the_
 async fn hung_cryptsetup_delays_a_report_by_one_timeout() {
     let machine = machine("").await;
     machine.enrol().await;
-    let (program, flag) = (machine.dir.join("cryptsetup"), machine.dir.join("hang"));
+    let program = machine.dir.join("cryptsetup");
+    let flag = machine.dir.join("hang");
     let quick = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/quick-cryptsetup.sh");
     let path = machine.disk.to_str().unwrap();
     let hang = format!("case \"$*\" in *{path}*) [ -e {flag:?} ] && tail -f {flag:?} ;; esac");
     write_file(&program, format!("#!/bin/sh\n{hang}\nexec {quick} \"$@\"\n").as_bytes());
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
     let agent = machine.start_with(&["--luks2-cryptsetup", program.to_str().unwrap()]).await;
-    machine.run(&["protect", "--wait", path], PASSPHRASE).await.assert_code(0);
+    machine.run(&["protect", "--wait", path], PASSPHRASE).await.assert_code(exit::OK);
     write_file(&flag, b"");
     // The command would exceed its own time limit if the round waited twice.
     assert_reports(&machine).await;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use holdfast_devtools::local_cluster::wait_for;
 
 use crate::certificates::enrolment::Fleet;
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, set_clock};
 use crate::support::machine::{Machine, machine_of, require_encryption, stop};
 use crate::support::require;
@@ -55,7 +56,7 @@ async fn service_enrols_at_first_start_with_the_configured_token() {
     for _start in 0..2 {
         let agent = machine.start().await;
         machine.wait_for_certificate_status(None).await;
-        machine.run(&["report"], "").await.assert_code(0);
+        machine.run(&["report"], "").await.assert_code(exit::OK);
         stop(agent).await;
     }
     assert_eq!(machine.enrolment_count().await, 1);

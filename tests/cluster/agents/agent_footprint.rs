@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::process::Child;
 
+use crate::exit;
 use crate::support::machine::{PASSPHRASE, cpu_ticks, machine, stop};
 
 /// Maximum resident memory of the agent, in KiB (15 MB).
@@ -26,14 +27,15 @@ async fn enrolled_service_with_protected_volume_uses_little_memory_and_cpu() {
     machine.enrol().await;
     let agent = machine.start().await;
     let disk = machine.disk.to_str().unwrap().to_owned();
-    machine.run(&["protect", "--wait", &disk], PASSPHRASE).await.assert_code(0);
-    machine.run(&["rotate", &disk], "").await.assert_code(0);
-    machine.run(&["report"], "").await.assert_code(0);
+    machine.run(&["protect", "--wait", &disk], PASSPHRASE).await.assert_code(exit::OK);
+    machine.run(&["rotate", &disk], "").await.assert_code(exit::OK);
+    machine.run(&["report"], "").await.assert_code(exit::OK);
     let used = cpu_ticks(&agent);
     // This sleep is a measurement window for something that must not happen, not a wait for a
     // condition.
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let (used, resident) = (cpu_ticks(&agent) - used, resident_kib(&agent));
+    let used = cpu_ticks(&agent) - used;
+    let resident = resident_kib(&agent);
     println!("the idle agent has {resident} KiB of resident memory");
     assert!(used <= 5, "{used} hundredths of a second in 5 s");
     assert!(resident <= MAX_RESIDENT_KIB, "{resident} KiB");

@@ -7,6 +7,7 @@ use holdfast_core::crypto::testing::TestCa;
 use tokio::process::Command;
 
 use crate::certificates::enrolment::Fleet;
+use crate::exit;
 use crate::support::harness::{CommandOutput, write_file};
 use crate::support::machine::{agent_binary, machine_of, require_encryption, stop};
 
@@ -22,10 +23,10 @@ async fn enrol(fleet: &Fleet, dir: &Path, setup: &str) -> CommandOutput {
 #[tokio::test(flavor = "multi_thread")]
 async fn setup_file_is_the_whole_configuration_and_can_be_applied_again() {
     let fleet = Fleet::start().await;
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
-    fleet.admin(&["device", "group", "create", "pilot"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
+    fleet.admin(&["device", "group", "create", "pilot"]).await.assert_code(exit::OK);
     let create = ["token", "create", "--group", "pilot", "--count", "1"];
-    let setup = fleet.admin(&create).await.assert_code(0).stdout();
+    let setup = fleet.admin(&create).await.assert_code(exit::OK).stdout();
     let dir = fleet.dir("laptop");
     std::fs::create_dir(&dir).unwrap();
     let config = dir.join("etc/agent.toml");
@@ -41,10 +42,10 @@ async fn setup_file_is_the_whole_configuration_and_can_be_applied_again() {
         assert!(refused.contains(why) && !config.exists(), "{refused}");
     }
 
-    let first = run(&setup).await.assert_code(0).json();
+    let first = run(&setup).await.assert_code(exit::OK).json();
     assert_eq!((&first["enrolment"], &first["changed"]), (&"enrolled".into(), &true.into()));
     assert!(!dir.join("state/setup.toml").exists(), "the token does not stay on the device");
-    let second = run(&setup).await.assert_code(0).json();
+    let second = run(&setup).await.assert_code(exit::OK).json();
     assert_eq!(second["enrolment"], "already_enrolled");
     assert_eq!(second["changed"], false);
 
@@ -53,13 +54,13 @@ async fn setup_file_is_the_whole_configuration_and_can_be_applied_again() {
     let written = std::fs::read_to_string(&config).unwrap();
     write_file(&config, format!("{written}{own}").as_bytes());
     let moved = setup.replace("servers = [", "servers = [\"localhost:1\", ");
-    assert_eq!(run(&moved).await.assert_code(0).json()["changed"], true);
+    assert_eq!(run(&moved).await.assert_code(exit::OK).json()["changed"], true);
     let updated = std::fs::read_to_string(&config).unwrap();
     assert!(updated.contains("localhost:1") && updated.ends_with(own), "{updated}");
 
     let node_ca = TestCa::new("node").authority();
     let foreign = SetupFile { node_ca, ..setup.parse().unwrap() }.expose_text();
-    assert!(run(&foreign).await.assert_code(6).stderr().contains("another cluster"));
+    assert!(run(&foreign).await.assert_code(exit::CONFLICT).stderr().contains("another cluster"));
     assert_eq!(std::fs::read_to_string(&config).unwrap(), updated);
 }
 

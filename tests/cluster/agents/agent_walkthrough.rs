@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use crate::exit;
 use crate::installation::local::{description, signal, start, wait_for_output};
 use crate::support::machine::require_encryption;
 use crate::support::require;
@@ -67,7 +68,7 @@ async fn documented_disk_encryption_walkthrough_succeeds() {
     let id = Pid::from_raw(i32::try_from(shell.id().unwrap()).unwrap()).unwrap();
     let clean_up = CleanUp { shell: id, dir: temporary.path() };
     let (code, out, err) = wait_for_output(shell).await;
-    assert_eq!(code, Some(0), "{pasted}\n{out}\n{err}");
+    assert_eq!(code, Some(exit::OK), "{pasted}\n{out}\n{err}");
     for expected in [
         "what was read out opens the disk",
         "the old key no longer opens the disk",
@@ -78,5 +79,5 @@ async fn documented_disk_encryption_walkthrough_succeeds() {
     drop(clean_up);
     signal(&dev, Signal::TERM);
     let (code, _, err) = wait_for_output(dev).await;
-    assert_eq!(code, Some(0), "{err}");
+    assert_eq!(code, Some(exit::OK), "{err}");
 }

@@ -32,6 +32,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::certificates::enrolment::{Fleet, new_device};
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, stable_leader_settings, write_file};
 
 const RULES: &str = "encrypt_operating_system = 'required'\nencrypt_fixed_data = 'required'";
@@ -211,7 +212,7 @@ impl Computer {
         let args =
             ["key", "disclose", &id, "--reason", "LOST_PIN", "--user", r"CORP\eve", "-o", "json"];
         let shown = fleet.harness.run(&fleet.harness.help_desk, &args).await;
-        assert_eq!(shown.assert_code(0).json()["recovery_key"], protector.password);
+        assert_eq!(shown.assert_code(exit::OK).json()["recovery_key"], protector.password);
         let key = RecoveryKey::parse(KEY_KIND, &protector.password).unwrap();
         *self.disclosed_key.lock().unwrap() = Some(key);
         id
@@ -222,7 +223,8 @@ impl Computer {
     }
 
     fn start(&self) -> WindowsReconciler {
-        let (dir, device) = (&self.config.state_dir, &self.profile.device);
+        let dir = &self.config.state_dir;
+        let device = &self.profile.device;
         let parts = ReconcilerParts {
             provider: self.provider(),
             servers: self.link.clone(),
@@ -344,7 +346,8 @@ async fn check(fleet: &Fleet, computer: &Computer, step: &Step, name: &str) {
         computer.windows.with(&format!("{letter}:"), |volume| check_drive(volume, expected, name));
     }
     let device = computer.profile.device.id.to_string();
-    let shown = fleet.admin(&["device", "show", &device, "-o", "json"]).await.assert_code(0).json();
+    let shown =
+        fleet.admin(&["device", "show", &device, "-o", "json"]).await.assert_code(exit::OK).json();
     let shown = &shown["device"];
     let verdict = json!([shown["compliance"], shown["reasons"]]);
     assert_eq!(verdict, json!([step.verdict, step.codes]), "{name}: {shown}");
@@ -360,7 +363,7 @@ async fn play(fleet: &Fleet, setup: &SetupFile, state: &State) {
     let policy = fleet.dir("policy.toml");
     let enforce = if state.enforce == Some(false) { "" } else { "enforce_on_windows = true" };
     write_file(&policy, format!("[all]\n{RULES}\n{enforce}\n{}\n", state.rules).as_bytes());
-    fleet.admin(&["policy", "set", policy.to_str().unwrap()]).await.assert_code(0);
+    fleet.admin(&["policy", "set", policy.to_str().unwrap()]).await.assert_code(exit::OK);
     let computer = Computer::enrol(fleet, setup, arrange(state)).await;
     let mut agent = computer.start();
     // The first report brings the policy. The servers then go away before they have any key.
@@ -405,7 +408,7 @@ async fn play(fleet: &Fleet, setup: &SetupFile, state: &State) {
 async fn play_table(text: &str) -> (Fleet, SetupFile) {
     let table: Table = toml::from_str(text).unwrap();
     let fleet = Fleet { harness: Harness::start_with(stable_leader_settings()).await };
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     for node in 1..=3 {
         fleet.harness.wait_for_log(node, "accepting devices of the cluster's own CA").await;
     }
@@ -439,6 +442,7 @@ async fn every_state_of_a_migrated_windows_machine_reaches_its_verdict() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_state_of_a_windows_machine_reaches_its_verdict() {
     let (fleet, _) = play_table(include_str!("../../bitlocker-states.toml")).await;
-    let drives = fleet.admin(&["report", "computer-drives", "-o", "json"]).await.assert_code(0);
+    let drives =
+        fleet.admin(&["report", "computer-drives", "-o", "json"]).await.assert_code(exit::OK);
     assert!(drives.stdout().contains("the agent reports: C: could not begin to encrypt: the disk"));
 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use crate::certificates::enrolment::Fleet;
+use crate::exit;
 use crate::support::harness::{CommandOutput, write_file};
 use crate::support::machine::{agent_binary, configure};
 use crate::support::require;
@@ -47,8 +48,8 @@ impl<'a> SharedUuidMachine<'a> {
 
     /// Sends a report, and returns the device id that the agent uses afterwards.
     async fn report(&self) -> String {
-        self.run(&["report"]).await.assert_code(0);
-        let status = self.run(&["status", "-o", "json"]).await.assert_code(0).json();
+        self.run(&["report"]).await.assert_code(exit::OK);
+        let status = self.run(&["status", "-o", "json"]).await.assert_code(exit::OK).json();
         assert!(status["faults"].as_array().unwrap().is_empty(), "{status}");
         status["device_id"].as_str().unwrap().to_owned()
     }
@@ -56,7 +57,7 @@ impl<'a> SharedUuidMachine<'a> {
 
 pub(crate) async fn devices(fleet: &Fleet, filter: &[&str]) -> Vec<Value> {
     let args = [&["device", "list", "-o", "json"], filter].concat();
-    let listed = fleet.admin(&args).await.assert_code(0).json();
+    let listed = fleet.admin(&args).await.assert_code(exit::OK).json();
     listed["devices"].as_array().unwrap().clone()
 }
 
@@ -64,12 +65,13 @@ pub(crate) async fn devices(fleet: &Fleet, filter: &[&str]) -> Vec<Value> {
 async fn machines_with_the_same_firmware_uuid_become_separate_devices() {
     require::root();
     let fleet = Fleet::start().await;
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     let (token, _) = fleet.token("token", &["--group", "pilot", "--count", "9"]).await;
     let enrol = ["enrol", token.to_str().unwrap()];
-    let (one, two) = (SharedUuidMachine::new(&fleet, "one"), SharedUuidMachine::new(&fleet, "two"));
+    let one = SharedUuidMachine::new(&fleet, "one");
+    let two = SharedUuidMachine::new(&fleet, "two");
     for twin in [&one, &two] {
-        twin.run(&enrol).await.assert_code(0);
+        twin.run(&enrol).await.assert_code(exit::OK);
     }
     let own = [one.report().await, two.report().await];
     assert!(own[0] != own[1] && !own.contains(&UUID.to_owned()), "{own:?}");
@@ -77,8 +79,8 @@ async fn machines_with_the_same_firmware_uuid_become_separate_devices() {
 
     // A copy of the disk with another machine id does not act as the original.
     write_file(&two.1.join("machine-id"), uuid::Uuid::new_v4().simple().to_string().as_bytes());
-    assert_ne!(two.run(&["report"]).await.code(), 0);
-    two.run(&enrol).await.assert_code(0);
+    assert_ne!(two.run(&["report"]).await.code(), exit::OK);
+    two.run(&enrol).await.assert_code(exit::OK);
     assert!(!own.contains(&two.report().await));
     assert_eq!(devices(&fleet, &["--search", UUID, "--state", "active"]).await.len(), 3);
 }

@@ -6,6 +6,7 @@ mod laptop;
 use holdfast_devtools::local_cluster::wait_for;
 use serde_json::Value;
 
+use crate::exit;
 use crate::support::harness::{CommandOutput, WAIT_TIMEOUT, write_file};
 use crate::support::machine::require_encryption;
 use crate::support::require;
@@ -39,7 +40,7 @@ fn id_of(key: &Value) -> String {
 /// Asserts that a command succeeded and printed all of `parts`, and returns what it printed.
 #[track_caller]
 fn assert_prints(output: CommandOutput, parts: &[&str]) -> String {
-    let output = output.assert_code(0);
+    let output = output.assert_code(exit::OK);
     let text = output.stdout() + &output.stderr();
     assert!(parts.iter().all(|part| text.contains(part)), "expected {parts:?} in:\n{text}");
     text
@@ -48,12 +49,13 @@ fn assert_prints(output: CommandOutput, parts: &[&str]) -> String {
 /// Returns the key that the help desk reads out to `user`.
 async fn read_out(laptop: &Laptop, key: &str, user: &str) -> String {
     let disclose = format!("key disclose {key} --reason LOST_PASSPHRASE --user {user}");
-    laptop.desk(&disclose).await.assert_code(0).stdout().lines().next().unwrap().to_owned()
+    laptop.desk(&disclose).await.assert_code(exit::OK).stdout().lines().next().unwrap().to_owned()
 }
 
 /// Asserts the numbers of active, compliant and retired devices in the compliance summary.
 async fn assert_figures(laptop: &Laptop, expected: [&str; 3]) {
-    let csv = laptop.admin("report enterprise-compliance -o csv").await.assert_code(0).stdout();
+    let csv =
+        laptop.admin("report enterprise-compliance -o csv").await.assert_code(exit::OK).stdout();
     let csv = csv.replace('"', "");
     let rows: Vec<Vec<_>> = csv.lines().map(|line| line.split(',').collect()).collect();
     let cell = |name: &str| rows[1][rows[0].iter().position(|one| *one == name).expect(&csv)];
@@ -66,14 +68,15 @@ async fn first_user(laptop: &mut Laptop) -> String {
     // types a passphrase in this test, so a disclosed key does not wait for a new one.
     let policy = laptop.file("policy.toml");
     write_file(policy.as_ref(), b"[all]\ncipher = 'xts-aes-128'\ndisclosed_key_hours = 0\n");
-    laptop.admin(&format!("policy set {policy}")).await.assert_code(0);
+    laptop.admin(&format!("policy set {policy}")).await.assert_code(exit::OK);
     laptop.install_mainboard("PF3ABC12");
     laptop.install_system("nb-0042.corp.example", "ivan");
     laptop.enrol("berlin").await;
     laptop.boot().await;
     laptop.encrypt().await;
     let summary = laptop.verified_key_other_than("").await;
-    let (key, volume) = (id_of(&summary), summary["volume_id"].as_str().unwrap());
+    let key = id_of(&summary);
+    let volume = summary["volume_id"].as_str().unwrap();
 
     for term in ["PF3ABC12", "nb-0042", &format!("luks-{volume}"), &volume[..8]] {
         assert_prints(laptop.desk(&format!("key find {term}")).await, &[&key, "verified"]);
@@ -115,8 +118,8 @@ async fn rename(laptop: &mut Laptop, key: &str) -> String {
 
 /// Proposes a change that gets this number, and approves it as the second administrator.
 async fn agree(laptop: &Laptop, line: &str, number: u64) {
-    laptop.admin(line).await.assert_code(8);
-    laptop.second_admin(&format!("approval change approve {number}")).await.assert_code(0);
+    laptop.admin(line).await.assert_code(exit::PENDING);
+    laptop.second_admin(&format!("approval change approve {number}")).await.assert_code(exit::OK);
 }
 
 /// The repair shop enrols the new mainboard in its own group, which has no dual control.
@@ -128,7 +131,8 @@ async fn new_mainboard(laptop: &mut Laptop, old_key: &str) -> String {
     laptop.install_mainboard("PF9XYZ77");
     laptop.enrol("repaired").await;
     laptop.boot().await;
-    let (key, new) = (id_of(&laptop.verified_key_other_than(old_key).await), laptop.id.clone());
+    let key = id_of(&laptop.verified_key_other_than(old_key).await);
+    let new = laptop.id.clone();
 
     laptop.work(DAYS_UNTIL_PRIMARY).await;
     let disclose = format!("key disclose {key} --reason LOST_PASSPHRASE --user CORP\\ivan");
@@ -183,10 +187,10 @@ async fn second_user(laptop: &mut Laptop, ivans_key: &str) -> String {
     assert!(own.first() == Some(&key) && own.iter().all(|one| one != ivans_key), "{own:?}");
     assert_eq!(laptop.disclose_own("maria", ivans_key).await, None);
     assert_eq!(laptop.disclose_own("ivan", &key).await, None);
-    let found = laptop.desk("key find ber-lt-31 -o json").await.assert_code(0).json();
+    let found = laptop.desk("key find ber-lt-31 -o json").await.assert_code(exit::OK).json();
     assert_eq!(id_of(&found["keys"][0]), key, "the current key comes first: {found}");
     assert_figures(laptop, ["2", "1", "0"]).await;
-    laptop.admin(&format!("device merge {old} {}", laptop.id)).await.assert_code(0);
+    laptop.admin(&format!("device merge {old} {}", laptop.id)).await.assert_code(exit::OK);
     assert_figures(laptop, ["1", "1", "0"]).await;
     assert_prints(
         laptop.auditor("audit list --action inheritance-begin -o json").await,
@@ -197,9 +201,12 @@ async fn second_user(laptop: &mut Laptop, ivans_key: &str) -> String {
 
 async fn stolen(laptop: &mut Laptop, key: &str) {
     laptop.sleep_until(1450).await;
-    laptop.admin("device mark-lost ber-lt-31 --reason stolen-on-a-train").await.assert_code(0);
+    laptop
+        .admin("device mark-lost ber-lt-31 --reason stolen-on-a-train")
+        .await
+        .assert_code(exit::OK);
     laptop.boot().await;
-    assert_ne!(laptop.machine.run(&["report"], "").await.code(), 0);
+    assert_ne!(laptop.machine.run(&["report"], "").await.code(), exit::OK);
 
     assert!(laptop.own_keys("maria").await.is_empty());
     assert_eq!(laptop.disclose_own("maria", key).await, None);
@@ -208,14 +215,17 @@ async fn stolen(laptop: &mut Laptop, key: &str) {
     let request = format!("{key} --reason LOST_PASSPHRASE --user CORP\\maria");
     let refused = laptop.desk(&format!("key disclose {request}")).await.stderr();
     assert!(refused.contains("APPROVAL_REQUIRED"), "{refused}");
-    laptop.desk(&format!("approval key request {request}")).await.assert_code(0);
-    laptop.admin("approval key approve 1").await.assert_code(0);
+    laptop.desk(&format!("approval key request {request}")).await.assert_code(exit::OK);
+    laptop.admin("approval key approve 1").await.assert_code(exit::OK);
     let disclosed = laptop.desk(&format!("key disclose --approval 1 {request}")).await;
     assert!(laptop.is_unlocked_by(assert_prints(disclosed, &warning).lines().next().unwrap()));
     assert_prints(laptop.admin("device list --state lost").await, &[&laptop.id]);
 
     let evidence = laptop.file("evidence.txt");
-    laptop.auditor(&format!("device evidence {} --out {evidence}", laptop.id)).await.assert_code(0);
+    laptop
+        .auditor(&format!("device evidence {} --out {evidence}", laptop.id))
+        .await
+        .assert_code(exit::OK);
     let text = std::fs::read_to_string(&evidence).unwrap();
     for part in [key, "stolen-on-a-train", "maria", "ivan", "verified"] {
         assert!(text.contains(part), "{part}: {text}");
@@ -224,7 +234,10 @@ async fn stolen(laptop: &mut Laptop, key: &str) {
 
 async fn retired(laptop: &mut Laptop, key: &str) {
     laptop.sleep_until(1640).await;
-    laptop.admin(&format!("device retire {} --reason written-off", laptop.id)).await.assert_code(0);
+    laptop
+        .admin(&format!("device retire {} --reason written-off", laptop.id))
+        .await
+        .assert_code(exit::OK);
     assert_figures(laptop, ["0", "0", "1"]).await;
     let silent = assert_prints(laptop.admin("report silent-devices").await, &[]);
     assert!(!silent.contains(&laptop.id), "{silent}");
@@ -237,23 +250,23 @@ async fn first_user_erased(laptop: &mut Laptop, ivans_key: &str) {
     laptop.sleep_until(1826).await;
     let [checkpoint, export, evidence] =
         ["checkpoint", "export.jsonl", "evidence.txt"].map(|name| laptop.file(name));
-    laptop.auditor(&format!("audit checkpoint --out {checkpoint}")).await.assert_code(0);
-    laptop.admin("user erase ivan@corp.example --reason DSR-17").await.assert_code(8);
+    laptop.auditor(&format!("audit checkpoint --out {checkpoint}")).await.assert_code(exit::OK);
+    laptop.admin("user erase ivan@corp.example --reason DSR-17").await.assert_code(exit::PENDING);
     assert_prints(laptop.second_admin("approval change list").await, &["disclose records: erases"]);
     laptop.sleep_until(1834).await;
     wait_for("the erasure has finished", WAIT_TIMEOUT, || async {
-        let listed = laptop.admin("user erasures -o json").await.assert_code(0).json();
+        let listed = laptop.admin("user erasures -o json").await.assert_code(exit::OK).json();
         if listed["erasures"][0]["stage"] == "finished" { Ok(()) } else { Err(listed.to_string()) }
     })
     .await
     .unwrap();
 
-    laptop.auditor(&format!("audit export --out {export}")).await.assert_code(0);
+    laptop.auditor(&format!("audit export --out {export}")).await.assert_code(exit::OK);
     let verify = format!("audit verify {export} --checkpoint {checkpoint}");
     assert_prints(laptop.auditor(&verify).await, &["erased"]);
     let ca = laptop.machine.fleet.harness.cluster.client_ca();
     let verify = format!("device verify-evidence {evidence} --ca {}", ca.display());
-    laptop.auditor(&verify).await.assert_code(0);
+    laptop.auditor(&verify).await.assert_code(exit::OK);
     let disclosures = laptop.auditor("report recovery-audit").await;
     for text in [
         std::fs::read_to_string(&export).unwrap(),

@@ -8,6 +8,7 @@ use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
+use crate::exit;
 use crate::support::harness::{CommandOutput, Harness};
 use crate::support::machine::{Machine, PASSPHRASE, machine};
 
@@ -28,13 +29,14 @@ async fn help_desk(harness: &Harness, args: &str) -> CommandOutput {
 /// Returns the newest key of the machine's disk.
 pub(crate) async fn newest_key(machine: &Machine) -> Value {
     let history = format!("key history --device {} -o json", machine.device());
-    help_desk(&machine.fleet.harness, &history).await.assert_code(0).json()["keys"][0].clone()
+    help_desk(&machine.fleet.harness, &history).await.assert_code(exit::OK).json()["keys"][0]
+        .clone()
 }
 
 /// Discloses a key, and returns whether it unlocks the disk and what was printed to stderr.
 pub(crate) async fn disclose(machine: &Machine, id: &str) -> (bool, String) {
     let args = format!("key disclose {id} --reason LOST_PASSPHRASE --user eve@corp");
-    let output = help_desk(&machine.fleet.harness, &args).await.assert_code(0);
+    let output = help_desk(&machine.fleet.harness, &args).await.assert_code(exit::OK);
     let key = output.stdout().lines().next().unwrap().to_owned();
     (cryptsetup("open --test-passphrase", &machine.disk, &key).await.is_some(), output.stderr())
 }
@@ -42,9 +44,10 @@ pub(crate) async fn disclose(machine: &Machine, id: &str) -> (bool, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn help_desk_is_told_when_a_key_does_not_unlock_the_disk() {
     let machine = machine("").await;
-    let (harness, disk) = (&machine.fleet.harness, machine.disk.to_str().unwrap());
+    let harness = &machine.fleet.harness;
+    let disk = machine.disk.to_str().unwrap();
     machine.enrol().await;
-    machine.run(&["protect", "--wait", disk], PASSPHRASE).await.assert_code(0);
+    machine.run(&["protect", "--wait", disk], PASSPHRASE).await.assert_code(exit::OK);
     let key = newest_key(&machine).await;
     assert_eq!(key["status"], "verified", "{key}");
     let id = key["protector_id"].as_str().unwrap();
@@ -57,19 +60,22 @@ async fn help_desk_is_told_when_a_key_does_not_unlock_the_disk() {
     cryptsetup(&reencrypt, &machine.disk, PASSPHRASE).await.unwrap();
     machine.run(&["report"], "").await;
     let shown = ["device", "show", &machine.device().to_string()];
-    let shown = async || harness.run(&harness.reader, &shown).await.assert_code(0).stdout();
-    let (device, reason) = (shown().await, "the escrowed recovery key is no longer on its volume");
+    let shown = async || harness.run(&harness.reader, &shown).await.assert_code(exit::OK).stdout();
+    let device = shown().await;
+    let reason = "the escrowed recovery key is no longer on its volume";
     assert!(device.contains("has no recovery key") && device.contains(reason), "{device}");
     for report in ["key-health", "encrypted-without-key"] {
-        let lines = harness.run(&harness.reader, &["report", report]).await.assert_code(0).stdout();
+        let lines =
+            harness.run(&harness.reader, &["report", report]).await.assert_code(exit::OK).stdout();
         assert!(lines.contains(&machine.device().to_string()), "{report}: {lines}");
     }
-    let found = help_desk(harness, &format!("key find {}", &id[..8])).await.assert_code(0).stdout();
+    let found =
+        help_desk(harness, &format!("key find {}", &id[..8])).await.assert_code(exit::OK).stdout();
     assert!(found.contains("not-on-volume"), "{found}");
     let (unlocks, warning) = disclose(&machine, id).await;
     assert!(!unlocks && warning.contains("will probably not unlock the disk"), "{warning}");
 
-    machine.run(&["protect", "--wait", disk], PASSPHRASE).await.assert_code(0);
+    machine.run(&["protect", "--wait", disk], PASSPHRASE).await.assert_code(exit::OK);
     let key = newest_key(&machine).await;
     assert_eq!(key["status"], "verified", "{key}");
     assert!(!shown().await.contains(reason));

@@ -10,6 +10,7 @@ use tokio::process::{Child, Command};
 use uuid::Uuid;
 
 use crate::agents::firmware::FAKE_IDS_SCRIPT;
+use crate::exit;
 use crate::support::harness::{CommandOutput, WAIT_TIMEOUT, operator, write_file};
 use crate::support::machine::{Machine, PASSPHRASE, agent_binary, configure, machine, stop};
 
@@ -23,7 +24,8 @@ fn agent(machine: &Machine) -> Command {
 
 /// Installs a new mainboard, enrols it in `group` and starts the agent. Returns the device id.
 async fn boot_new_mainboard(machine: &Machine, group: &str) -> (String, Child) {
-    let (id, fleet) = (Uuid::new_v4().to_string(), &machine.fleet);
+    let id = Uuid::new_v4().to_string();
+    let fleet = &machine.fleet;
     write_file(&machine.dir.join("product_uuid"), id.as_bytes());
     let (token, _) = fleet.token(group, &["--group", group, "--count", "1"]).await;
     let enrol = ["enrol", token.to_str().unwrap()];
@@ -31,7 +33,7 @@ async fn boot_new_mainboard(machine: &Machine, group: &str) -> (String, Child) {
         .harness
         .run_as(&mut agent(machine), &fleet.harness.agent, &enrol, "")
         .await
-        .assert_code(0);
+        .assert_code(exit::OK);
     let log = std::fs::File::create(machine.log_path()).unwrap();
     let mut command = agent(machine);
     let child = command.arg("run").stdin(Stdio::null()).stderr(log).kill_on_drop(true).spawn();
@@ -59,7 +61,8 @@ async fn protected_volume(machine: &Machine, id: &str) -> Value {
 }
 
 async fn disclose(machine: &Machine, volume: &Value) -> CommandOutput {
-    let (harness, key) = (&machine.fleet.harness, volume["protector_id"].as_str().unwrap());
+    let harness = &machine.fleet.harness;
+    let key = volume["protector_id"].as_str().unwrap();
     let args =
         ["key", "disclose", key, "--reason", "LOST_PIN", "--user", "CORP\\eve", "-o", "json"];
     harness.run(&harness.help_desk, &args).await
@@ -76,10 +79,11 @@ fn unlocks(machine: &Machine, disclosed: &Value) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_mainboard_gets_a_working_key_and_keeps_dual_control() {
     let machine = machine("").await;
-    let (fleet, harness) = (&machine.fleet, &machine.fleet.harness);
+    let fleet = &machine.fleet;
+    let harness = &machine.fleet.harness;
     let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
     harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
-    fleet.admin(&["device", "group", "create", "vip"]).await.assert_code(0);
+    fleet.admin(&["device", "group", "create", "vip"]).await.assert_code(exit::OK);
     fleet.harness.set_dual_control("vip").await;
     configure(fleet, &machine.dir, "host_name = \"laptop\"\n[report]\njitter_s = 0\n");
     write_file(&machine.dir.join("machine-id"), Uuid::new_v4().simple().to_string().as_bytes());
@@ -93,8 +97,10 @@ async fn a_new_mainboard_gets_a_working_key_and_keeps_dual_control() {
     let volume = protected_volume(&machine, &new).await;
     stop(running).await;
     assert!(disclose(&machine, &volume).await.stderr().contains("APPROVAL_REQUIRED"));
-    let show = async |device: &str| fleet.admin(&["device", "show", device]).await.assert_code(0);
-    let (shown, id) = (show(&new).await.stdout(), volume["volume_id"].as_str().unwrap());
+    let show =
+        async |device: &str| fleet.admin(&["device", "show", device]).await.assert_code(exit::OK);
+    let shown = show(&new).await.stdout();
+    let id = volume["volume_id"].as_str().unwrap();
     assert!(
         shown.contains(&format!("{old} (laptop) through volume {id}: dual control")),
         "{shown}"
@@ -106,23 +112,26 @@ async fn a_new_mainboard_gets_a_working_key_and_keeps_dual_control() {
         "{shown}"
     );
     let find = ["key", "find", before["protector_id"].as_str().unwrap()];
-    let shown = harness.run(&harness.help_desk, &find).await.assert_code(0).stdout();
+    let shown = harness.run(&harness.help_desk, &find).await.assert_code(exit::OK).stdout();
     assert!(shown.contains(&format!("by the volume id {id}")) && !shown.contains(&new), "{shown}");
 
-    fleet.admin(&["device", "merge", &new, &new]).await.assert_code(2);
+    fleet.admin(&["device", "merge", &new, &new]).await.assert_code(exit::USAGE);
     harness.agree(&["device", "merge", &old, &new]).await;
-    fleet.admin(&["device", "merge", &old, &new]).await.assert_code(6);
+    fleet.admin(&["device", "merge", &old, &new]).await.assert_code(exit::CONFLICT);
     assert!(show("laptop").await.stdout().contains("through a merge"));
     let history = fleet.admin(&["key", "history", "--device", "laptop", "-o", "json"]).await;
-    let history = history.assert_code(0).stdout();
+    let history = history.assert_code(exit::OK).stdout();
     assert!(history.contains(&old) && history.contains(&new), "{history}");
 
-    fleet.admin(&["device", "unmerge", &old]).await.assert_code(8);
-    fleet.admin(&["device", "end-inheritance", id, "--device", &new]).await.assert_code(8);
+    fleet.admin(&["device", "unmerge", &old]).await.assert_code(exit::PENDING);
+    fleet
+        .admin(&["device", "end-inheritance", id, "--device", &new])
+        .await
+        .assert_code(exit::PENDING);
     for change in ["4", "5"] {
         assert!(disclose(&machine, &volume).await.stderr().contains("APPROVAL_REQUIRED"));
-        harness.run(&ruth, &["approval", "change", "approve", change]).await.assert_code(0);
+        harness.run(&ruth, &["approval", "change", "approve", change]).await.assert_code(exit::OK);
     }
-    assert!(unlocks(&machine, &disclose(&machine, &volume).await.assert_code(0).json()));
+    assert!(unlocks(&machine, &disclose(&machine, &volume).await.assert_code(exit::OK).json()));
     assert!(fleet.audit_records("inheritance-begin").await.contains(&old));
 }

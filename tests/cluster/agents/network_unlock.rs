@@ -4,6 +4,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use serde_json::Value;
 use tokio::process::Command;
 
+use crate::exit;
 use crate::support::harness::{WAIT_TIMEOUT, disclosure, write_file};
 use crate::support::machine::{Machine, PASSPHRASE, machine};
 use crate::support::require;
@@ -43,14 +44,15 @@ async fn unlocks(machine: &Machine, token: &Value) -> bool {
 }
 
 async fn report(machine: &Machine) {
-    machine.run(&["report"], "").await.assert_code(0);
+    machine.run(&["report"], "").await.assert_code(exit::OK);
 }
 
 /// Reports until the header has one tested binding, whose three URLs contain `part`.
 async fn bound(machine: &Machine, part: &str) -> Value {
     let check = || async {
         machine.run(&["report"], "").await;
-        let (status, mut tokens) = (machine.status().await, tokens(machine).await);
+        let status = machine.status().await;
+        let mut tokens = tokens(machine).await;
         let urls = shell(machine, "clevis luks list -d $0").await.unwrap_or_default();
         let is_bound = tokens.len() == 1
             && status["network_unlock"][0]["status"] == "tested"
@@ -89,7 +91,7 @@ async fn permit(machine: &Machine, network: &str) {
 async fn permit_group(machine: &Machine, group: &str, network: &str) {
     let groups = ["settings", "set", "network_unlock.groups", group];
     let args = [&groups[..], &["network_unlock.networks", network]].concat();
-    machine.fleet.admin(&args).await.assert_code(0);
+    machine.fleet.admin(&args).await.assert_code(exit::OK);
 }
 
 async fn protected_machine() -> Machine {
@@ -99,7 +101,10 @@ async fn protected_machine() -> Machine {
                   --pbkdf-force-iterations 1000 $0 -";
     shell(&machine, format).await.unwrap();
     machine.enrol().await;
-    machine.run(&["protect", machine.disk.to_str().unwrap()], PASSPHRASE).await.assert_code(0);
+    machine
+        .run(&["protect", machine.disk.to_str().unwrap()], PASSPHRASE)
+        .await
+        .assert_code(exit::OK);
     machine
 }
 
@@ -131,14 +136,15 @@ async fn disclosure_replaces_the_binding_once_the_new_one_passes_its_test() {
     permit(&machine, LOOPBACK).await;
     let old = bound(&machine, "").await;
     permit(&machine, "192.0.2.0/24").await;
-    let (harness, disk) = (&machine.fleet.harness, machine.disk().await);
+    let harness = &machine.fleet.harness;
+    let disk = machine.disk().await;
     let request = disclosure(disk["key_id"].as_str().unwrap().parse().unwrap());
     harness.client(&harness.help_desk).disclose(&request).await.unwrap();
     report(&machine).await;
     let both = tokens(&machine).await;
     assert!(both.len() == 2 && both.contains(&old), "{}", machine.status().await);
     // A key rotation still has space, and the failed test causes no further binding.
-    machine.run(&["rotate"], "").await.assert_code(0);
+    machine.run(&["rotate"], "").await.assert_code(exit::OK);
     assert_eq!(tokens(&machine).await, both);
 
     permit(&machine, LOOPBACK).await;
@@ -153,9 +159,14 @@ async fn disclosure_replaces_the_binding_once_the_new_one_passes_its_test() {
 async fn found_device_and_moved_server_cause_new_bindings() {
     let mut machine = protected_machine().await;
     permit(&machine, LOOPBACK).await;
-    let (first, device) = (bound(&machine, "").await, machine.device().to_string());
+    let first = bound(&machine, "").await;
+    let device = machine.device().to_string();
     for mark in ["mark-lost", "mark-found"] {
-        machine.fleet.admin(&["device", mark, &device, "--reason", "test"]).await.assert_code(0);
+        machine
+            .fleet
+            .admin(&["device", mark, &device, "--reason", "test"])
+            .await
+            .assert_code(exit::OK);
         assert!(!unlocks(&machine, &first).await, "{mark}");
     }
     assert_ne!(bound(&machine, "").await, first);
@@ -182,7 +193,7 @@ async fn only_way_to_boot_is_healthy_and_survives_a_mistake_in_the_groups() {
     assert_eq!(disk["opened_by"], serde_json::json!(["network unlock"]));
     let before = header(&machine).await;
 
-    machine.fleet.admin(&["device", "group", "create", "racks"]).await.assert_code(0);
+    machine.fleet.admin(&["device", "group", "create", "racks"]).await.assert_code(exit::OK);
     permit_group(&machine, "racks", LOOPBACK).await;
     report(&machine).await;
     assert_eq!(header(&machine).await, before);
@@ -210,15 +221,15 @@ async fn several_factors_and_the_policy_prevent_a_binding_but_remove_none() {
 
     let policy = machine.dir.join("policy.toml");
     write_file(&policy, b"[all]\nencrypt_fixed_data = 'required'\nauto_unlock = 'forbidden'\n");
-    machine.fleet.admin(&["policy", "set", policy.to_str().unwrap()]).await.assert_code(0);
+    machine.fleet.admin(&["policy", "set", policy.to_str().unwrap()]).await.assert_code(exit::OK);
     assert_eq!(bound(&machine, "").await, token);
     assert!(fault(&machine).await.contains("the policy forbids"));
     let device = machine.device().to_string();
     let shown = machine.fleet.admin(&["device", "show", &device, "-o", "json"]).await;
-    let bindings = shown.assert_code(0).json()["network_unlock"]["bindings"].to_string();
+    let bindings = shown.assert_code(exit::OK).json()["network_unlock"]["bindings"].to_string();
     assert!(bindings.contains("the policy forbids"), "{bindings}");
 
-    machine.fleet.admin(&["device", "revoke-binding", &device]).await.assert_code(0);
+    machine.fleet.admin(&["device", "revoke-binding", &device]).await.assert_code(exit::OK);
     report(&machine).await;
     assert!(tokens(&machine).await.is_empty());
     assert_eq!(machine.disk().await["opened_by"], serde_json::json!(["passphrase"]));
@@ -233,7 +244,7 @@ async fn command_that_strands_a_machine_says_so_and_the_report_has_the_reason() 
     permit(&machine, LOOPBACK).await;
     bound(&machine, "").await;
     let device = machine.device().to_string();
-    machine.fleet.admin(&["device", "group", "create", "racks"]).await.assert_code(0);
+    machine.fleet.admin(&["device", "group", "create", "racks"]).await.assert_code(exit::OK);
 
     for (command, reason) in [
         (["settings", "set", "network_unlock.groups", "racks"].as_slice(), Some("is off")),
@@ -242,10 +253,11 @@ async fn command_that_strands_a_machine_says_so_and_the_report_has_the_reason() 
         (&["device", "group", "add", "pilot", &device], None),
         (&["cert", "deny", &format!("agent/{device}"), "--reason", "test"], Some("deny-list")),
     ] {
-        let warnings = machine.fleet.admin(command).await.assert_code(0).stderr();
+        let warnings = machine.fleet.admin(command).await.assert_code(exit::OK).stderr();
         assert_eq!(warnings.contains(WARNING), reason.is_some(), "{command:?}: {warnings}");
 
-        let report = machine.fleet.admin(&["report", "key-health"]).await.assert_code(0).stdout();
+        let report =
+            machine.fleet.admin(&["report", "key-health"]).await.assert_code(exit::OK).stdout();
         assert_eq!(report.contains("will not boot"), reason.is_some(), "{command:?}: {report}");
         assert!(report.contains(reason.unwrap_or_default()), "{command:?}: {report}");
     }

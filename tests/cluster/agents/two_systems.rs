@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use crate::agents::firmware::{FAKE_IDS_SCRIPT, devices};
 use crate::certificates::enrolment::Fleet;
+use crate::exit;
 use crate::support::harness::{CommandOutput, write_file};
 use crate::support::machine::{PASSPHRASE, agent_binary, configure, require_encryption};
 
@@ -46,8 +47,8 @@ impl<'a> System<'a> {
         let (token, _) =
             fleet.token(&format!("{name}-token"), &["--group", "pilot", "--count", "1"]).await;
         let system = Self { fleet, dir, root };
-        system.run(&["enrol", token.to_str().unwrap()]).await.assert_code(0);
-        system.run(&["protect", &format!("/dev/shm/{root}")]).await.assert_code(0);
+        system.run(&["enrol", token.to_str().unwrap()]).await.assert_code(exit::OK);
+        system.run(&["protect", &format!("/dev/shm/{root}")]).await.assert_code(exit::OK);
         system
     }
 
@@ -63,12 +64,13 @@ impl<'a> System<'a> {
 
     /// Asserts that `protect` refuses a disk, whose keys stay, and that the status advises nothing.
     async fn assert_leaves(&self, disk: &str) {
-        let (path, before) = (format!("/dev/shm/{disk}"), key_ids(self.fleet, disk));
-        let refusal = self.run(&["protect", &path]).await.assert_code(6).stderr();
+        let path = format!("/dev/shm/{disk}");
+        let before = key_ids(self.fleet, disk);
+        let refusal = self.run(&["protect", &path]).await.assert_code(exit::CONFLICT).stderr();
         assert!(refusal.contains("another system") && refusal.contains("--take-over"));
-        self.run(&["rotate"]).await.assert_code(0);
+        self.run(&["rotate"]).await.assert_code(exit::OK);
         assert_eq!((key_ids(self.fleet, disk), before.len()), (before, 2));
-        let status = self.run(&["status", "-o", "json"]).await.assert_code(0).json();
+        let status = self.run(&["status", "-o", "json"]).await.assert_code(exit::OK).json();
         for volume in status["volumes"].as_array().unwrap() {
             let advises = volume["summary"].as_str().unwrap().contains("holdfast-agent protect");
             assert!(volume["finished"] == true && !advises, "{volume}");
@@ -117,8 +119,9 @@ async fn assert_verified(fleet: &Fleet, disk: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_systems_keep_their_keys_and_a_reinstallation_replaces_the_old_ones() {
     require_encryption();
-    let (fleet, uuid) = (Fleet::start().await, Uuid::new_v4());
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    let fleet = Fleet::start().await;
+    let uuid = Uuid::new_v4();
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     for node in 1..=3 {
         fleet.harness.wait_for_log(node, "accepting devices of the cluster's own CA").await;
     }
@@ -126,10 +129,10 @@ async fn two_systems_keep_their_keys_and_a_reinstallation_replaces_the_old_ones(
     ["a", "b", "home"].into_iter().for_each(|disk| format(&fleet.dir("disks").join(disk)));
 
     let earlier = System::install(&fleet, uuid, "earlier", "a").await;
-    earlier.run(&["protect", HOME]).await.assert_code(0);
+    earlier.run(&["protect", HOME]).await.assert_code(exit::OK);
     let old = [key_ids(&fleet, "a"), key_ids(&fleet, "home")].concat();
     let one = System::install(&fleet, uuid, "one", "a").await;
-    one.run(&["protect", HOME]).await.assert_code(0);
+    one.run(&["protect", HOME]).await.assert_code(exit::OK);
     ["a", "home"].into_iter().for_each(|disk| assert_replaced(&fleet, disk, &old));
 
     // The servers cannot tell yet that the first system still runs.
@@ -139,17 +142,17 @@ async fn two_systems_keep_their_keys_and_a_reinstallation_replaces_the_old_ones(
     assert_verified(&fleet, "a").await;
 
     for system in [&one, &two, &one, &two] {
-        system.run(&["report"]).await.assert_code(0);
+        system.run(&["report"]).await.assert_code(exit::OK);
     }
     one.assert_leaves("b").await;
-    two.run(&["report"]).await.assert_code(0);
+    two.run(&["report"]).await.assert_code(exit::OK);
     for disk in ["a", "b", "home"] {
         assert_verified(&fleet, disk).await;
     }
     let listed = devices(&fleet, &[]).await;
 
     let old = key_ids(&fleet, "home");
-    two.run(&["protect", "--take-over", HOME]).await.assert_code(0);
+    two.run(&["protect", "--take-over", HOME]).await.assert_code(exit::OK);
     assert_replaced(&fleet, "home", &old);
     one.assert_leaves("home").await;
 

@@ -14,6 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
+use crate::exit;
 use crate::support::backups::copy_dir;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, write_file};
 
@@ -139,7 +140,8 @@ async fn every_checkpoint_is_delivered_despite_syslog_and_leader_failures() {
     })
     .await;
     harness.set_settings(&format!("audit.syslog = 'tcp://127.0.0.1:{port}'")).await;
-    let (agent, auditor) = (harness.client(&harness.agent), harness.client(&harness.auditor));
+    let agent = harness.client(&harness.agent);
+    let auditor = harness.client(&harness.auditor);
     let escrow = || async {
         agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap();
     };
@@ -172,12 +174,13 @@ async fn every_checkpoint_is_delivered_despite_syslog_and_leader_failures() {
         received.iter().map(|message| message.split_once("] ").unwrap().1.to_owned() + "\n");
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
-    let (checkpoints, export) = (path("checkpoints"), path("export"));
+    let checkpoints = path("checkpoints");
+    let export = path("export");
     write_file(Path::new(&checkpoints), lines.collect::<String>().as_bytes());
     let auditor = harness.auditor.clone();
-    harness.run(&auditor, &["audit", "export", "--out", &export]).await.assert_code(0);
+    harness.run(&auditor, &["audit", "export", "--out", &export]).await.assert_code(exit::OK);
     let verify = ["audit", "verify", &export, "--checkpoint", &checkpoints, "-o", "json"];
-    let held = harness.run(&auditor, &verify).await.assert_code(0).json();
+    let held = harness.run(&auditor, &verify).await.assert_code(exit::OK).json();
     assert_eq!(held["anchors"].as_u64(), Some(u64::try_from(received.len()).unwrap()));
 }
 
@@ -223,7 +226,8 @@ async fn checkpoints_reveal_a_cluster_rollback() {
         wait_for_metric_line(node, &(FaultKind::AuditChainConflict.series(node.id()) + " 1.0"))
             .await;
     }
-    let (addresses, ca) = (harness.cluster.endpoints(), harness.cluster.client_ca());
+    let addresses = harness.cluster.endpoints();
+    let ca = harness.cluster.client_ca();
     let helen = harness.short_deadline_client(&addresses, &ca, &harness.help_desk);
     let refused = helen.disclose(&disclosure(first.protector)).await.unwrap_err().to_string();
     assert!(refused.contains("AUDIT_CHAIN_CONFLICT"), "{refused}");

@@ -10,6 +10,7 @@ use holdfast_devtools::local_cluster::{choose_one, wait_for};
 use tokio::process::Command;
 use uuid::Uuid;
 
+use crate::exit;
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, temporary_dir, write_file,
 };
@@ -39,7 +40,8 @@ async fn mailbox(dir: &Path, name: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn deferred_recipients_block_no_others_and_get_mail_from_the_next_leader() {
     let python = python_with("aiosmtpd");
-    let (dir, (port, _claim)) = (temporary_dir(), choose_one().unwrap());
+    let dir = temporary_dir();
+    let (port, _claim) = choose_one().unwrap();
     let config = format!(
         "[mail]\nserver = \"smtp://127.0.0.1:{port}\"\nfrom = \"holdfast@example.org\"\naddresses.CORP = \"{{name}}@corp.example\""
     );
@@ -97,7 +99,8 @@ async fn subjects(dir: &Path, count: usize) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn faults_are_mailed_once_across_leaders_and_without_a_quorum() {
-    let (dir, (port, _claim)) = (temporary_dir(), choose_one().unwrap());
+    let dir = temporary_dir();
+    let (port, _claim) = choose_one().unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/audit/mail_server.py");
     let mut server = Command::new(python_with("aiosmtpd"));
     server.arg(script).arg(port.to_string()).arg(dir.path()).kill_on_drop(true);
@@ -108,9 +111,10 @@ async fn faults_are_mailed_once_across_leaders_and_without_a_quorum() {
     let mut harness = Harness::start_with(config.parse().unwrap()).await;
     harness.wait_for_metric(1, FaultKind::NoMailRecipient, 1.0).await;
     let grant = ["user", "grant", "ruth@corp.example", "administrator"];
-    harness.run(&harness.administrator, &grant).await.assert_code(0);
+    harness.run(&harness.administrator, &grant).await.assert_code(exit::OK);
     let leader = harness.cluster.leader().await.unwrap();
-    let (dead, survivor) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let dead = leader % 3 + 1;
+    let survivor = (leader + 1) % 3 + 1;
     harness.cluster.kill_node(dead).await.unwrap();
     let unreachable = format!("warning: Server {dead} (127.0.0.1) does not answer.");
     assert_eq!(subjects(dir.path(), 1).await, [unreachable]);
@@ -118,7 +122,7 @@ async fn faults_are_mailed_once_across_leaders_and_without_a_quorum() {
     let transfer = ["cluster", "transfer", &survivor.to_string()];
     let transferred = wait_for("the other server leads", WAIT_TIMEOUT, || async {
         let ran = harness.run(&harness.administrator, &transfer).await;
-        if ran.code() == 0 { Ok(()) } else { Err(ran.stderr()) }
+        if ran.code() == exit::OK { Ok(()) } else { Err(ran.stderr()) }
     });
     transferred.await.unwrap();
     harness.cluster.kill_node(leader).await.unwrap();

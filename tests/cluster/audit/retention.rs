@@ -4,6 +4,7 @@ use std::path::Path;
 
 use holdfast_devtools::local_cluster::wait_for;
 
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key, temporary_dir};
 use crate::support::require;
 
@@ -26,44 +27,63 @@ async fn count_day(harness: &Harness, hours: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_is_deleted_after_thirty_days_and_old_audit_records_are_archived() {
     require::faketime();
-    let (dir, mut harness) = (temporary_dir(), Harness::not_started_with_time_hook());
+    let dir = temporary_dir();
+    let mut harness = Harness::not_started_with_time_hook();
     harness.begin().await;
-    let (admin, device) = (harness.administrator.clone(), harness.device.to_string());
+    let admin = harness.administrator.clone();
+    let device = harness.device.to_string();
     let escrow = new_escrow(harness.device);
     harness.client(&harness.agent).escrow(&escrow, &new_key(), None).await.unwrap();
 
-    harness.run(&admin, &["settings", "set", "retention.audit_days", "7"]).await.assert_code(2);
-    harness.run(&admin, &["settings", "set", "retention.audit_days", "90"]).await.assert_code(8);
+    harness
+        .run(&admin, &["settings", "set", "retention.audit_days", "7"])
+        .await
+        .assert_code(exit::USAGE);
+    harness
+        .run(&admin, &["settings", "set", "retention.audit_days", "90"])
+        .await
+        .assert_code(exit::PENDING);
     harness.pass_time_until(8 * 86_400);
     harness
         .wait_for_metric(harness.cluster.leader().await.unwrap(), "holdfast_changes_pending", 0.0)
         .await;
     let shown = harness.run(&harness.auditor, &["settings", "show", "-o", "json"]).await;
-    assert_eq!(shown.assert_code(0).json()["settings"][2]["value"], "90");
+    assert_eq!(shown.assert_code(exit::OK).json()["settings"][2]["value"], "90");
     add_backup_location(&harness, dir.path()).await;
 
     let delete = ["device", "delete", &device, "--reason", "disk shredded"];
     assert!(harness.run(&admin, &delete).await.stderr().contains("DELETION_NOT_RETIRED"));
-    harness.run(&admin, &["device", "retire", &device, "--reason", "old"]).await.assert_code(0);
-    assert!(harness.run(&admin, &delete).await.assert_code(0).stdout().contains("in 30 days"));
-    harness.run(&admin, &["device", "cancel-deletion", &device]).await.assert_code(0);
-    harness.run(&admin, &delete).await.assert_code(0);
+    harness
+        .run(&admin, &["device", "retire", &device, "--reason", "old"])
+        .await
+        .assert_code(exit::OK);
+    assert!(
+        harness.run(&admin, &delete).await.assert_code(exit::OK).stdout().contains("in 30 days")
+    );
+    harness.run(&admin, &["device", "cancel-deletion", &device]).await.assert_code(exit::OK);
+    harness.run(&admin, &delete).await.assert_code(exit::OK);
     let shown = harness.run(&harness.help_desk, &["device", "show", &device]).await.stdout();
     assert!(shown.contains("will be deleted on"), "{shown}");
 
     // The first 100 days count as one, but they end the retention of the first audit records.
     let key = escrow.protector.to_string();
     count_day(&harness, 2400).await;
-    harness.run(&harness.help_desk, &["key", "find", &key]).await.assert_code(0);
+    harness.run(&harness.help_desk, &["key", "find", &key]).await.assert_code(exit::OK);
     for day in 1..30 {
         count_day(&harness, 2400 + 25 * day).await;
     }
     for node in 1..=3 {
         harness.wait_for_metric(node, "holdfast_keys_deleted", 1.0).await;
     }
-    let found = harness.run(&harness.help_desk, &["key", "find", &key[..8]]).await.assert_code(4);
+    let found = harness
+        .run(&harness.help_desk, &["key", "find", &key[..8]])
+        .await
+        .assert_code(exit::NOT_FOUND);
     assert!(found.stderr().contains("was deleted deliberately"), "{}", found.stderr());
-    harness.run(&harness.help_desk, &["device", "show", &device]).await.assert_code(4);
+    harness
+        .run(&harness.help_desk, &["device", "show", &device])
+        .await
+        .assert_code(exit::NOT_FOUND);
     let listed =
         harness.run(&harness.auditor, &["audit", "list", "--protector", &key]).await.stdout();
     assert!(listed.contains("key-delete") && listed.contains("are archived"), "{listed}");
@@ -108,27 +128,29 @@ async fn add_backup_location(harness: &Harness, dir: &Path) {
 
 /// Checks that an export, the recovery audit and a backup work, and mention the archived records.
 async fn check_readers_of_the_log(harness: &Harness) {
-    let (dir, auditor, admin) = (temporary_dir(), &harness.auditor, &harness.administrator);
+    let dir = temporary_dir();
+    let auditor = &harness.auditor;
+    let admin = &harness.administrator;
     let [export, backup] = ["export", "backup"].map(|name| dir.path().join(name));
     let [export, backup] = [&export, &backup].map(|path| path.to_str().unwrap());
-    harness.run(admin, &["backup", "create", "--to", backup]).await.assert_code(0);
+    harness.run(admin, &["backup", "create", "--to", backup]).await.assert_code(exit::OK);
     let root_key = harness.cluster.dir().join("root.key");
     for command in [
         ["audit", "export", "--out", export].as_slice(),
         &["report", "recovery-audit"],
         &["backup", "verify", backup, "--key-file", root_key.to_str().unwrap()],
     ] {
-        let output = harness.run(auditor, command).await.assert_code(0);
+        let output = harness.run(auditor, command).await.assert_code(exit::OK);
         let text = output.stdout() + &output.stderr();
         assert!(text.contains("they are archived"), "{text}");
     }
-    harness.run(auditor, &["audit", "verify", export]).await.assert_code(0);
+    harness.run(auditor, &["audit", "verify", export]).await.assert_code(exit::OK);
 }
 
 /// Checks that the remaining log verifies, and that the archives chain back to record 1.
 async fn check_archives(harness: &Harness, dir: &Path) {
     let log = harness.run(&harness.auditor, &["audit", "verify", "-o", "json"]).await;
-    let log = log.assert_code(0).json();
+    let log = log.assert_code(exit::OK).json();
     let mut known =
         format!("{}:{}", log["archived_sequence"], log["archived_hash"].as_str().unwrap());
     let files = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
@@ -136,7 +158,7 @@ async fn check_archives(harness: &Harness, dir: &Path) {
     files.sort();
     for archive in files.iter().rev().filter(|file| file.ends_with(".jsonl")) {
         let verify = ["audit", "verify", archive, "--known", &known];
-        harness.run(&harness.auditor, &verify).await.assert_code(0);
+        harness.run(&harness.auditor, &verify).await.assert_code(exit::OK);
         let text = std::fs::read_to_string(archive).unwrap();
         let head: serde_json::Value = serde_json::from_str(text.lines().next().unwrap()).unwrap();
         let before = head["first"].as_u64().unwrap() - 1;

@@ -5,6 +5,7 @@ use tokio::process::Command;
 
 use super::stores::{KEEP_ONE, long_due, wait_for_backup};
 use crate::disclosure::refusals::{sealed, send};
+use crate::exit;
 use crate::support::backups::{escrow, names, text, with_root_key};
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, binary, new_escrow, temporary_dir, write_file,
@@ -20,7 +21,7 @@ async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
     );
     let harness = Harness::start().await;
     let create = ["backup", "create", "--to", text(dir.path())];
-    harness.run(&harness.administrator, &create).await.assert_code(0);
+    harness.run(&harness.administrator, &create).await.assert_code(exit::OK);
     let own = names(dir.path()).remove(0);
     // This id sorts before every randomly generated cluster id.
     let cluster = harness.cluster.pki().cluster().to_string();
@@ -53,34 +54,38 @@ async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
     })
     .await
     .unwrap();
-    let renamed = with_root_key(&harness, &["verify", text(&planted)]).await.assert_code(1);
+    let renamed =
+        with_root_key(&harness, &["verify", text(&planted)]).await.assert_code(exit::FAILED);
     assert!(renamed.stderr().contains("another backup than its name"), "{}", renamed.stderr());
     std::fs::remove_file(planted).unwrap();
     assert_eq!(names(dir.path()).len(), 3, "{:?}", names(dir.path()));
     assert!(dir.path().join(&other).exists());
 
     let list = ["backup", "list", text(dir.path()), "-o", "json"];
-    let listed = harness.run(&harness.auditor, &list).await.assert_code(0).json();
+    let listed = harness.run(&harness.auditor, &list).await.assert_code(exit::OK).json();
     let newest = &listed["backups"][1];
     assert_eq!(newest["verified"], false);
     let file = dir.path().join(newest["name"].as_str().unwrap());
-    with_root_key(&harness, &["verify", text(&file)]).await.assert_code(0);
-    let listed = harness.run(&harness.auditor, &list).await.assert_code(0).json();
+    with_root_key(&harness, &["verify", text(&file)]).await.assert_code(exit::OK);
+    let listed = harness.run(&harness.auditor, &list).await.assert_code(exit::OK).json();
     assert_eq!(listed["backups"][1]["verified"], true);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_that_was_never_read_back_does_not_replace_one_that_was() {
-    let (harness, dir) = (Harness::start().await, temporary_dir());
-    let (to, at) = (text(dir.path()), long_due());
+    let harness = Harness::start().await;
+    let dir = temporary_dir();
+    let to = text(dir.path());
+    let at = long_due();
     harness.set_settings(&format!("[backup]\nto = {to:?}\nat = ['{at}']\n{KEEP_ONE}")).await;
     let scheduled = wait_for_backup(&harness, "").await;
     let create = async || {
         let args = ["backup", "create", "--to", to, "-o", "json"];
-        let created = harness.run(&harness.administrator, &args).await.assert_code(0).json();
+        let created = harness.run(&harness.administrator, &args).await.assert_code(exit::OK).json();
         dir.path().join(created["file"].as_str().unwrap())
     };
-    let (expired, damaged) = (create().await, create().await);
+    let expired = create().await;
+    let damaged = create().await;
     let damaged = std::fs::File::options().write(true).open(damaged).unwrap();
     damaged.set_len(damaged.metadata().unwrap().len() - 100).unwrap();
     // A change of the settings applies the retention again.
@@ -92,7 +97,8 @@ async fn backup_that_was_never_read_back_does_not_replace_one_that_was() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_that_an_agent_escrowed_undecryptable_are_a_warning_and_planted_files_are_skipped() {
-    let (harness, dir) = (Harness::start().await, temporary_dir());
+    let harness = Harness::start().await;
+    let dir = temporary_dir();
     escrow(&harness).await;
     let agent = harness.client(&harness.agent);
     for _ in 0..3 {
@@ -101,7 +107,7 @@ async fn keys_that_an_agent_escrowed_undecryptable_are_a_warning_and_planted_fil
         send(&agent, &message).await.unwrap();
     }
     let create = ["backup", "create", "--to", text(dir.path())];
-    harness.run(&harness.administrator, &create).await.assert_code(0);
+    harness.run(&harness.administrator, &create).await.assert_code(exit::OK);
     let own = names(dir.path()).remove(0);
     let cluster = harness.cluster.pki().cluster().to_string();
     let (start, node) = own.split_at(own.find(&cluster).unwrap() + cluster.len() + 18);
@@ -112,8 +118,9 @@ async fn keys_that_an_agent_escrowed_undecryptable_are_a_warning_and_planted_fil
     }
     let file = dir.path().join(&own);
     for args in [["verify", text(&file)], ["rehearse", text(dir.path())]] {
-        let output = with_root_key(&harness, &args).await.assert_code(0);
-        let (result, skipped) = (output.json(), output.stderr().matches("skipping").count());
+        let output = with_root_key(&harness, &args).await.assert_code(exit::OK);
+        let result = output.json();
+        let skipped = output.stderr().matches("skipping").count();
         let device = &result["devices_with_invalid_keys"][0];
         assert!(device["host_name"] == "laptop-0042" && device["keys"] == 3, "{result}");
         assert_eq!(result["keys_opened"], 1);
@@ -127,27 +134,30 @@ async fn backup_is_written_to_and_read_from_a_bucket() {
     let bucket = S3Server::start(&harness).await;
     escrow(&harness).await;
     let none = bucket.run(&harness, &["backup", "create", "--to", "s3://nowhere/x"]).await;
-    let why = none.assert_code(1).stderr();
+    let why = none.assert_code(exit::FAILED).stderr();
     assert!(why.contains("create it first"), "{why}");
     let create = ["backup", "create", "--to", "s3://keys/holdfast", "-o", "json"];
     let mut typo = Command::new(binary());
     typo.envs(CREDENTIALS).env("AWS_ENDPOINT_URL", "ftp://localhost:9000");
-    let typo = harness.run_as(&mut typo, &harness.administrator, &create, "").await.assert_code(1);
+    let typo = harness
+        .run_as(&mut typo, &harness.administrator, &create, "")
+        .await
+        .assert_code(exit::FAILED);
     assert!(typo.stderr().contains("AWS_ENDPOINT_URL must be a URL"), "{}", typo.stderr());
-    let created = bucket.run(&harness, &create).await.assert_code(0).json();
+    let created = bucket.run(&harness, &create).await.assert_code(exit::OK).json();
     let file = created["file"].as_str().unwrap().to_owned();
     assert!(file.starts_with("s3://keys/holdfast/holdfast-"), "{file}");
     let root_key = harness.cluster.dir().join("root.key");
     let verify = ["backup", "verify", &file, "--key-file", text(&root_key), "-o", "json"];
-    assert_eq!(bucket.run(&harness, &verify).await.assert_code(0).json()["keys_opened"], 1);
+    assert_eq!(bucket.run(&harness, &verify).await.assert_code(exit::OK).json()["keys_opened"], 1);
     let rehearse = ["backup", "rehearse", "s3://keys/holdfast/", "--key-file", text(&root_key)];
-    bucket.run(&harness, &rehearse).await.assert_code(0);
+    bucket.run(&harness, &rehearse).await.assert_code(exit::OK);
     for _ in 0..2 {
         escrow(&harness).await;
     }
-    let outgrown = bucket.run(&harness, &rehearse).await.assert_code(2).stderr();
+    let outgrown = bucket.run(&harness, &rehearse).await.assert_code(exit::USAGE).stderr();
     assert!(outgrown.contains("the cluster has 3"), "{outgrown}");
     let list = ["backup", "list", "s3://keys/holdfast", "-o", "json"];
-    let listed = bucket.run(&harness, &list).await.assert_code(0).json();
+    let listed = bucket.run(&harness, &list).await.assert_code(exit::OK).json();
     assert_eq!(listed["backups"][0]["verified"], true, "{listed}");
 }

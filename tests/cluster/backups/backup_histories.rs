@@ -8,6 +8,7 @@ use holdfast_core::settings::assignment;
 use holdfast_devtools::local_cluster::wait_for;
 use tokio::process::Command;
 
+use crate::exit;
 use crate::support::backups::{confirm_and_unseal, copy_dir, escrow, text};
 use crate::support::harness::{CommandOutput, Harness, WAIT_TIMEOUT, binary, temporary_dir};
 use crate::support::stores::{CREDENTIALS, S3Server};
@@ -26,7 +27,10 @@ impl BackupLocation {
     }
 
     async fn run(&self, harness: &Harness, args: &[&str]) -> CommandOutput {
-        harness.run_as(&mut self.command(), &harness.administrator, args, "").await.assert_code(0)
+        harness
+            .run_as(&mut self.command(), &harness.administrator, args, "")
+            .await
+            .assert_code(exit::OK)
     }
 
     /// Takes a manual backup and returns its name.
@@ -102,7 +106,8 @@ impl BackupLocation {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn directory_retention_keeps_other_histories_and_restore_lists_newer_backups() {
-    let (mut harness, dir) = (Harness::start().await, temporary_dir());
+    let mut harness = Harness::start().await;
+    let dir = temporary_dir();
     let location = BackupLocation { to: text(dir.path()).to_owned(), environment: Vec::new() };
     let first = location.create(&harness, 1).await;
     escrow(&harness).await;

@@ -13,6 +13,7 @@ use holdfast_replication::storage::backup::{BackupHeader, BackupStream};
 use serde_json::Value;
 
 use crate::certificates::enrolment::Fleet;
+use crate::exit;
 use crate::root_key::seal::{generate, repeated};
 use crate::support::backups::{
     escrow, names, restore, start_restored_node, text, try_disclose_key, with_root_key,
@@ -30,7 +31,7 @@ async fn run_on(harness: &Harness, node: u64, args: &[&str]) -> CommandOutput {
 
 /// Like [`run_on`], for a command that succeeds. Returns its JSON output.
 async fn admin_at(harness: &Harness, node: u64, args: &[&str]) -> Value {
-    run_on(harness, node, &[args, &["-o", "json"]].concat()).await.assert_code(0).json()
+    run_on(harness, node, &[args, &["-o", "json"]].concat()).await.assert_code(exit::OK).json()
 }
 
 /// Returns the output of `root-key status`, whose exit code reports servers that lack the root key.
@@ -46,9 +47,10 @@ async fn create(harness: &Harness, node: u64, dir: &Path) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes() {
-    let (mut fleet, dir) = (Fleet::start().await, temporary_dir());
+    let mut fleet = Fleet::start().await;
+    let dir = temporary_dir();
     let known = escrow(&fleet.harness).await;
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     let (token, _) = fleet.token("token", &["--group", "vip", "--count", "2"]).await;
     let backup = create(&fleet.harness, 1, dir.path()).await;
     let (device, laptop) = fleet.enrolled(&token, "laptop").await;
@@ -56,7 +58,7 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
     let export = fleet.dir("export");
     let harness = &mut fleet.harness;
     let write_export = ["audit", "export", "--out", text(&export)];
-    harness.run(&harness.auditor, &write_export).await.assert_code(0);
+    harness.run(&harness.auditor, &write_export).await.assert_code(exit::OK);
     harness.cluster.stop().await.unwrap();
     let status = harness.run(&harness.administrator, &["user", "list", "--timeout", "1"]).await;
     // A connection error is no evidence of lost disks. The page explains when to restore.
@@ -64,13 +66,14 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
 
     // The first restored server is lost before the restore is confirmed.
     harness.cluster.add_node(4).unwrap();
-    restore(harness, 4, &harness.administrator, &[&backup]).await.assert_code(0);
+    restore(harness, 4, &harness.administrator, &[&backup]).await.assert_code(exit::OK);
     harness.cluster.start_node(4).await.unwrap();
     let unconfirmed = create(harness, 4, dir.path()).await;
     harness.cluster.kill_node(4).await.unwrap();
     harness.cluster.add_node(5).unwrap();
     let args = [&unconfirmed, "--audit-file", text(&export)];
-    let printed = restore(harness, 5, &harness.administrator, &args).await.assert_code(0).stdout();
+    let printed =
+        restore(harness, 5, &harness.administrator, &args).await.assert_code(exit::OK).stdout();
     let place = format!("device group add vip {device}");
     for expected in [
         "was not confirmed",
@@ -91,7 +94,8 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
     let tokens = admin_at(harness, 5, &["token", "list"]).await;
     assert!(tokens.to_string().contains("revoked"), "{tokens}");
 
-    let (new, key) = (new_escrow(device), new_key());
+    let new = new_escrow(device);
+    let key = new_key();
     wait_for("the device is served", WAIT_TIMEOUT, || async {
         let escrowed = harness.client_of_node(5, &laptop).escrow(&new, &key, None).await;
         escrowed.map_err(|error| error.to_string())
@@ -102,7 +106,7 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
     assert_eq!(try_disclose_key(harness, 5, &key).await.unwrap_err().reason(), "APPROVAL_REQUIRED");
     let status = run_on(harness, 5, &["cluster", "status"]).await;
     assert!(
-        status.code() != 0 && status.stderr().contains("--state unplaced"),
+        status.code() != exit::OK && status.stderr().contains("--state unplaced"),
         "{}",
         status.stderr()
     );
@@ -111,7 +115,7 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
     assert_eq!(listed["devices"].as_array().unwrap().len(), 1, "{listed}");
     admin_at(harness, 5, &place.split(' ').collect::<Vec<_>>()).await;
     try_disclose_key(harness, 5, &key).await.unwrap();
-    let left = run_on(harness, 5, &["cluster", "status"]).await.assert_code(7).stderr();
+    let left = run_on(harness, 5, &["cluster", "status"]).await.assert_code(exit::PARTIAL).stderr();
     assert!(left.contains("1 of the 3 voters") && !left.contains("unplaced"), "{left}");
 }
 
@@ -161,7 +165,8 @@ async fn rekey(harness: &Harness) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_opens_only_with_its_root_key_and_a_rehearsal_changes_only_the_metric() {
-    let (mut harness, dir) = (Harness::start().await, temporary_dir());
+    let mut harness = Harness::start().await;
+    let dir = temporary_dir();
     let known = escrow(&harness).await;
     let old = create(&harness, 1, dir.path()).await;
     let old_id = operator_status(&harness).await["root_key_id"].clone();
@@ -171,9 +176,9 @@ async fn backup_opens_only_with_its_root_key_and_a_rehearsal_changes_only_the_me
     let shares: Vec<_> = shares.iter().map(String::as_str).collect();
     // Only server 1 has the new root key. Server 2 must not use its key of the old one.
     let to = ["backup", "create", "--to", text(dir.path())];
-    let refused = run_on(&harness, 2, &to).await.assert_code(3);
+    let refused = run_on(&harness, 2, &to).await.assert_code(exit::UNAVAILABLE);
     assert!(refused.stderr().contains("unsealed once"), "{}", refused.stderr());
-    harness.run(&harness.administrator, &to).await.assert_code(0);
+    harness.run(&harness.administrator, &to).await.assert_code(exit::OK);
     let mut paths = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
     let new = paths.find(|path| text(path) != old).unwrap();
     assert_matches_the_specification(text(&new), &[shares[1], shares[3]], &known).await;
@@ -183,10 +188,11 @@ async fn backup_opens_only_with_its_root_key_and_a_rehearsal_changes_only_the_me
     assert!(old_id != new_id && ids == [&old_id, &new_id], "{listed}");
 
     let files = names(dir.path());
-    let wrong = with_root_key(&harness, &["rehearse", text(dir.path())]).await.assert_code(1);
+    let wrong =
+        with_root_key(&harness, &["rehearse", text(dir.path())]).await.assert_code(exit::FAILED);
     assert!(wrong.stderr().contains(new_id.as_str().unwrap()), "{}", wrong.stderr());
     let rehearse = [&["backup", "rehearse", text(dir.path())], shares.as_slice()].concat();
-    harness.run(&harness.auditor, &rehearse).await.assert_code(1);
+    harness.run(&harness.auditor, &rehearse).await.assert_code(exit::FAILED);
     assert_eq!(harness.metric(1, "holdfast_backup_rehearsal_seconds").await, 0.0);
     assert_eq!(admin_at(&harness, 1, &rehearse).await["keys_opened"], 1);
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
@@ -197,12 +203,13 @@ async fn backup_opens_only_with_its_root_key_and_a_rehearsal_changes_only_the_me
 
     harness.cluster.stop().await.unwrap();
     let keyless = harness.run(&harness.administrator, &["backup", "verify", &old]).await;
-    assert!(keyless.assert_code(2).stderr().contains(old_id.as_str().unwrap()));
-    with_root_key(&harness, &["verify", &old]).await.assert_code(0);
-    let (forged, disk) = (dir.path().join("forged"), harness.cluster.node(2).unwrap().data_dir());
+    assert!(keyless.assert_code(exit::USAGE).stderr().contains(old_id.as_str().unwrap()));
+    with_root_key(&harness, &["verify", &old]).await.assert_code(exit::OK);
+    let forged = dir.path().join("forged");
+    let disk = harness.cluster.node(2).unwrap().data_dir();
     with_root_key(&harness, &["from-data-dir", text(&disk), "--to", text(&forged)])
         .await
-        .assert_code(2);
+        .assert_code(exit::USAGE);
     forge(&harness, &old, &forged);
     let target = harness.cluster.add_node(4).unwrap().data_dir();
     for refused in [
@@ -210,7 +217,7 @@ async fn backup_opens_only_with_its_root_key_and_a_rehearsal_changes_only_the_me
         restore(&harness, 4, &harness.administrator, &[text(&forged)]).await,
     ] {
         assert!(
-            refused.code() == 1 && refused.stderr().contains("forged or"),
+            refused.code() == exit::FAILED && refused.stderr().contains("forged or"),
             "{}",
             refused.stderr()
         );
@@ -218,7 +225,8 @@ async fn backup_opens_only_with_its_root_key_and_a_rehearsal_changes_only_the_me
     assert!(!target.join("RESTORING").exists(), "nothing of a forged backup is loaded");
     let new = dir.path().join(&files[1]);
     let args = [&[text(&new)], shares.as_slice()].concat();
-    let printed = restore(&harness, 4, &harness.administrator, &args).await.assert_code(0).stdout();
+    let printed =
+        restore(&harness, 4, &harness.administrator, &args).await.assert_code(exit::OK).stdout();
     assert!(printed.contains("Unseal with enough shares"), "{printed}");
 }
 
@@ -226,8 +234,9 @@ async fn backup_opens_only_with_its_root_key_and_a_rehearsal_changes_only_the_me
 async fn placed_device_renews_after_its_certificate_has_expired_and_an_impostor_does_not() {
     faketime();
     let mut fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
-    let (dir, known) = (temporary_dir(), escrow(&fleet.harness).await);
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    let dir = temporary_dir();
+    let known = escrow(&fleet.harness).await;
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     let (token, _) = fleet.token("token", &["--group", "vip", "--count", "2"]).await;
     let backup = create(&fleet.harness, 1, dir.path()).await;
     let devices =
@@ -236,10 +245,11 @@ async fn placed_device_renews_after_its_certificate_has_expired_and_an_impostor_
     harness.cluster.stop().await.unwrap();
     harness.cluster.add_node(4).unwrap();
     harness.set_clock(4, "+0");
-    restore(harness, 4, &harness.administrator, &[&backup]).await.assert_code(0);
+    restore(harness, 4, &harness.administrator, &[&backup]).await.assert_code(exit::OK);
     start_restored_node(harness, 4, known.0).await;
     for (device, files) in &devices {
-        let (new, key) = (new_escrow(*device), new_key());
+        let new = new_escrow(*device);
+        let key = new_key();
         wait_for("the device is served", WAIT_TIMEOUT, || async {
             let escrowed = harness.client_of_node(4, files).escrow(&new, &key, None).await;
             escrowed.map_err(|error| error.to_string())
@@ -276,7 +286,8 @@ async fn placed_device_renews_after_its_certificate_has_expired_and_an_impostor_
     let anonymous = Client::open(options).unwrap();
     let renew = async |n: usize| {
         let pem = std::fs::read(&devices[n].1.private_key).unwrap();
-        let (old, new) = (DeviceKey::from_pem(&pem).unwrap(), DeviceKey::generate().unwrap());
+        let old = DeviceKey::from_pem(&pem).unwrap();
+        let new = DeviceKey::generate().unwrap();
         anonymous.renew_expired_certificate(devices[n].0, (&certificates[n][0], &old), &new).await
     };
     assert_eq!(renew(1).await.unwrap_err().reason(), "UNKNOWN_CERTIFICATE");

@@ -8,6 +8,7 @@ use holdfast_proto::v1;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::exit;
 use crate::support::backups::{confirm_and_unseal, restore, text};
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, temporary_dir,
@@ -46,17 +47,20 @@ async fn addresses(agent: &Client, volumes: &[NewEscrow], count: usize) -> Vec<S
 /// Creates a tested binding, and returns a request for it.
 async fn bind(agent: &Client, new: &NewEscrow) -> ExchangeRequest {
     let point = agent.create_binding(new.device, new.volume).await.unwrap();
-    let (device, binding) = (new.device, point.thumbprint());
+    let device = new.device;
+    let binding = point.thumbprint();
     agent.report_binding(device, binding, BindingStatus::Ready, "").await.unwrap();
     ExchangeRequest { device, binding, point }
 }
 
 /// Returns the status and the body of the response.
 async fn post(address: String, request: ExchangeRequest) -> (u16, String) {
-    let (path, body) = (request.path(), request.point.to_jwk());
+    let path = request.path();
+    let body = request.point.to_jwk();
     let headers = format!("Content-Type: {CONTENT_TYPE}\r\nContent-Length: {}", body.len());
     let message = format!("POST {path} HTTP/1.1\r\nHost: {address}\r\n{headers}\r\n\r\n{body}");
-    let (mut stream, mut response) = (TcpStream::connect(address).await.unwrap(), String::new());
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let mut response = String::new();
     stream.write_all(message.as_bytes()).await.unwrap();
     tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_string(&mut response))
         .await
@@ -68,14 +72,16 @@ async fn post(address: String, request: ExchangeRequest) -> (u16, String) {
 
 async fn run(harness: &Harness, line: &str) {
     let args: Vec<_> = line.split(' ').skip(1).collect();
-    harness.run(&harness.administrator, &args).await.assert_code(0);
+    harness.run(&harness.administrator, &args).await.assert_code(exit::OK);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_answers_only_unrevoked_bindings_and_only_after_the_confirmation() {
-    let (mut harness, dir) = (Harness::start().await, temporary_dir());
+    let mut harness = Harness::start().await;
+    let dir = temporary_dir();
     let [backup, export] = ["backup", "export"].map(|name| dir.path().join(name));
-    let (device, agent) = (harness.device, harness.client(&harness.agent));
+    let device = harness.device;
+    let agent = harness.client(&harness.agent);
     let volumes = [(); 3].map(|()| new_escrow(device));
     for new in &volumes {
         agent.escrow(new, &new_key(), None).await.unwrap();
@@ -97,11 +103,12 @@ async fn restore_answers_only_unrevoked_bindings_and_only_after_the_confirmation
     harness
         .run(&harness.auditor, &["audit", "export", "--out", text(&export)])
         .await
-        .assert_code(0);
+        .assert_code(exit::OK);
     harness.cluster.stop().await.unwrap();
     harness.cluster.add_node(4).unwrap();
     let args = [text(&backup), "--audit-file", text(&export), "-o", "json"];
-    let restored = restore(&harness, 4, &harness.administrator, &args).await.assert_code(0).json();
+    let restored =
+        restore(&harness, 4, &harness.administrator, &args).await.assert_code(exit::OK).json();
     let changes = &restored["missing"]["changes"];
     let attended = &changes["attended_boots"][0];
     assert_eq!(attended["device_id"], device.to_string());

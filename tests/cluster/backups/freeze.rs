@@ -7,6 +7,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
+use crate::exit;
 use crate::support::backups::{
     confirm_and_unseal, copy_dir, escrow, names, text, try_disclose_key,
 };
@@ -48,12 +49,14 @@ async fn server_freezes_for_a_copy_and_later_resumes_from_that_copy() {
     let node = harness.cluster.leader().await.unwrap();
     let last = (node + 1) % 3 + 1;
     assert_eq!(
-        run_backup_writer(&harness, node, &["thaw"]).await.assert_code(0).json()["frozen"],
+        run_backup_writer(&harness, node, &["thaw"]).await.assert_code(exit::OK).json()["frozen"],
         false
     );
-    run_backup_writer(&harness, node, &["freeze", "--for", "11m"]).await.assert_code(2);
-    let frozen =
-        run_backup_writer(&harness, node, &["freeze", "--for", "5m"]).await.assert_code(0).json();
+    run_backup_writer(&harness, node, &["freeze", "--for", "11m"]).await.assert_code(exit::USAGE);
+    let frozen = run_backup_writer(&harness, node, &["freeze", "--for", "5m"])
+        .await
+        .assert_code(exit::OK)
+        .json();
     assert_eq!(frozen["frozen"], true);
 
     // The other servers stay available.
@@ -63,7 +66,7 @@ async fn server_freezes_for_a_copy_and_later_resumes_from_that_copy() {
     let copy = temporary_dir();
     copy_dir(&data, &copy.path().join("data"));
     assert_eq!(modification_times(&data), before);
-    run_backup_writer(&harness, node, &["thaw"]).await.assert_code(0);
+    run_backup_writer(&harness, node, &["thaw"]).await.assert_code(exit::OK);
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     let third = escrow(&harness).await;
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
@@ -89,7 +92,7 @@ async fn server_freezes_for_a_copy_and_later_resumes_from_that_copy() {
 async fn wait_for_fault(harness: &Harness, kind: &str, is_expected: bool) {
     let found = wait_for(kind, WAIT_TIMEOUT, || async {
         let status = harness.run(&harness.administrator, &["cluster", "status", "-ojson"]).await;
-        let has_fault = status.code() != 0 && status.stdout().contains(kind);
+        let has_fault = status.code() != exit::OK && status.stdout().contains(kind);
         if has_fault == is_expected { Ok(()) } else { Err(status.stderr()) }
     });
     found.await.unwrap();
@@ -98,7 +101,9 @@ async fn wait_for_fault(harness: &Harness, kind: &str, is_expected: bool) {
 #[tokio::test(flavor = "multi_thread")]
 async fn start_from_copies_has_the_safeguards_of_a_restore() {
     let mut harness = Harness::start().await;
-    let (admin, copies, share) = (harness.administrator.clone(), temporary_dir(), temporary_dir());
+    let admin = harness.administrator.clone();
+    let copies = temporary_dir();
+    let share = temporary_dir();
     harness.set_settings(&format!("[backup]\nto = {:?}", text(share.path()))).await;
     let mut keys = Vec::new();
     let disks = [1, 2, 3].map(|node| {
@@ -107,12 +112,12 @@ async fn start_from_copies_has_the_safeguards_of_a_restore() {
     for (node, data, copy) in &disks {
         keys.push(escrow(&harness).await);
         harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
-        run_backup_writer(&harness, *node, &["freeze"]).await.assert_code(0);
+        run_backup_writer(&harness, *node, &["freeze"]).await.assert_code(exit::OK);
         copy_dir(data, copy);
-        run_backup_writer(&harness, *node, &["thaw"]).await.assert_code(0);
+        run_backup_writer(&harness, *node, &["thaw"]).await.assert_code(exit::OK);
     }
     let create = ["backup", "create", "--to", text(share.path())];
-    harness.run(&admin, &create).await.assert_code(0);
+    harness.run(&admin, &create).await.assert_code(exit::OK);
     for (node, data, copy) in &disks {
         harness.cluster.kill_node(*node).await.unwrap();
         std::fs::remove_dir_all(data).unwrap();
@@ -124,7 +129,8 @@ async fn start_from_copies_has_the_safeguards_of_a_restore() {
     wait_for_fault(&harness, "disk_copies_waiting", true).await;
     let compared = run_backup_writer(&harness, 2, &["resume"]).await;
     assert!(compared.stderr().contains("nothing was changed"), "{}", compared.stderr());
-    let resumed = run_backup_writer(&harness, 2, &["resume", "--yes"]).await.assert_code(0).json();
+    let resumed =
+        run_backup_writer(&harness, 2, &["resume", "--yes"]).await.assert_code(exit::OK).json();
     assert_eq!(resumed["newest_node_id"], 3);
     harness.cluster.start_node(1).await.unwrap();
 
@@ -153,15 +159,15 @@ async fn simultaneous_freezes_take_turns_and_yield_to_a_failure() {
     let mut harness = Harness::start().await;
     let shared = &harness;
     let backups = (1..=3).map(|node| async move {
-        run_backup_writer(shared, node, &["freeze"]).await.assert_code(0);
+        run_backup_writer(shared, node, &["freeze"]).await.assert_code(exit::OK);
         escrow(shared).await;
         let servers = shared.cluster.nodes().iter();
         assert_eq!(servers.filter(|one| one.data_dir().join("FROZEN").exists()).count(), 1);
-        run_backup_writer(shared, node, &["thaw"]).await.assert_code(0);
+        run_backup_writer(shared, node, &["thaw"]).await.assert_code(exit::OK);
     });
     futures::future::join_all(backups).await;
 
-    run_backup_writer(&harness, 1, &["freeze", "--for", "10m"]).await.assert_code(0);
+    run_backup_writer(&harness, 1, &["freeze", "--for", "10m"]).await.assert_code(exit::OK);
     harness.cluster.kill_node(2).await.unwrap();
     escrow(&harness).await;
     let frozen = harness.cluster.node(1).unwrap();
@@ -169,15 +175,15 @@ async fn simultaneous_freezes_take_turns_and_yield_to_a_failure() {
     // File tools must learn that the files have changed.
     let config = frozen.config_path();
     let thaw = ["backup", "thaw", "--config", text(&config)];
-    let thawed = harness.run(&harness.administrator, &thaw).await.assert_code(0);
+    let thawed = harness.run(&harness.administrator, &thaw).await.assert_code(exit::OK);
     assert!(thawed.stdout().contains("was not frozen"), "{}", thawed.stdout());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn freeze_is_refused_while_another_server_stays_frozen() {
     let harness = Harness::start().await;
-    run_backup_writer(&harness, 1, &["freeze", "--for", "5m"]).await.assert_code(0);
-    let refused = run_backup_writer(&harness, 2, &["freeze"]).await.assert_code(1);
+    run_backup_writer(&harness, 1, &["freeze", "--for", "5m"]).await.assert_code(exit::OK);
+    let refused = run_backup_writer(&harness, 2, &["freeze"]).await.assert_code(exit::FAILED);
     assert!(refused.stderr().contains("the cluster would stop"), "{}", refused.stderr());
     escrow(&harness).await;
 }
@@ -241,13 +247,13 @@ async fn qemu_guest_agent_freezes_the_server_for_a_snapshot() {
     });
     assert_eq!(host.execute(&freeze).await, r#"{"return": 0}"#);
     assert_eq!(
-        run_backup_writer(&harness, 2, &["freeze-status"]).await.assert_code(0).json()["frozen"],
+        run_backup_writer(&harness, 2, &["freeze-status"]).await.assert_code(exit::OK).json()["frozen"],
         true
     );
     escrow(&harness).await;
     host.execute(&serde_json::json!({ "execute": "guest-fsfreeze-thaw" })).await;
     assert_eq!(
-        run_backup_writer(&harness, 2, &["freeze-status"]).await.assert_code(0).json()["frozen"],
+        run_backup_writer(&harness, 2, &["freeze-status"]).await.assert_code(exit::OK).json()["frozen"],
         false
     );
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();

@@ -10,6 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::process::Child;
 
+use crate::exit;
 use crate::support::backups::{escrow, names, text, try_disclose_key, with_root_key};
 use crate::support::disk::Mount;
 use crate::support::harness::{CommandOutput, Harness, WAIT_TIMEOUT, temporary_dir, write_file};
@@ -90,7 +91,9 @@ async fn assert_only_backups_fail(harness: &Harness) {
         assert!(harness.log(node).contains("component.failed"));
         assert!(threads_on_the_share(harness, node) <= 3);
     }
-    assert!(!wait_for_status(harness, 7, "backup_location").await.contains("cannot apply"));
+    assert!(
+        !wait_for_status(harness, exit::PARTIAL, "backup_location").await.contains("cannot apply")
+    );
 }
 
 /// Asserts that SIGTERM ends every server, and starts them again.
@@ -105,21 +108,29 @@ async fn restart_all(harness: &mut Harness) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_share_stops_only_the_backups_and_they_resume() {
-    let (mut harness, share) = (Harness::start().await, Share::mount().await);
-    let (to, local) = (share.path(), temporary_dir());
+    let mut harness = Harness::start().await;
+    let share = Share::mount().await;
+    let to = share.path();
+    let local = temporary_dir();
     let (to, file) = (text(&to), format!("{}/a.backup", text(&to)));
-    harness.run(&harness.administrator, &["backup", "create", "--to", &file]).await.assert_code(0);
+    harness
+        .run(&harness.administrator, &["backup", "create", "--to", &file])
+        .await
+        .assert_code(exit::OK);
     share.signal(Signal::STOP);
     let settings = async {
         let at = long_due();
         let both = ["settings", "set", "backup.to", to, "backup.at", &at];
-        let errors = harness.run(&harness.administrator, &both).await.assert_code(7).stderr();
+        let errors =
+            harness.run(&harness.administrator, &both).await.assert_code(exit::PARTIAL).stderr();
         assert_eq!(errors.matches("hangs").count(), 3, "{errors}");
-        set(&harness, "backup.at", &at.replace(":00", ":01")).await.assert_code(7);
+        set(&harness, "backup.at", &at.replace(":00", ":01")).await.assert_code(exit::PARTIAL);
         assert_only_backups_fail(&harness).await;
     };
-    let (list, create) = (["backup", "list", to], ["backup", "create", "--to", to]);
-    let (verify, rehearse) = (["verify", &file], ["rehearse", to]);
+    let list = ["backup", "list", to];
+    let create = ["backup", "create", "--to", to];
+    let verify = ["verify", &file];
+    let rehearse = ["rehearse", to];
     let ((), listed, created, verified, rehearsed) = tokio::join!(
         settings,
         harness.run(&harness.administrator, &list),
@@ -128,27 +139,28 @@ async fn hung_share_stops_only_the_backups_and_they_resume() {
         with_root_key(&harness, &rehearse),
     );
     for command in [listed, created, verified, rehearsed] {
-        assert!(command.assert_code(1).stderr().contains("has not responded for 30s"));
+        assert!(command.assert_code(exit::FAILED).stderr().contains("has not responded for 30s"));
     }
     restart_all(&mut harness).await;
     assert_only_backups_fail(&harness).await;
 
     // The threads that wait for the old location do not keep a new one from working.
-    set(&harness, "backup.to", text(local.path())).await.assert_code(0);
+    set(&harness, "backup.to", text(local.path())).await.assert_code(exit::OK);
     let first = wait_for_backup(&harness, "").await;
     share.signal(Signal::CONT);
     harness.set_settings(&format!("backup.to = {to:?}")).await;
     let second = wait_for_backup(&harness, &first).await;
-    wait_for_status(&harness, 0, "newest").await;
+    wait_for_status(&harness, exit::OK, "newest").await;
     assert!(names(&share.files()).contains(&second));
-    with_root_key(&harness, &["verify", &format!("{to}/{second}")]).await.assert_code(0);
+    with_root_key(&harness, &["verify", &format!("{to}/{second}")]).await.assert_code(exit::OK);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_bucket_stops_only_the_backups_and_they_resume() {
     let mut harness = Harness::start().await;
     let store = S3Server::start(&harness).await;
-    let (file, at) = (store.dir.path().join("settings.toml"), long_due());
+    let file = store.dir.path().join("settings.toml");
+    let at = long_due();
     let apply = async |secret: &str| {
         let access = store.access(CREDENTIALS[0].1, secret);
         write_file(
@@ -156,7 +168,7 @@ async fn frozen_bucket_stops_only_the_backups_and_they_resume() {
             format!("[backup]\nto = 's3://keys/a'\nat = ['{at}']\n{access}").as_bytes(),
         );
         let set = ["settings", "set", "--file", text(&file)];
-        harness.run(&harness.administrator, &set).await.assert_code(7).stderr()
+        harness.run(&harness.administrator, &set).await.assert_code(exit::PARTIAL).stderr()
     };
     let refused = apply("a-wrong-secret").await;
     assert_eq!(refused.matches("does not match the access key id").count(), 3, "{refused}");
@@ -167,7 +179,7 @@ async fn frozen_bucket_stops_only_the_backups_and_they_resume() {
     assert_only_backups_fail(&harness).await;
     store.signal(Signal::CONT);
     wait_for_backup(&harness, "").await;
-    wait_for_status(&harness, 0, "newest").await;
+    wait_for_status(&harness, exit::OK, "newest").await;
 }
 
 /// Sets a backup location that `tracer` slows down, and expects that only the backups suffer.
@@ -176,19 +188,21 @@ async fn use_slow_location(mut harness: Harness, location: &str, tracer: Child) 
     let file = dir.path().join("settings.toml");
     write_file(&file, format!("[backup]\nat = ['{}']\n{location}", long_due()).as_bytes());
     let set = ["settings", "set", "--file", text(&file)];
-    let errors = harness.run(&harness.administrator, &set).await.assert_code(7).stderr();
+    let errors =
+        harness.run(&harness.administrator, &set).await.assert_code(exit::PARTIAL).stderr();
     assert_eq!(errors.matches("the test write to backup.to failed").count(), 3, "{errors}");
     assert_only_backups_fail(&harness).await;
     restart_all(&mut harness).await;
     assert_only_backups_fail(&harness).await;
     drop(tracer);
     wait_for_backup(&harness, "").await;
-    wait_for_status(&harness, 0, "newest").await;
+    wait_for_status(&harness, exit::OK, "newest").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn very_slow_share_delays_only_the_backups() {
-    let (harness, share) = (Harness::start().await, Share::mount().await);
+    let harness = Harness::start().await;
+    let share = Share::mount().await;
     let location = format!("to = {:?}", text(&share.path()));
     use_slow_location(harness, &location, share.slow_down().await).await;
 }
@@ -205,17 +219,19 @@ async fn very_slow_bucket_delays_only_the_backups() {
 #[tokio::test(flavor = "multi_thread")]
 async fn full_share_is_reported_until_it_has_space_and_a_wrong_clock_suppresses_no_backup() {
     crate::support::require::root();
-    let (harness, dir) = (start_with_clocks().await, temporary_dir());
+    let harness = start_with_clocks().await;
+    let dir = temporary_dir();
     let _mount = Mount::tmpfs(dir.path().to_owned(), 4);
-    wait_for_status(&harness, 0, "NOT SCHEDULED").await;
+    wait_for_status(&harness, exit::OK, "NOT SCHEDULED").await;
     let filler = dir.path().join("filler");
     write_file(&filler, &vec![0; 4 << 20]);
     let settings = ["settings", "set", "backup.to", text(dir.path()), "backup.at", &long_due()];
-    let full = harness.run(&harness.administrator, &settings).await.assert_code(7).stderr();
+    let full =
+        harness.run(&harness.administrator, &settings).await.assert_code(exit::PARTIAL).stderr();
     assert_eq!(full.matches("No space left").count(), 3, "{full}");
-    wait_for_status(&harness, 7, "none stored yet; last failure").await;
+    wait_for_status(&harness, exit::PARTIAL, "none stored yet; last failure").await;
     harness.pass_time_until(86_400);
-    wait_for_status(&harness, 7, "a backup has been overdue for").await;
+    wait_for_status(&harness, exit::PARTIAL, "a backup has been overdue for").await;
     // The cluster has accepted this time, so it stores a backup that is later in the future.
     harness.pass_time_until(30 * 86_400);
     std::fs::remove_file(filler).unwrap();
@@ -225,17 +241,19 @@ async fn full_share_is_reported_until_it_has_space_and_a_wrong_clock_suppresses_
     assert_eq!(names(dir.path()), [present.clone(), future]);
     let status = backups(&harness).await;
     assert!(status["overdue"] == false && status["failure"] != "", "{status}");
-    let rehearsed = with_root_key(&harness, &["rehearse", text(dir.path())]).await.assert_code(0);
+    let rehearsed =
+        with_root_key(&harness, &["rehearse", text(dir.path())]).await.assert_code(exit::OK);
     assert_eq!(rehearsed.json()["backup"], present);
 
     // The backup from the future is the only one left, and does not pass for the newest.
     std::fs::remove_file(dir.path().join(&present)).unwrap();
-    let stale = with_root_key(&harness, &["rehearse", text(dir.path())]).await.assert_code(1);
+    let stale =
+        with_root_key(&harness, &["rehearse", text(dir.path())]).await.assert_code(exit::FAILED);
     assert!(stale.stderr().contains(&format!("newest backup is {present}")), "{}", stale.stderr());
     // The next backup finds the loss, whichever server wrote the file.
     set_day(&harness, 1);
     wait_for_backup(&harness, &present).await;
-    wait_for_status(&harness, 7, &format!("{present} is missing")).await;
+    wait_for_status(&harness, exit::PARTIAL, &format!("{present} is missing")).await;
     let now = holdfast_client::console::time(SystemClock.now().as_millis() + 1000);
     harness.set_settings(&format!("backup.accept_loss_before = {now:?}")).await;
     for node in 1..=3 {
@@ -246,8 +264,10 @@ async fn full_share_is_reported_until_it_has_space_and_a_wrong_clock_suppresses_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_that_is_ahead_does_not_make_a_lost_backup_count_as_expired() {
-    let (harness, dir) = (start_with_clocks().await, temporary_dir());
-    let (to, at) = (text(dir.path()), long_due());
+    let harness = start_with_clocks().await;
+    let dir = temporary_dir();
+    let to = text(dir.path());
+    let at = long_due();
     let settings =
         format!("[backup]\nto = {to:?}\nat = ['{at}']\ndeleted_by = 'store'\n{KEEP_ONE}");
     harness.set_settings(&settings).await;
@@ -259,7 +279,7 @@ async fn clock_that_is_ahead_does_not_make_a_lost_backup_count_as_expired() {
     std::fs::remove_file(dir.path().join(&first)).unwrap();
     // A change of the settings starts a check, like the next backup.
     harness.set_settings("backup.keep_days = 1").await;
-    wait_for_status(&harness, 7, &format!("{first} is missing")).await;
+    wait_for_status(&harness, exit::PARTIAL, &format!("{first} is missing")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -271,14 +291,14 @@ async fn attack_on_the_locked_bucket_of_the_manual_is_reported_and_its_recovery_
     let settings = block("Create the bucket", "toml");
     harness.set_settings(&format!("{settings}at = ['{}']\n{access}", long_due())).await;
     let first = wait_for_backup(&harness, "").await;
-    wait_for_status(&harness, 0, "newest").await;
-    let (url, object) =
-        ("s3://holdfast-backups/keys", format!("store/holdfast-backups/keys/{first}"));
+    wait_for_status(&harness, exit::OK, "newest").await;
+    let url = "s3://holdfast-backups/keys";
+    let object = format!("store/holdfast-backups/keys/{first}");
     let stored = store.shell(&format!("mc stat {object}")).await;
     assert!(stored.contains("COMPLIANCE") && stored.contains("SHA256"), "{stored}");
     let root_key = harness.cluster.dir().join("root.key");
     let verify = ["backup", "verify", &format!("{url}/{first}"), "--key-file", text(&root_key)];
-    store.run(&harness, &verify).await.assert_code(0);
+    store.run(&harness, &verify).await.assert_code(exit::OK);
     let list = async || store.run(&harness, &["backup", "list", url, "-o", "json"]).await;
     assert_eq!(list().await.json()["backups"][0]["verified"], true);
     let before = store.shell("date -u +%Y-%m-%dT%H:%M:%S.%NZ").await;
@@ -295,15 +315,17 @@ async fn attack_on_the_locked_bucket_of_the_manual_is_reported_and_its_recovery_
     assert_eq!(list().await.json()["backups"][0]["verified"], false);
     // A change of the settings starts a check, like the next backup.
     harness.set_settings("backup.keep_days = 31").await;
-    wait_for_status(&harness, 7, &format!("{first} is altered")).await;
+    wait_for_status(&harness, exit::PARTIAL, &format!("{first} is altered")).await;
     store.shell(&format!("mc rm {object}")).await;
-    wait_for_status(&harness, 7, &format!("{first} is missing")).await;
-    assert!(list().await.assert_code(4).stderr().contains("locked versions still exist"));
+    wait_for_status(&harness, exit::PARTIAL, &format!("{first} is missing")).await;
+    assert!(
+        list().await.assert_code(exit::NOT_FOUND).stderr().contains("locked versions still exist")
+    );
 
     let recovery = block("Recover hidden or overwritten backups", "sh");
     store.shell(&format!("BEFORE={before}{recovery}")).await;
-    wait_for_status(&harness, 0, "newest").await;
-    store.run(&harness, &verify).await.assert_code(0);
+    wait_for_status(&harness, exit::OK, "newest").await;
+    store.run(&harness, &verify).await.assert_code(exit::OK);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -312,7 +334,7 @@ async fn retention_deletes_versions_and_a_refused_deletion_fails_no_backup() {
     let store = S3Server::start(&harness).await;
     let create = async |to: &str| {
         let created = store.run(&harness, &["backup", "create", "--to", to, "-o", "json"]).await;
-        let file = created.assert_code(0).json()["file"].take();
+        let file = created.assert_code(exit::OK).json()["file"].take();
         file.as_str().unwrap().rsplit('/').next().unwrap().to_owned()
     };
     let versions = async |bucket: &str| store.shell(&format!("mc ls --versions {bucket}/")).await;
@@ -320,7 +342,8 @@ async fn retention_deletes_versions_and_a_refused_deletion_fails_no_backup() {
     store.shell("mc version enable store/keys").await;
     let versioned = create("s3://keys/a").await;
     // The recovery of a hidden backup leaves a delete marker between two versions.
-    let (object, copy) = (format!("store/keys/a/{versioned}"), "store/keys/copy");
+    let object = format!("store/keys/a/{versioned}");
+    let copy = "store/keys/copy";
     store.shell(&format!("mc cp {object} {copy}; mc rm {object}; mc cp {copy} {object}")).await;
     let access = store.access(CREDENTIALS[0].1, CREDENTIALS[1].1);
     let at = long_due();
@@ -344,9 +367,10 @@ async fn retention_deletes_versions_and_a_refused_deletion_fails_no_backup() {
     let locked = create("s3://locked/a").await;
     harness.set_settings("backup.to = 's3://locked/a'").await;
     wait_for_backup(&harness, &first).await;
-    let status = wait_for_status(&harness, 7, &format!("{locked} can't be deleted")).await;
+    let status =
+        wait_for_status(&harness, exit::PARTIAL, &format!("{locked} can't be deleted")).await;
     assert!(!status.contains("last failure") && !status.contains("backup_location"), "{status}");
     assert!(!versions("store/locked/a").await.contains(" DEL "));
     harness.set_settings("backup.deleted_by = 'store'").await;
-    wait_for_status(&harness, 0, "newest").await;
+    wait_for_status(&harness, exit::OK, "newest").await;
 }

@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use tonic::Code;
 
 use crate::certificates::peers::call_all_as;
+use crate::exit;
 use crate::support::backups::{escrow, text};
 use crate::support::disk::Mount;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key, operator, write_file};
@@ -39,7 +40,8 @@ pub(crate) fn reissue(pki: &Pki, subject: &Subject, term: Term, time: Timestamp,
 
 /// Gives a server a renewable certificate of 365 days that is `days` days old.
 pub(crate) fn age(harness: &Harness, node: u64, days: u64) {
-    let (pki, files) = (harness.cluster.pki(), harness.node_identity(node));
+    let pki = harness.cluster.pki();
+    let files = harness.node_identity(node);
     reissue(pki, &server(node), Term::Default, days_ago(days), &files);
 }
 
@@ -63,7 +65,11 @@ async fn wait_until_user_is_listed(harness: &Harness, is_listed: bool) {
     let listed = wait_for("the status lists the users that are due", WAIT_TIMEOUT, || async {
         let status = harness.run(&harness.administrator, &["cluster", "status"]).await;
         let has_user = status.stdout().contains("operator/bob ");
-        if status.code() == 0 && has_user == is_listed { Ok(()) } else { Err(status.stdout()) }
+        if status.code() == exit::OK && has_user == is_listed {
+            Ok(())
+        } else {
+            Err(status.stdout())
+        }
     });
     listed.await.unwrap();
 }
@@ -131,7 +137,7 @@ async fn sealed_servers_that_were_all_off_past_their_expiry_renew_each_other() {
     // The commands on the host use the renewal too.
     let config = harness.cluster.node(1).unwrap().config_path();
     let thaw = ["backup", "thaw", "--config", text(&config)];
-    harness.run(&harness.administrator, &thaw).await.assert_code(0);
+    harness.run(&harness.administrator, &thaw).await.assert_code(exit::OK);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -159,7 +165,7 @@ async fn a_server_that_is_denied_or_removed_is_not_renewed() {
         ("cluster remove-node 3".to_owned(), "cert list".to_owned(), "is not another member"),
     ] {
         let admin = harness.administrator.clone();
-        harness.run(&admin, &command.split(' ').collect::<Vec<_>>()).await.assert_code(0);
+        harness.run(&admin, &command.split(' ').collect::<Vec<_>>()).await.assert_code(exit::OK);
         // Each server decides from its own state, so both have to have applied the change.
         for node in [1, 2] {
             harness.client_of_node(node, &admin).denials().await.unwrap();
@@ -176,7 +182,7 @@ async fn a_server_that_is_denied_or_removed_is_not_renewed() {
         .unwrap();
         assert!(harness.page(3, "/readyz").await.1.contains("expired"));
         harness.cluster.kill_node(3).await.unwrap();
-        harness.run(&admin, &undo.split(' ').collect::<Vec<_>>()).await.assert_code(0);
+        harness.run(&admin, &undo.split(' ').collect::<Vec<_>>()).await.assert_code(exit::OK);
     }
 }
 
@@ -202,47 +208,58 @@ async fn a_full_disk_delays_only_the_storing_of_a_renewal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_is_warned_renews_with_one_command_and_does_not_escape_a_denial() {
     let harness = Harness::start().await;
-    let (pki, name) = (harness.cluster.pki(), Subject::Operator(operator("bob")));
+    let pki = harness.cluster.pki();
+    let name = Subject::Operator(operator("bob"));
     let issue = |dir: &str, days| {
         pki.issue(&name, Term::Default, &harness.cluster.dir().join(dir), days_ago(days)).unwrap()
     };
-    let (bob, renew, reasons) = (issue("bob", 340), ["cert", "renew"], ["key", "reasons"]);
-    assert!(harness.run(&bob, &renew).await.assert_code(5).stderr().contains("ROLE_MISSING"));
+    let bob = issue("bob", 340);
+    let renew = ["cert", "renew"];
+    let reasons = ["key", "reasons"];
+    assert!(
+        harness.run(&bob, &renew).await.assert_code(exit::DENIED).stderr().contains("ROLE_MISSING")
+    );
     harness.cluster.grant(&operator("bob"), &[Role::HelpDesk]).await.unwrap();
 
     // Only server 3 has seen the certificate, and the status from any server reports it.
     let third = harness.cluster.node(3).unwrap().ports().client_address();
-    let used = harness.run(&bob, &["key", "reasons", "--addr", &third]).await.assert_code(0);
+    let used = harness.run(&bob, &["key", "reasons", "--addr", &third]).await.assert_code(exit::OK);
     assert!(used.stderr().contains("run `holdfast cert renew`"), "{}", used.stderr());
     wait_until_user_is_listed(&harness, true).await;
     assert_eq!(harness.metric(3, USERS_DUE).await, 1.0);
-    let hidden = harness.run(&harness.reader, &["cluster", "status"]).await.assert_code(0);
+    let hidden = harness.run(&harness.reader, &["cluster", "status"]).await.assert_code(exit::OK);
     assert!(!hidden.stdout().contains("bob"), "a report reader may not list the users");
 
-    let (first, before) = (fingerprint(&bob), std::fs::read(&bob.certificate).unwrap());
-    harness.run_on_full_disk(&bob, &renew).await.assert_code(1);
+    let first = fingerprint(&bob);
+    let before = std::fs::read(&bob.certificate).unwrap();
+    harness.run_on_full_disk(&bob, &renew).await.assert_code(exit::FAILED);
     assert_eq!(std::fs::read(&bob.certificate).unwrap(), before);
-    assert!(harness.run(&bob, &renew).await.assert_code(0).stdout().contains("is renewed"));
-    assert!(harness.run(&bob, &renew).await.assert_code(0).stdout().contains("is the newest"));
-    assert_eq!(harness.run(&bob, &reasons).await.assert_code(0).stderr(), "");
+    assert!(harness.run(&bob, &renew).await.assert_code(exit::OK).stdout().contains("is renewed"));
+    assert!(
+        harness.run(&bob, &renew).await.assert_code(exit::OK).stdout().contains("is the newest")
+    );
+    assert_eq!(harness.run(&bob, &reasons).await.assert_code(exit::OK).stderr(), "");
     wait_until_user_is_listed(&harness, false).await;
     let audited = harness
         .run(&harness.auditor, &["audit", "list", "--action=operator-renew", "-ojson"])
         .await;
-    let audited = audited.assert_code(0).stdout();
+    let audited = audited.assert_code(exit::OK).stdout();
     assert!(audited.contains("operator/bob") && audited.contains(&first), "{audited}");
 
     let admin = &harness.administrator;
     for subject in [first.clone(), fingerprint(&bob)] {
-        harness.run(admin, &["cert", "deny", &subject, "--reason=stolen"]).await.assert_code(0);
+        harness
+            .run(admin, &["cert", "deny", &subject, "--reason=stolen"])
+            .await
+            .assert_code(exit::OK);
         harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
         assert!(harness.run(&bob, &reasons).await.stderr().contains("CERTIFICATE_DENIED"));
-        harness.run(admin, &["cert", "allow", &subject]).await.assert_code(0);
+        harness.run(admin, &["cert", "allow", &subject]).await.assert_code(exit::OK);
     }
     let by_file = ["cert", "deny", "--file", text(&bob.certificate), "--reason=stolen"];
-    assert!(harness.run(admin, &by_file).await.assert_code(0).stdout().contains(&first));
+    assert!(harness.run(admin, &by_file).await.assert_code(exit::OK).stdout().contains(&first));
 
-    let late = harness.run(&issue("late", 366), &renew).await.assert_code(5).stderr();
+    let late = harness.run(&issue("late", 366), &renew).await.assert_code(exit::DENIED).stderr();
     assert!(late.contains("your certificate expired at"), "{late}");
 
     // A server's certificate that cannot be renewed is reported by the other servers too.
@@ -250,11 +267,11 @@ async fn a_user_is_warned_renews_with_one_command_and_does_not_escape_a_denial()
     std::fs::copy(harness.node_identity(2).certificate, &old).unwrap();
     reissue(pki, &server(2), Term::Days(365), days_ago(336), &harness.node_identity(2));
     harness.signal(2, Signal::HUP);
-    assert!(wait_for_status(&harness, 7).await.contains("server 2 is valid until"));
+    assert!(wait_for_status(&harness, exit::PARTIAL).await.contains("server 2 is valid until"));
     assert!(harness.page(2, "/readyz").await.1.contains("certificate expires at"));
     // Denying the replaced certificate does not affect the server.
     let deny = ["cert", "deny", "--file", text(&old), "--reason", "replaced"];
-    harness.run(admin, &deny).await.assert_code(0);
+    harness.run(admin, &deny).await.assert_code(exit::OK);
     let through = harness.client_of_node(2, &harness.agent);
     through.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap();
 }
@@ -264,7 +281,8 @@ async fn a_portal_follows_the_servers_renewal_or_is_reported_and_users_are_remem
     let mut harness = Harness::start().await;
     harness.cluster.stop().await.unwrap();
     age(&harness, 1, 350);
-    let (pki, out) = (harness.cluster.pki(), harness.cluster.dir().join("portal"));
+    let pki = harness.cluster.pki();
+    let out = harness.cluster.dir().join("portal");
     let own = pki.issue(&server(2), 365, &out, days_ago(340)).unwrap();
     let ports = [choose_one().unwrap(), choose_one().unwrap()];
     for ((node, files), (port, _)) in [(1, harness.node_identity(1)), (2, own)].iter().zip(&ports) {
@@ -301,9 +319,9 @@ async fn a_portal_follows_the_servers_renewal_or_is_reported_and_users_are_remem
     }
     assert_eq!(harness.metric(3, USERS_DUE).await, 0.0);
     let deny = ["cert", "deny", &lost, "--reason=lost"];
-    harness.run(&harness.administrator, &deny).await.assert_code(0);
+    harness.run(&harness.administrator, &deny).await.assert_code(exit::OK);
     wait_for("the status names the portal and the user", WAIT_TIMEOUT, || async {
-        wait_for_status(&harness, 7).await;
+        wait_for_status(&harness, exit::PARTIAL).await;
         let status = harness.run(&harness.administrator, &["cluster", "status"]).await.stdout();
         let named = ["portal of server 2", "operator/helen"].map(|name| status.contains(name));
         if named == [true; 2] && !status.contains("nobody") { Ok(()) } else { Err(status) }
@@ -318,18 +336,21 @@ async fn an_old_certificate_in_a_browser_is_listed_everywhere_after_a_renewal_an
     let mut harness = Harness::not_started();
     let (port, _reserved) = choose_one().unwrap();
     harness.set(3, "portal_listen", &format!("127.0.0.1:{port}"));
-    let (path, own) = (harness.cluster.node(3).unwrap().config_path(), harness.node_identity(3));
+    let path = harness.cluster.node(3).unwrap().config_path();
+    let own = harness.node_identity(3);
     let config = std::fs::read_to_string(&path).unwrap();
-    let (cert, key) = (own.certificate, own.private_key);
+    let cert = own.certificate;
+    let key = own.private_key;
     write_file(&path, format!("{config}\n[portal]\ncert = {cert:?}\nkey = {key:?}\n").as_bytes());
     harness.begin().await;
-    let (name, out) = (Subject::Operator(operator("bob")), harness.cluster.dir().join("bob"));
+    let name = Subject::Operator(operator("bob"));
+    let out = harness.cluster.dir().join("bob");
     let bob = harness.cluster.pki().issue(&name, Term::Default, &out, days_ago(340)).unwrap();
     harness.cluster.grant(&operator("bob"), &[Role::HelpDesk]).await.unwrap();
     let imported = out.join("imported.pem");
     std::fs::copy(&bob.certificate, &imported).unwrap();
-    harness.run(&bob, &["cert", "renew"]).await.assert_code(0);
-    harness.run(&bob, &["key", "reasons"]).await.assert_code(0);
+    harness.run(&bob, &["cert", "renew"]).await.assert_code(exit::OK);
+    harness.run(&bob, &["key", "reasons"]).await.assert_code(exit::OK);
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
 
     let ca = harness.cluster.client_ca();

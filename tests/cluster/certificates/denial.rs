@@ -18,6 +18,7 @@ use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tonic_types::StatusExt as _;
 
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key, operator};
 
 /// Time after its commit within which a denial must take effect on every node.
@@ -128,21 +129,21 @@ async fn denied_operator_is_cut_off_everywhere_within_a_second_until_allowed() {
     assert!(undisturbed.is_err(), "{undisturbed:?}");
 
     let listed = harness.run(&harness.administrator, &["cert", "list", "-o", "json"]).await;
-    let listed = listed.assert_code(0).json();
+    let listed = listed.assert_code(exit::OK).json();
     assert_eq!(listed["denials"][0]["subject"], "operator/arthur");
     assert_eq!(listed["denials"][0]["reason"], "laptop stolen");
     assert_eq!(listed["denials"][0]["denied_by"], "operator/admin");
-    let refused = harness.run(&harness.auditor, &["audit", "list"]).await.assert_code(5);
+    let refused = harness.run(&harness.auditor, &["audit", "list"]).await.assert_code(exit::DENIED);
     assert!(refused.stderr().contains("CERTIFICATE_DENIED"), "{}", refused.stderr());
 
     let allow = ["cert", "allow", "operator/arthur"];
-    harness.run(&harness.administrator, &allow).await.assert_code(0);
+    harness.run(&harness.administrator, &allow).await.assert_code(exit::OK);
     assert_served_everywhere(&harness, &harness.auditor).await;
 
     // A server writes its refusals to the audit log when it shuts down.
     harness.cluster.stop_node(1).await.unwrap();
     let filter = ["audit", "list", "--actor", "operator/arthur", "-o", "json"];
-    let records = harness.run(&harness.auditor, &filter).await.assert_code(0);
+    let records = harness.run(&harness.auditor, &filter).await.assert_code(exit::OK);
     let refusals = records.stdout().matches("CERTIFICATE_DENIED").count();
     assert!((1..=12).contains(&refusals), "coalesced: {}", records.stdout());
 }
@@ -156,7 +157,10 @@ async fn denied_certificate_is_cut_off_and_its_holder_can_use_another() {
     let issued = harness.cluster.pki().issue(&subject, 1, &second, SystemClock.now()).unwrap();
     assert_served_everywhere(&harness, &issued).await;
     let file = harness.auditor.certificate.to_str().unwrap();
-    harness.run(&harness.administrator, &["cert", "allow", "--file", file]).await.assert_code(0);
+    harness
+        .run(&harness.administrator, &["cert", "allow", "--file", file])
+        .await
+        .assert_code(exit::OK);
     assert_served_everywhere(&harness, &harness.auditor).await;
 }
 
@@ -167,16 +171,16 @@ async fn denied_device_cannot_escrow_and_last_administrator_cannot_be_denied() {
     agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap();
     let device = format!("agent/{}", harness.device);
     let deny = ["cert", "deny", &device, "--reason", "laptop stolen"];
-    harness.run(&harness.administrator, &deny).await.assert_code(0);
+    harness.run(&harness.administrator, &deny).await.assert_code(exit::OK);
     let refused = agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Denied, "{refused}");
     assert!(refused.to_string().contains("CERTIFICATE_DENIED"), "{refused}");
     let revoke = ["user", "revoke", "admin2", "administrator"];
-    harness.run(&harness.administrator, &revoke).await.assert_code(0);
+    harness.run(&harness.administrator, &revoke).await.assert_code(exit::OK);
     let own = ["cert", "deny", "operator/admin", "--reason", "let us see"];
     let last = harness.run(&harness.administrator, &own).await;
     assert!(last.stderr().contains("LAST_ADMINISTRATOR"), "{}", last.stderr());
-    let refused = harness.run(&harness.help_desk, &deny).await.assert_code(5);
+    let refused = harness.run(&harness.help_desk, &deny).await.assert_code(exit::DENIED);
     assert!(refused.stderr().contains("ROLE_MISSING"), "{}", refused.stderr());
 }
 
@@ -240,17 +244,18 @@ async fn denying_a_node_is_refused_if_it_would_lose_quorum() {
     let silent = 6 - follower - harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(silent).await.unwrap();
     let deny = ["cert", "deny", &format!("node/{follower}"), "--reason", "stolen"];
-    let refused = harness.run(&harness.administrator, &deny).await.assert_code(6);
+    let refused = harness.run(&harness.administrator, &deny).await.assert_code(exit::CONFLICT);
     let why = format!("no majority would be left that answers: node {silent} does not");
     assert!(refused.stderr().contains(&why), "{}", refused.stderr());
     let grant = ["user", "grant", "zoe", "auditor"];
-    harness.run(&harness.administrator, &grant).await.assert_code(0);
+    harness.run(&harness.administrator, &grant).await.assert_code(exit::OK);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn command_on_an_unknown_name_is_applied_with_a_warning() {
     let harness = Harness::start().await;
-    let run = async |args: &[&str]| harness.run(&harness.administrator, args).await.assert_code(0);
+    let run =
+        async |args: &[&str]| harness.run(&harness.administrator, args).await.assert_code(exit::OK);
     let device = ["cert", "deny", "agent/8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5", "--reason=left"];
     assert!(harness.run(&harness.administrator, &device).await.stderr().contains("UNKNOWN_DEVICE"));
     for name in ["operator/Helen", "node/9"] {

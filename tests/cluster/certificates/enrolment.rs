@@ -12,6 +12,7 @@ use holdfast_devtools::local_cluster::{SECOND_ADMINISTRATOR, wait_for};
 use serde_json::Value;
 use uuid::Uuid;
 
+use crate::exit;
 use crate::support::harness::{
     CommandOutput, Harness, WAIT_TIMEOUT, new_escrow, new_key, operator,
 };
@@ -58,11 +59,11 @@ impl Fleet {
         let file = self.dir(name);
         let out = file.to_str().unwrap().to_owned();
         if let ["--group", group, ..] = binding {
-            self.admin(&["device", "group", "create", group]).await.assert_code(0);
+            self.admin(&["device", "group", "create", group]).await.assert_code(exit::OK);
         }
         let create = ["token", "create", "--out", &out, "-o", "json"];
         let created =
-            self.admin(&[create.as_slice(), binding].concat()).await.assert_code(0).json();
+            self.admin(&[create.as_slice(), binding].concat()).await.assert_code(exit::OK).json();
         assert!(created.get("setup_file").is_none(), "it is in the file alone");
         (file, created)
     }
@@ -74,7 +75,8 @@ impl Fleet {
 
     /// Runs `device enrol`, which writes to the directory `name`.
     pub(crate) async fn enrol(&self, token: &Path, name: &str, more: &[&str]) -> CommandOutput {
-        let (token, out) = (token.to_str().unwrap(), self.dir(name));
+        let token = token.to_str().unwrap();
+        let out = self.dir(name);
         let args = [
             "device",
             "enrol",
@@ -103,12 +105,12 @@ impl Fleet {
         name: &str,
     ) -> (DeviceId, IssuedPaths) {
         let done = self.enrol(token, name, &["--firmware-uuid", &firmware.to_string()]).await;
-        let device = done.assert_code(0).json()["device"].as_str().unwrap().parse().unwrap();
+        let device = done.assert_code(exit::OK).json()["device"].as_str().unwrap().parse().unwrap();
         (device, paths(&self.dir(name), device))
     }
 
     pub(crate) async fn assert_enrolment_refused(&self, token: &Path, name: &str, reason: &str) {
-        let refused = self.enrol(token, name, &[]).await.assert_code(5);
+        let refused = self.enrol(token, name, &[]).await.assert_code(exit::DENIED);
         assert!(refused.stderr().contains(reason), "{}", refused.stderr());
         assert!(!any_file_contains(&self.dir(name), b"CERTIFICATE"));
     }
@@ -134,7 +136,7 @@ impl Fleet {
     pub(crate) async fn audit_records(&self, action: &str) -> String {
         let args = ["audit", "list", "--action", action, "-o", "json"];
         let listed = self.harness.run(&self.harness.auditor, &args).await;
-        listed.assert_code(0).stdout()
+        listed.assert_code(exit::OK).stdout()
     }
 }
 
@@ -153,10 +155,13 @@ fn any_file_contains(dir: &Path, bytes: &[u8]) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn device_enrols_after_leader_kill_and_is_served_by_every_node() {
     let mut fleet = Fleet::start().await;
-    let agent_ca =
-        fleet.admin(&["cert", "agent-ca", "create", "-o", "json"]).await.assert_code(0).json();
+    let agent_ca = fleet
+        .admin(&["cert", "agent-ca", "create", "-o", "json"])
+        .await
+        .assert_code(exit::OK)
+        .json();
     assert_eq!(agent_ca["number"], 1);
-    let twice = fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(6);
+    let twice = fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::CONFLICT);
     assert!(twice.stderr().contains("AGENT_CA_NUMBER"), "{}", twice.stderr());
     let (token, created) = fleet.single_token("token").await;
 
@@ -189,7 +194,8 @@ async fn device_enrols_after_leader_kill_and_is_served_by_every_node() {
     // The token's secret is not stored on any server.
     let text = SetupFile::read_private(&token).unwrap().token.expose_text();
     let digits = text.trim().rsplit(':').next().unwrap().to_owned();
-    let (id, secret) = (hex::decode(&digits[..32]).unwrap(), hex::decode(&digits[32..]).unwrap());
+    let id = hex::decode(&digits[..32]).unwrap();
+    let secret = hex::decode(&digits[32..]).unwrap();
     for node in fleet.harness.cluster.nodes() {
         let dir = node.data_dir();
         assert!(!any_file_contains(&dir, &secret) && !any_file_contains(&dir, digits.as_bytes()));
@@ -200,11 +206,11 @@ async fn device_enrols_after_leader_kill_and_is_served_by_every_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_tokens_are_refused_with_a_reason() {
     let fleet = Fleet::start().await;
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     let (token, _) = fleet.single_token("one").await;
     let (revoked, created) = fleet.single_token("revoked").await;
     let id = created["token_id"].as_str().unwrap();
-    fleet.admin(&["token", "revoke", id]).await.assert_code(0);
+    fleet.admin(&["token", "revoke", id]).await.assert_code(exit::OK);
     fleet.assert_enrolment_refused(&revoked, "revoked-out", "TOKEN_REVOKED").await;
     fleet.enrolled(&token, "one-out").await;
 
@@ -218,7 +224,7 @@ async fn invalid_tokens_are_refused_with_a_reason() {
         assert!(records.contains(reason), "{reason} in {records}");
     }
 
-    let tokens = fleet.admin(&["token", "list", "-o", "json"]).await.assert_code(0).json();
+    let tokens = fleet.admin(&["token", "list", "-o", "json"]).await.assert_code(exit::OK).json();
     let mut states: Vec<_> = tokens["tokens"].as_array().unwrap().iter().collect();
     states.sort_by_key(|token| token["issued_at_ms"].as_u64());
     let states: Vec<_> = states.iter().map(|token| token["state"].as_str().unwrap()).collect();
@@ -226,27 +232,27 @@ async fn invalid_tokens_are_refused_with_a_reason() {
 
     // A denied device cannot use its certificate, and a retry does not return it.
     let subject = format!("agent/{two}");
-    fleet.admin(&["cert", "deny", &subject, "--reason", "stolen"]).await.assert_code(0);
+    fleet.admin(&["cert", "deny", &subject, "--reason", "stolen"]).await.assert_code(exit::OK);
     let client = fleet.client(&fleet.harness.cluster.endpoints(), &who);
     let refused = client.escrow(&new_escrow(two), &new_key(), None).await.unwrap_err();
     assert!(refused.to_string().contains("CERTIFICATE_DENIED"), "{refused}");
     std::fs::remove_file(&who.certificate).unwrap();
     fleet.assert_enrolment_refused(&group, "two-out", "CERTIFICATE_DENIED").await;
     let rights = fleet.harness.run(&fleet.harness.help_desk, &["cert", "agent-ca", "create"]).await;
-    assert!(rights.assert_code(5).stderr().contains("ROLE_MISSING"));
+    assert!(rights.assert_code(exit::DENIED).stderr().contains("ROLE_MISSING"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificate_is_renewed_only_in_the_last_third_of_its_lifetime() {
     let fleet = Fleet::start().await;
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     let (token, _) = fleet.single_token("token").await;
     let (device, who) = fleet.enrolled(&token, "device").await;
     // Each server accepts agents of a new CA only shortly after the CA was created.
     fleet.escrow_on_every_node(device, &who).await;
     let next = fleet.dir("next");
     let renew = ["cert", "renew-device", "--out", next.to_str().unwrap(), "-o", "json"];
-    let early = fleet.harness.run(&who, &renew).await.assert_code(6);
+    let early = fleet.harness.run(&who, &renew).await.assert_code(exit::CONFLICT);
     assert!(early.stderr().contains("RENEWAL_TOO_EARLY"), "{}", early.stderr());
 
     // A certificate valid for one day, issued twenty hours ago by the configured CA.
@@ -255,7 +261,7 @@ async fn certificate_is_renewed_only_in_the_last_third_of_its_lifetime() {
     let then = Timestamp::from_millis(SystemClock.now().as_millis() - hours);
     let pki = fleet.harness.cluster.pki();
     let issued = pki.issue(&Subject::Agent(old), 1, &fleet.dir("old"), then).unwrap();
-    let renewed = fleet.harness.run(&issued, &renew).await.assert_code(0).json();
+    let renewed = fleet.harness.run(&issued, &renew).await.assert_code(exit::OK).json();
     let until = renewed["not_after_ms"].as_u64().unwrap();
     let days = (until - SystemClock.now().as_millis()) / 86_400_000;
     assert!((89..=90).contains(&days), "{days}");
@@ -263,7 +269,7 @@ async fn certificate_is_renewed_only_in_the_last_third_of_its_lifetime() {
     assert!(fleet.audit_records("renew").await.contains(&old.to_string()));
     // If the response is lost, a retry returns the same certificate.
     std::fs::remove_file(paths(&next, old).certificate).unwrap();
-    let again = fleet.harness.run(&issued, &renew).await.assert_code(0).json();
+    let again = fleet.harness.run(&issued, &renew).await.assert_code(exit::OK).json();
     assert_eq!(again["fingerprint"], renewed["fingerprint"]);
 }
 
@@ -271,12 +277,12 @@ async fn certificate_is_renewed_only_in_the_last_third_of_its_lifetime() {
 async fn pending_token_for_network_unlock_enrols_only_after_its_approval() {
     let fleet = Fleet::start().await;
     let harness = &fleet.harness;
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     fleet.token("earlier", &["--group", "lab", "--count", "3"]).await;
     harness.enter_two_person_mode().await;
     let enable = "settings set network_unlock.groups lab network_unlock.networks 127.0.0.0/8";
     let enable: Vec<_> = enable.split(' ').collect();
-    fleet.admin(&enable).await.assert_code(8);
+    fleet.admin(&enable).await.assert_code(exit::PENDING);
     let changes = harness.client(&harness.administrator).pending_changes().await.unwrap();
     assert!(format!("{changes:?}").contains("can enrol 3 more devices into lab"), "{changes:?}");
     harness.agree(&enable).await;
@@ -284,9 +290,11 @@ async fn pending_token_for_network_unlock_enrols_only_after_its_approval() {
     let file = fleet.dir("pending");
     let out = file.to_str().unwrap();
     let create = ["token", "create", "--group", "lab", "--count", "2", "--out", out];
-    assert!(fleet.admin(&create).await.assert_code(8).stdout().contains("awaits approval"));
+    assert!(
+        fleet.admin(&create).await.assert_code(exit::PENDING).stdout().contains("awaits approval")
+    );
     assert_eq!(SetupFile::read_private(&file).unwrap().servers.len(), 3);
-    assert_ne!(fleet.enrol(&file, "early", &[]).await.code(), 0);
+    assert_ne!(fleet.enrol(&file, "early", &[]).await.code(), exit::OK);
     let second =
         harness.client(&harness.cluster.operator(&operator(SECOND_ADMINISTRATOR)).unwrap());
     let change = second.pending_changes().await.unwrap().pop().unwrap();

@@ -10,6 +10,7 @@ use secrecy::ExposeSecret as _;
 use tokio::process::Command;
 use uuid::Uuid;
 
+use crate::exit;
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, binary, disclosure, new_escrow, new_key, operator, write_file,
 };
@@ -91,7 +92,8 @@ async fn certificates_of_the_wrong_kind_authority_or_time_are_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn server_with_wrong_root_key_or_foreign_certificate_decrypts_nothing() {
     let mut harness = Harness::start().await;
-    let (escrow, key) = (new_escrow(harness.device), new_key());
+    let escrow = new_escrow(harness.device);
+    let key = new_key();
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
     harness.cluster.stop_node(3).await.unwrap();
     let config = harness.cluster.node(3).unwrap().config_path();
@@ -109,7 +111,7 @@ async fn server_with_wrong_root_key_or_foreign_certificate_decrypts_nothing() {
         .output();
     let ran = tokio::time::timeout(WAIT_TIMEOUT, run).await.unwrap().unwrap();
     let stderr = String::from_utf8(ran.stderr).unwrap();
-    assert_eq!(ran.status.code(), Some(2), "{stderr}");
+    assert_eq!(ran.status.code(), Some(exit::USAGE), "{stderr}");
     assert!(stderr.contains("node/2") && stderr.contains("node/3"), "{stderr}");
 
     // With the correct name but a CA unknown to the other nodes, the server does not start, and its
@@ -126,7 +128,7 @@ async fn server_with_wrong_root_key_or_foreign_certificate_decrypts_nothing() {
         .output();
     let checked = checked.await.unwrap();
     let stderr = String::from_utf8(checked.stderr).unwrap();
-    assert_eq!(checked.status.code(), Some(2), "{stderr}");
+    assert_eq!(checked.status.code(), Some(exit::USAGE), "{stderr}");
     assert!(stderr.contains("not issued by the node CA"), "{stderr}");
 
     // With the wrong root key, the server takes part in the cluster, but decrypts nothing and
@@ -149,7 +151,7 @@ async fn server_with_wrong_root_key_or_foreign_certificate_decrypts_nothing() {
         let ran = harness.run(&harness.administrator, &["cluster", "status"]).await;
         if ran.stderr().contains("does not answer") { Err(ran.stderr()) } else { Ok(ran) }
     });
-    let sealed = sealed.await.unwrap().assert_code(7);
+    let sealed = sealed.await.unwrap().assert_code(exit::PARTIAL);
     assert!(sealed.stderr().contains("Server 3 (127.0.0.1) is sealed"), "{}", sealed.stderr());
     assert!(!sealed.stderr().contains("node 1"), "{}", sealed.stderr());
     let disclosed =
@@ -186,11 +188,12 @@ async fn a_data_directory_in_use_or_of_another_node_is_refused() {
     let config = |id: u64| harness.cluster.node(id).unwrap().config_path();
     let data = |id: u64| harness.cluster.node(id).unwrap().data_dir();
     let (code, stderr) = start(&config(1), &data(1)).await;
-    assert_eq!(code, Some(1), "in use: {stderr}");
-    let (two, three) = (data(2), config(3));
+    assert_eq!(code, Some(exit::START_FAILED), "in use: {stderr}");
+    let two = data(2);
+    let three = config(3);
     harness.cluster.stop_node(2).await.unwrap();
     let (code, stderr) = start(&three, &two).await;
-    assert_eq!(code, Some(1), "another node's: {stderr}");
+    assert_eq!(code, Some(exit::START_FAILED), "another node's: {stderr}");
     harness.cluster.start_node(2).await.unwrap();
     harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
 }

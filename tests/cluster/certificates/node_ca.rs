@@ -11,6 +11,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 
 use crate::certificates::renewal::{presented_serial, serial};
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, write_file};
 
 const SIGNER: &str = "holdfast_escrow_signer_not_after_seconds";
@@ -19,7 +20,8 @@ const NODE_CA: &str = "holdfast_ca_not_after_seconds{ca=\"node\"}";
 /// Escrows a key as a device that trusts the CAs in the file `ca`.
 async fn escrow(harness: &Harness, ca: &Path) -> Result<(ProtectorId, RecoveryKey), ClientError> {
     let device = harness.short_deadline_client(&harness.cluster.endpoints(), ca, &harness.agent);
-    let (escrow, key) = (new_escrow(harness.device), new_key());
+    let escrow = new_escrow(harness.device);
+    let key = new_key();
     device.escrow(&escrow, &key, None).await?;
     Ok((escrow.protector, key))
 }
@@ -35,10 +37,10 @@ fn replace(path: &Path, text: &str) {
 async fn reissue(harness: &Harness, pki: &Pki) {
     for id in 1..=3 {
         let hosts = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
-        let (subject, out) =
-            (Subject::Node { id: NodeId::new(id), hosts }, pki.directory().join("out"));
-        let (new, used) =
-            (pki.issue(&subject, 30, &out, SystemClock.now()).unwrap(), harness.node_identity(id));
+        let subject = Subject::Node { id: NodeId::new(id), hosts };
+        let out = pki.directory().join("out");
+        let new = pki.issue(&subject, 30, &out, SystemClock.now()).unwrap();
+        let used = harness.node_identity(id);
         std::fs::copy(&new.private_key, &used.private_key).unwrap();
         std::fs::copy(&new.certificate, &used.certificate).unwrap();
         wait_for("the new certificate is shown", WAIT_TIMEOUT, || async {
@@ -57,13 +59,11 @@ async fn devices_escrow_before_and_after_the_node_ca_is_replaced_on_running_serv
     let trusted = harness.cluster.client_ca();
     let next = harness.cluster.dir().join("next-pki");
     let pki = Pki::init(&next, harness.cluster.pki().cluster(), SystemClock.now()).unwrap();
-    let (new_ca, renew) = (
-        pki.ca_path(CaKind::Node),
-        ["escrow-key", "renew-signer", "--pki", next.to_str().unwrap()],
-    );
+    let new_ca = pki.ca_path(CaKind::Node);
+    let renew = ["escrow-key", "renew-signer", "--pki", next.to_str().unwrap()];
     let [old, new] = [&trusted, &new_ca].map(|path| std::fs::read_to_string(path).unwrap());
     let mut keys = vec![escrow(&harness, &trusted).await.unwrap()];
-    let early = harness.run(&harness.administrator, &renew).await.assert_code(2).stderr();
+    let early = harness.run(&harness.administrator, &renew).await.assert_code(exit::USAGE).stderr();
     assert!(early.contains("this server does not trust that CA"), "{early}");
 
     replace(&trusted, &format!("{old}{new}"));
@@ -79,7 +79,7 @@ async fn devices_escrow_before_and_after_the_node_ca_is_replaced_on_running_serv
         "the signer's certificate is not acceptable: the certificate was not issued by the node CA";
     assert!(refused.contains(why), "{refused}");
 
-    harness.run(&harness.administrator, &renew).await.assert_code(0);
+    harness.run(&harness.administrator, &renew).await.assert_code(exit::OK);
     for ca in [&trusted, &new_ca] {
         keys.push(escrow(&harness, ca).await.unwrap());
     }

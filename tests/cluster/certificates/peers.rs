@@ -28,6 +28,7 @@ use uuid::Uuid;
 
 use self::impostor::Impostor;
 use crate::backups::freeze::run_backup_writer;
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key};
 
 /// The sender and recipient that a peer call claims in its metadata.
@@ -251,10 +252,10 @@ async fn a_frozen_server_that_is_sent_a_snapshot_can_be_thawed() {
     let channel = dial(&harness, &harness.node_identity(leader), frozen).await.unwrap();
     let mut client =
         PeerServiceClient::with_interceptor(channel, move |request| Ok(claim.stamp(request)));
-    run_backup_writer(&harness, frozen, &["freeze", "--for", "10m"]).await.assert_code(0);
+    run_backup_writer(&harness, frozen, &["freeze", "--for", "10m"]).await.assert_code(exit::OK);
     let mut sent = Box::pin(client.install_snapshot(futures::stream::iter([snapshot(leader, 1)])));
     tokio::time::timeout(Duration::from_millis(200), &mut sent).await.expect_err("it has to wait");
-    run_backup_writer(&harness, frozen, &["thaw"]).await.assert_code(0);
+    run_backup_writer(&harness, frozen, &["thaw"]).await.assert_code(exit::OK);
     assert_eq!(sent.await.unwrap_err().code(), Code::DataLoss, "an empty file is no snapshot");
     harness.cluster.stop().await.unwrap();
 }
@@ -330,7 +331,8 @@ async fn stolen_node_key_cannot_stop_other_nodes_or_elections() {
 async fn a_follower_refuses_a_command_that_another_one_forwards_to_it() {
     let harness = Harness::start().await;
     let leader = harness.cluster.leader().await.unwrap();
-    let (from, to) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let from = leader % 3 + 1;
+    let to = (leader + 1) % 3 + 1;
     let claim = claim(&harness, from, to).await;
     let channel = dial(&harness, &harness.node_identity(from), to).await.unwrap();
     let mut client =
@@ -353,14 +355,16 @@ async fn a_follower_refuses_a_command_that_another_one_forwards_to_it() {
 async fn member_moves_only_at_own_request_and_not_while_old_address_answers() {
     let harness = Harness::start().await;
     let leader = harness.cluster.leader().await.unwrap();
-    let (copied, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let copied = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     let member = async |id| {
         let incarnation: Uuid = claim(&harness, id, leader).await.from_incarnation.parse().unwrap();
         let v1::NodeSpec { peer_address, client_address, .. } = harness.cluster.spec(id).unwrap();
         let incarnation = Bytes::copy_from_slice(incarnation.as_bytes());
         pb::Member { node_id: id, peer_address, client_address, incarnation }
     };
-    let (copy, other) = (member(copied).await, member(other).await);
+    let copy = member(copied).await;
+    let other = member(other).await;
     let at_copy = async |index| {
         let greeting = pb::HelloResponse {
             protocol_version: PROTOCOL_VERSION,
@@ -417,7 +421,7 @@ async fn a_state_that_differs_at_the_same_index_raises_an_alarm() {
         assert!(harness.log(node).contains("the state differs"), "{}", harness.log(node));
     }
     let status = ["cluster", "status", "-o", "json"];
-    let ran = harness.run(&harness.administrator, &status).await.assert_code(1);
+    let ran = harness.run(&harness.administrator, &status).await.assert_code(exit::FAILED);
     assert!(ran.stderr().contains("differs from node 3"), "{}", ran.stderr());
     serving.abort();
 }

@@ -178,7 +178,8 @@ async fn tls_1_2_and_callers_without_a_valid_certificate_are_refused_at_both_por
     let ports = harness.cluster.node(1).unwrap().ports();
     let node = harness.node_identity(2);
     let now = SystemClock.now();
-    let (cluster, dir) = (harness.cluster.pki().cluster(), harness.cluster.dir().to_owned());
+    let cluster = harness.cluster.pki().cluster();
+    let dir = harness.cluster.dir().to_owned();
     let foreign = Pki::init(&dir.join("foreign-ca"), cluster, now).unwrap();
     let past = Timestamp::from_millis(now.as_millis() - 3 * 86_400_000);
     let issue = |pki: &Pki, name: &str, at| {
@@ -187,7 +188,8 @@ async fn tls_1_2_and_callers_without_a_valid_certificate_are_refused_at_both_por
     };
     let forged = issue(&foreign, "forged", now);
     let expired = issue(harness.cluster.pki(), "expired", past);
-    let (tls13, tls12) = (&rustls::version::TLS13, &rustls::version::TLS12);
+    let tls13 = &rustls::version::TLS13;
+    let tls12 = &rustls::version::TLS12;
     for (port, address, own, wrong) in [
         ("client", ports.client_address(), &harness.agent, [&node, &forged, &expired]),
         ("peer", ports.peer_address(), &node, [&harness.agent, &forged, &expired]),

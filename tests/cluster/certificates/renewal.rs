@@ -35,7 +35,8 @@ async fn renewed_certificate_is_reloaded_only_together_with_its_key() {
     let harness = Harness::start().await;
     let node = harness.cluster.leader().await.unwrap();
     let pid = harness.cluster.node(node).unwrap().pid();
-    let (used, before) = (harness.node_identity(node), presented_serial(&harness, node).await);
+    let used = harness.node_identity(node);
+    let before = presented_serial(&harness, node).await;
     assert_eq!(before, serial(&used));
     let hosts = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
     let subject = Subject::Node { id: NodeId::new(node), hosts };

@@ -14,6 +14,7 @@ use rustix::process::Signal;
 
 use crate::certificates::automatic_renewal::{reissue, server};
 use crate::certificates::enrolment::Fleet;
+use crate::exit;
 use crate::support::backups::{copy_dir, text};
 use crate::support::harness::{
     CommandOutput, Harness, WAIT_TIMEOUT, operator, set_clock, write_file,
@@ -53,7 +54,7 @@ async fn cluster_and_agent_work_for_ten_years_and_every_backup_can_be_restored()
     let mut decade = Decade::begin().await;
     let agent = decade.machine.start().await;
     let protect = ["protect", "--wait", text(&decade.machine.disk)];
-    decade.machine.run(&protect, PASSPHRASE).await.assert_code(0);
+    decade.machine.run(&protect, PASSPHRASE).await.assert_code(exit::OK);
     let mut backups = Vec::new();
     for year in 1..=11 {
         match year {
@@ -70,7 +71,7 @@ async fn cluster_and_agent_work_for_ten_years_and_every_backup_can_be_restored()
     assert!(decade.safe.directory().ends_with("next"), "the CAs were replaced");
     assert!(decade.user_renewals >= 20, "{}", decade.user_renewals);
     let enrolments = decade.run("arthur", "audit list --action enrol -o json").await;
-    assert_eq!(enrolments.assert_code(0).json()["records"].as_array().unwrap().len(), 1);
+    assert_eq!(enrolments.assert_code(exit::OK).json()["records"].as_array().unwrap().len(), 1);
     stop(agent).await;
     decade.machine.fleet.harness.cluster.stop().await.unwrap();
     for (node, backup) in (11..).zip(&backups) {
@@ -86,13 +87,15 @@ impl Decade {
         let machine = machine_of(fleet, "[report]\njitter_s = 0\n").await;
         machine.enrol().await;
         set_clock(&machine.dir.join("clock"), "+0");
-        let (online, safe) = (machine.fleet.dir("pki"), machine.fleet.dir("safe"));
+        let online = machine.fleet.dir("pki");
+        let safe = machine.fleet.dir("safe");
         copy_dir(&online, &safe);
         let all_node_cas = std::fs::read_to_string(online.join("node-ca.pem")).unwrap();
         for kind in CaKind::ALL {
             std::fs::remove_file(online.join(format!("{}-ca.key", kind.as_str()))).unwrap();
         }
-        let (safe, running) = (Pki::open(&safe).unwrap(), vec![1, 2, 3]);
+        let safe = Pki::open(&safe).unwrap();
+        let running = vec![1, 2, 3];
         let decade = Self { machine, day: 0, running, safe, all_node_cas, user_renewals: 0 };
         // Nobody types a passphrase in this test, so a disclosed key does not wait for a new one.
         let policy = decade.machine.fleet.dir("policy.toml");
@@ -121,13 +124,13 @@ impl Decade {
     }
 
     async fn admin(&self, args: &str) -> CommandOutput {
-        self.run("admin", args).await.assert_code(0)
+        self.run("admin", args).await.assert_code(exit::OK)
     }
 
     /// Makes a call as each user, from which the servers learn when the certificate expires.
     async fn present_users(&self) {
         for user in USERS {
-            self.run(user, "key reasons").await.assert_code(0);
+            self.run(user, "key reasons").await.assert_code(exit::OK);
         }
     }
 
@@ -178,7 +181,7 @@ impl Decade {
             for name in &due {
                 let user =
                     name.strip_prefix("operator/").unwrap_or_else(|| panic!("{name} is due"));
-                self.run(user, "cert renew").await.assert_code(0);
+                self.run(user, "cert renew").await.assert_code(exit::OK);
                 self.user_renewals += 1;
             }
         }
@@ -195,14 +198,14 @@ impl Decade {
         let due: Vec<_> = due.map(|one| one["name"].as_str().unwrap().to_owned()).collect();
         // Users renew their own certificates, so the status lists those without changing its code.
         let only_users = due.iter().all(|name| name.starts_with("operator/"));
-        assert!(only_users || status.code() == 7, "{due:?}");
+        assert!(only_users || status.code() == exit::PARTIAL, "{due:?}");
         due
     }
 
     async fn wait_for_success(&self, args: &str) {
         wait_for(&format!("day {}: {args}", self.day), WAIT_TIMEOUT, || async {
             let output = self.run("admin", args).await;
-            if output.code() == 0 { Ok(()) } else { Err(output.stderr()) }
+            if output.code() == exit::OK { Ok(()) } else { Err(output.stderr()) }
         })
         .await
         .unwrap();
@@ -213,7 +216,7 @@ impl Decade {
         let what = format!("day {}: a report", self.day);
         let reported = wait_for(&what, WAIT_TIMEOUT, || async {
             let output = self.machine.run(&["report"], "").await;
-            if output.code() == 0 { Ok(()) } else { Err(output.stderr()) }
+            if output.code() == exit::OK { Ok(()) } else { Err(output.stderr()) }
         });
         let log = || std::fs::read_to_string(self.machine.log_path()).unwrap();
         reported.await.unwrap_or_else(|error| panic!("{error}\n{}", log()));
@@ -224,7 +227,7 @@ impl Decade {
         let is_total = nodes.len() == 3;
         if is_total {
             for user in USERS {
-                self.run(user, "cert renew").await.assert_code(0);
+                self.run(user, "cert renew").await.assert_code(exit::OK);
             }
         }
         for node in nodes {
@@ -301,8 +304,8 @@ impl Decade {
         let key_id = self.machine.disk().await["key_id"].as_str().unwrap().to_owned();
         let file = self.machine.fleet.dir(&format!("day-{}.backup", self.day));
         self.admin(&format!("backup create --to {}", text(&file))).await;
-        self.run("arthur", "audit list --action operator-renew").await.assert_code(0);
-        let disclosed = self.disclose(&key_id, "").await.assert_code(0).stdout();
+        self.run("arthur", "audit list --action operator-renew").await.assert_code(exit::OK);
+        let disclosed = self.disclose(&key_id, "").await.assert_code(exit::OK).stdout();
         let key = disclosed.lines().next().unwrap().to_owned();
         let key_file = self.machine.dir.join("disclosed");
         write_file(&key_file, key.as_bytes());
@@ -332,7 +335,8 @@ impl Decade {
         self.safe.issue(&server(node), Term::Default, &dir, now).unwrap();
         write_file(&harness.cluster.client_ca(), self.all_node_cas.as_bytes());
         let added = harness.cluster.add_node(node).unwrap();
-        let (config, address) = (added.config_path(), added.ports().client_address());
+        let config = added.config_path();
+        let address = added.ports().client_address();
         self.harness().set_clock(node, &self.offset());
         self.admin(&format!(
             "backup restore {} --keep-node-id --config {}",
@@ -347,7 +351,7 @@ impl Decade {
         for next in [confirm.as_str(), "root-key unseal --auto", &renew_signer] {
             self.admin(&format!("{next}{there}")).await;
         }
-        let disclosed = self.disclose(&backup.key_id, &there).await.assert_code(0).stdout();
+        let disclosed = self.disclose(&backup.key_id, &there).await.assert_code(exit::OK).stdout();
         assert!(disclosed.lines().next() == Some(backup.key.as_str()), "{}", text(&backup.file));
         self.machine.fleet.harness.cluster.kill_node(node).await.unwrap();
         println!("restored {}", backup.file.file_name().unwrap().display());

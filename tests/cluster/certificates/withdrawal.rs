@@ -11,6 +11,7 @@ use holdfast_devtools::local_cluster::wait_for;
 
 use crate::certificates::denial::{DENIAL_TIMEOUT, connect, wait_for_stream_error, watch};
 use crate::certificates::enrolment::{Fleet, paths};
+use crate::exit;
 use crate::support::harness::{WAIT_TIMEOUT, new_escrow, new_key};
 
 async fn enrolled(fleet: &Fleet, name: &str) -> (DeviceId, IssuedPaths) {
@@ -41,21 +42,23 @@ async fn renew(
 #[tokio::test(flavor = "multi_thread")]
 async fn withdrawn_ca_is_refused_within_a_second_and_devices_can_renew_first() {
     let mut fleet = Fleet::start().await;
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     let (moves, old) = enrolled(&fleet, "moves").await;
     let (stays, stale) = enrolled(&fleet, "stays").await;
-    let only =
-        fleet.admin(&["cert", "agent-ca", "withdraw", "1", "--reason", "x"]).await.assert_code(6);
+    let only = fleet
+        .admin(&["cert", "agent-ca", "withdraw", "1", "--reason", "x"])
+        .await
+        .assert_code(exit::CONFLICT);
     assert!(only.stderr().contains("LAST_AGENT_CA"), "{}", only.stderr());
 
-    fleet.admin(&["cert", "agent-ca", "create", "--replace"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create", "--replace"]).await.assert_code(exit::OK);
     // The renewal is allowed long before two thirds of the lifetime, because the certificate was
     // not issued by the newest CA.
     let next = fleet.dir("next");
-    renew(&fleet, &old, &next).await.assert_code(0);
+    renew(&fleet, &old, &next).await.assert_code(exit::OK);
     let new = paths(&next, moves);
     fleet.escrow_on_every_node(moves, &new).await;
-    let early = renew(&fleet, &new, &fleet.dir("again")).await.assert_code(6);
+    let early = renew(&fleet, &new, &fleet.dir("again")).await.assert_code(exit::CONFLICT);
     assert!(early.stderr().contains("RENEWAL_TOO_EARLY"), "{}", early.stderr());
 
     let away = fleet.harness.cluster.leader().await.unwrap();
@@ -68,7 +71,7 @@ async fn withdrawn_ca_is_refused_within_a_second_and_devices_can_renew_first() {
     }
     let withdraw =
         ["cert", "agent-ca", "withdraw", "1", "--reason", "its key was on a stolen disk"];
-    fleet.admin(&withdraw).await.assert_code(0);
+    fleet.admin(&withdraw).await.assert_code(exit::OK);
     let begun = Instant::now();
     for stream in &mut streams {
         let status = wait_for_stream_error(stream).await;
@@ -87,17 +90,17 @@ async fn withdrawn_ca_is_refused_within_a_second_and_devices_can_renew_first() {
         }
     }
     fleet.escrow_on_every_node(moves, &new).await;
-    renew(&fleet, &stale, &fleet.dir("late")).await.assert_code(5);
+    renew(&fleet, &stale, &fleet.dir("late")).await.assert_code(exit::DENIED);
 
     // A device that missed the renewal re-enrols with a token.
     enrolled(&fleet, "back").await;
     let listed =
-        fleet.admin(&["cert", "agent-ca", "list", "-o", "json"]).await.assert_code(0).json();
+        fleet.admin(&["cert", "agent-ca", "list", "-o", "json"]).await.assert_code(exit::OK).json();
     let state = |n: usize| listed["agent_cas"][n]["withdrawn"].as_bool().unwrap();
     assert!(state(0) && !state(1), "{listed}");
 
     // A mistaken withdrawal can be undone.
-    fleet.admin(&["cert", "agent-ca", "restore", "1"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "restore", "1"]).await.assert_code(exit::OK);
     wait_for("the old certificates are good again", WAIT_TIMEOUT, || async {
         let client = fleet.client(&fleet.harness.cluster.endpoints(), &stale);
         let escrowed = client.escrow(&new_escrow(stays), &new_key(), None).await;

@@ -7,6 +7,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 use tokio::process::Command;
 
+use crate::exit;
 use crate::support::backups::copy_dir;
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, binary, disclosure, new_escrow, new_key, write_file,
@@ -59,7 +60,7 @@ async fn run_until_fatal_error(config: &Path) -> String {
     server.arg("server").arg("--config").arg(config).stdin(Stdio::null()).kill_on_drop(true);
     let ended = tokio::time::timeout(WAIT_TIMEOUT, server.output()).await.unwrap().unwrap();
     let log = String::from_utf8(ended.stderr).unwrap();
-    assert_eq!(ended.status.code(), Some(70), "{log}");
+    assert_eq!(ended.status.code(), Some(exit::FATAL), "{log}");
     log.lines().last().unwrap().to_owned()
 }
 
@@ -73,7 +74,8 @@ async fn moved_servers_are_found_again_and_a_copy_cannot_replace_a_member() {
     let copy = harness.cluster.dir().join("copy");
     copy_dir(&harness.cluster.node(node).unwrap().data_dir(), &copy);
     harness.cluster.start_node(node).await.unwrap();
-    let (escrow, key) = (new_escrow(harness.device), new_key());
+    let escrow = new_escrow(harness.device);
+    let key = new_key();
     agent.escrow(&escrow, &key, None).await.unwrap();
     harness.cluster.wait_caught_up(node, WAIT_TIMEOUT).await.unwrap();
 
@@ -99,7 +101,7 @@ async fn moved_servers_are_found_again_and_a_copy_cannot_replace_a_member() {
     harness.set(node, "peer_listen", &new);
     let path = harness.cluster.node(node).unwrap().config_path().display().to_string();
     let checked = harness.run(&harness.agent, &["server", "check-config", "--config", &path]).await;
-    let checked = checked.assert_code(0).stdout();
+    let checked = checked.assert_code(exit::OK).stdout();
     assert!(checked.contains(&format!("know it at {original_address}")), "{checked}");
     harness.cluster.start_node(node).await.unwrap();
     until_recorded(&harness, node, &new).await;
@@ -113,11 +115,11 @@ async fn moved_servers_are_found_again_and_a_copy_cannot_replace_a_member() {
     for (id, address) in &new_addresses {
         harness.set(*id, "peer_listen", address);
     }
-    let stderr = set_address(&harness, node, &written).await.assert_code(1).stderr();
+    let stderr = set_address(&harness, node, &written).await.assert_code(exit::FAILED).stderr();
     assert!(stderr.contains("is in use by another process"), "{stderr}");
     harness.cluster.stop().await.unwrap();
     for id in 1..=3 {
-        set_address(&harness, id, &written).await.assert_code(0);
+        set_address(&harness, id, &written).await.assert_code(exit::OK);
     }
     harness.cluster.start_nodes().await.unwrap();
     harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();

@@ -9,6 +9,7 @@ use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::wait_for;
 
 use crate::certificates::enrolment::Fleet;
+use crate::exit;
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, operator, temporary_dir,
 };
@@ -21,7 +22,7 @@ const TEN_YEARS: &str = "3650d";
 async fn expired_token_is_rejected_and_a_new_token_is_accepted() {
     require::faketime();
     let fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     let binding = ["--group", "pilot", "--count", "1", "--ttl", "1m"];
     let (token, created) = fleet.token("token", &binding).await;
     for node in 1..=3 {
@@ -38,7 +39,7 @@ async fn expired_token_is_rejected_and_a_new_token_is_accepted() {
 /// Returns the time of the newest audit record, in milliseconds since the Unix epoch.
 async fn last_recorded(harness: &Harness) -> u64 {
     let listed = harness.run(&harness.auditor, &["audit", "list", "-o", "json"]).await;
-    let listed = listed.assert_code(0).json();
+    let listed = listed.assert_code(exit::OK).json();
     listed["records"].as_array().unwrap().last().unwrap()["time_ms"].as_u64().unwrap()
 }
 
@@ -60,7 +61,8 @@ async fn server_clock_ten_years_off_is_reported_and_does_not_affect_others() {
     assert!(refused.to_string().contains("CLOCK_AHEAD"), "{refused}");
     harness.client(&harness.agent).escrow(&escrow, &new_key(), None).await.unwrap();
     let now = SystemClock.now().as_millis();
-    let (recorded, minute) = (last_recorded(&harness).await, 60_000);
+    let recorded = last_recorded(&harness).await;
+    let minute = 60_000;
     assert!(recorded.abs_diff(now) < 2 * minute, "{recorded} is not now, {now}");
 
     harness.set_clock(off, &format!("-{TEN_YEARS}"));
@@ -84,7 +86,7 @@ async fn server_clock_ten_years_off_is_reported_and_does_not_affect_others() {
     .unwrap();
     wait_for("what it refused is in the audit chain", WAIT_TIMEOUT, || async {
         let list = ["audit", "list", "--action", "refuse", "-o", "json"];
-        let listed = harness.run(&harness.auditor, &list).await.assert_code(0).stdout();
+        let listed = harness.run(&harness.auditor, &list).await.assert_code(exit::OK).stdout();
         if listed.contains("CLOCK_AHEAD") { Ok(()) } else { Err(listed) }
     })
     .await
@@ -126,7 +128,7 @@ async fn client_with_clock_ten_years_off_gets_a_validity_error() {
     let offset = format!("-{TEN_YEARS}");
     let back = harness.run_at(&offset, &harness.help_desk, &["key", "reasons"]);
     let ran = tokio::time::timeout(Duration::from_secs(50), back).await.unwrap();
-    assert_ne!(ran.code(), 0);
+    assert_ne!(ran.code(), exit::OK);
     assert!(ran.stderr().contains("not valid yet"), "{}", ran.stderr());
 }
 
@@ -148,8 +150,8 @@ impl Site {
         let fleet = Fleet::begin(harness).await;
         let harness = &fleet.harness;
         harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
-        fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
-        fleet.admin(&["key", "controls", "set", "--per-hour", "1"]).await.assert_code(0);
+        fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
+        fleet.admin(&["key", "controls", "set", "--per-hour", "1"]).await.assert_code(exit::OK);
         let escrow = new_escrow(harness.device);
         harness.client(&harness.agent).escrow(&escrow, &new_key(), None).await.unwrap();
         Self { key: escrow.protector, fleet }
@@ -182,7 +184,7 @@ impl Site {
 
     async fn by_ruth(&self, args: &[&str]) {
         let ruth = self.fleet.harness.cluster.operator(&operator("ruth")).unwrap();
-        self.fleet.harness.run(&ruth, args).await.assert_code(0);
+        self.fleet.harness.run(&ruth, args).await.assert_code(exit::OK);
     }
 
     async fn wait_for_status(&self, code: i32) -> String {
@@ -207,7 +209,7 @@ impl Site {
         let escrow = new_escrow(harness.device);
         harness.client(&harness.agent).escrow(&escrow, &new_key(), None).await.unwrap();
         let list = ["audit", "list", "--protector", &escrow.protector.to_string()];
-        let text = harness.run(&harness.auditor, &list).await.assert_code(0).stdout();
+        let text = harness.run(&harness.auditor, &list).await.assert_code(exit::OK).stdout();
         assert_eq!(text.contains("clock in doubt"), is_in_doubt, "{text}");
         let expected = SystemClock.now().as_millis().saturating_add_signed(offset_s * 1000);
         let recorded = last_recorded(harness).await;
@@ -217,28 +219,33 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_clocks_thirty_days_ahead_have_no_effect_once_corrected() {
-    let (mut site, backups) = (Site::begin(0).await, temporary_dir());
+    let mut site = Site::begin(0).await;
+    let backups = temporary_dir();
     let settings = format!("[backup]\nto = {:?}\nat = [\"02:00\"]", backups.path());
     site.fleet.harness.set_settings(&settings).await;
-    site.fleet.admin(&["settings", "set", "retention.audit_days", "400"]).await.assert_code(8);
+    site.fleet
+        .admin(&["settings", "set", "retention.audit_days", "400"])
+        .await
+        .assert_code(exit::PENDING);
 
     site.set_clocks(30 * DAY_S, [1.0, 0.0]).await;
-    assert!(site.wait_for_status(7).await.contains("30 days ahead"));
+    assert!(site.wait_for_status(exit::PARTIAL).await.contains("30 days ahead"));
     site.assert_escrow_is_dated(30 * DAY_S, true).await;
     site.disclose().await.unwrap();
     let report =
         site.fleet.harness.run(&site.fleet.harness.auditor, &["report", "recovery-audit"]).await;
-    assert!(report.assert_code(0).stdout().contains("clock in doubt"));
+    assert!(report.assert_code(exit::OK).stdout().contains("clock in doubt"));
     let (token, _) =
         site.fleet.token("token", &["--group", "staff", "--count", "9", "--ttl", "1h"]).await;
     site.restart().await;
     site.wait_for_alarms([1.0, 0.0]).await;
     let start = ["key", "mass-recovery", "start", "--for", "1h", "--reason", "an update"];
-    site.fleet.admin(&start).await.assert_code(0);
+    site.fleet.admin(&start).await.assert_code(exit::OK);
 
     site.set_clocks(0, [0.0; 2]).await;
     site.assert_escrow_is_dated(0, false).await;
-    let (fleet, harness) = (&site.fleet, &site.fleet.harness);
+    let fleet = &site.fleet;
+    let harness = &site.fleet.harness;
     harness.wait_for_metric(1, "holdfast_changes_pending", 1.0).await;
     harness.pass_time_until(45 * 60);
     site.wait_for_alarms([0.0; 2]).await;
@@ -251,7 +258,7 @@ async fn all_clocks_thirty_days_ahead_have_no_effect_once_corrected() {
     harness.wait_for_metric(1, "holdfast_mass_recovery", 0.0).await;
     site.disclose().await.unwrap();
     assert_eq!(site.disclose().await.unwrap_err(), "QUOTA_EXCEEDED");
-    harness.run(&harness.auditor, &["audit", "verify"]).await.assert_code(0);
+    harness.run(&harness.auditor, &["audit", "verify"]).await.assert_code(exit::OK);
 
     let two_days = 2 * DAY_S.unsigned_abs();
     harness.pass_time_until(two_days);
@@ -284,15 +291,15 @@ async fn clocks_that_were_wrong_for_a_day_come_back_with_two_administrators() {
     site.assert_escrow_is_dated(32 * DAY_S, false).await;
 
     site.set_clocks(2 * DAY_S, [0.0, 1.0]).await;
-    let status = site.wait_for_status(7).await;
+    let status = site.wait_for_status(exit::PARTIAL).await;
     assert!(status.contains("Accept the clocks") && !status.contains("accept-clock"), "{status}");
     site.assert_escrow_is_dated(2 * DAY_S, true).await;
     site.disclose().await.unwrap();
-    site.fleet.admin(&["cluster", "accept-clock"]).await.assert_code(8);
-    site.fleet.admin(&["approval", "change", "approve", "2"]).await.assert_code(5);
+    site.fleet.admin(&["cluster", "accept-clock"]).await.assert_code(exit::PENDING);
+    site.fleet.admin(&["approval", "change", "approve", "2"]).await.assert_code(exit::DENIED);
     site.by_ruth(&["approval", "change", "approve", "2"]).await;
     site.wait_for_alarms([0.0; 2]).await;
-    site.wait_for_status(0).await;
+    site.wait_for_status(exit::OK).await;
     site.assert_escrow_is_dated(2 * DAY_S, false).await;
     assert!(site.fleet.audit_records("cluster-change").await.contains("clock-accepted"));
     site.fleet.assert_enrolment_refused(&token, "late", "TOKEN_EXPIRED").await;
@@ -311,7 +318,7 @@ async fn all_clocks_behind_or_beyond_every_certificate_have_no_effect_once_corre
     site.wait_for_alarms([0.0, 1.0]).await;
     site.set_clocks(right + 4000 * DAY_S, [1.0, 0.0]).await;
     site.set_clocks(right, [0.0; 2]).await;
-    site.wait_for_status(0).await;
+    site.wait_for_status(exit::OK).await;
     site.assert_escrow_is_dated(right, false).await;
     assert_eq!(site.disclose().await.unwrap_err(), "QUOTA_EXCEEDED");
 }

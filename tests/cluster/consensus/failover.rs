@@ -97,7 +97,8 @@ async fn leader_transfers_leadership_before_a_graceful_shutdown() {
 async fn state_store_deleted_while_the_server_is_stopped_is_rebuilt() {
     let mut harness = Harness::start().await;
     let agent = harness.client(&harness.agent);
-    let (escrow, key) = (new_escrow(harness.device), new_key());
+    let escrow = new_escrow(harness.device);
+    let key = new_key();
     agent.escrow(&escrow, &key, None).await.unwrap();
     for node in [1, 2, 3] {
         harness.cluster.stop_node(node).await.unwrap();
@@ -121,7 +122,8 @@ async fn every_server_accepts_every_kind_of_request_regardless_of_the_leader() {
     let harness = Harness::start().await;
     for node in [1, 2, 3] {
         let agent = harness.client_of_node(node, &harness.agent);
-        let (mut escrow, key) = (new_escrow(harness.device), new_key());
+        let mut escrow = new_escrow(harness.device);
+        let key = new_key();
         let receipt = agent.escrow(&escrow, &key, None).await.unwrap();
         assert_eq!(receipt.node.get(), node, "whoever answers signs");
         let helen = harness.client_of_node(node, &harness.help_desk);

@@ -7,13 +7,15 @@ use secrecy::ExposeSecret as _;
 use serde_json::Value;
 use tokio::process::Command;
 
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, binary, disclosure, new_escrow, new_key};
 use crate::support::load::Load;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_server_is_replaced_under_a_new_id_and_leadership_is_transferred() {
     let mut harness = Harness::start().await;
-    let (escrow, key) = (new_escrow(harness.device), new_key());
+    let escrow = new_escrow(harness.device);
+    let key = new_key();
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
     harness.cluster.kill_node(3).await.unwrap();
     harness.cluster.leader().await.unwrap();
@@ -23,23 +25,23 @@ async fn dead_server_is_replaced_under_a_new_id_and_leadership_is_transferred() 
     let node = format!("4={},{}", spec.client_address, spec.peer_address);
     // A mistyped id is refused before anything is changed.
     let mistyped = harness.run(&harness.administrator, &["cluster", "replace", "7", &node]).await;
-    let reported = mistyped.assert_code(4).stderr();
+    let reported = mistyped.assert_code(exit::NOT_FOUND).stderr();
     assert!(
         reported.contains("node 7 is not a member") && reported.contains("nothing was changed"),
         "{reported}"
     );
     let unknown =
         harness.run(&harness.administrator, &["cluster", "replace", "keys7", &node]).await;
-    let reported = unknown.assert_code(4).stderr();
+    let reported = unknown.assert_code(exit::NOT_FOUND).stderr();
     assert!(reported.contains("the members are 1 ("), "{reported}");
     let status = harness.client(&harness.administrator).status(true).await.unwrap();
     assert_eq!(status.members.len(), 3, "node 4 was not added");
     let replace = ["cluster", "replace", "3", &node];
     let by_name = ["cluster", "replace", &harness.cluster.spec(3).unwrap().client_address, &node];
-    let replaced = harness.run(&harness.administrator, &by_name).await.assert_code(0);
+    let replaced = harness.run(&harness.administrator, &by_name).await.assert_code(exit::OK);
     assert!(replaced.stdout().contains("has replaced node"), "{}", replaced.stdout());
     // The command is repeated, as by an operator who does not know that it has completed.
-    let again = harness.run(&harness.administrator, &replace).await.assert_code(0);
+    let again = harness.run(&harness.administrator, &replace).await.assert_code(exit::OK);
     assert!(again.stdout().contains("nothing to do"), "{}", again.stdout());
     assert_eq!(again.stderr(), "");
 
@@ -64,7 +66,7 @@ async fn dead_server_is_replaced_under_a_new_id_and_leadership_is_transferred() 
 /// Runs a command as the administrator and returns its JSON output.
 async fn run_json(harness: &Harness, args: &[&str]) -> Value {
     let args = [args, &["-o", "json"]].concat();
-    harness.run(&harness.administrator, &args).await.assert_code(0).json()
+    harness.run(&harness.administrator, &args).await.assert_code(exit::OK).json()
 }
 
 /// Formats the given servers as command-line arguments.
@@ -78,7 +80,7 @@ fn node_args(harness: &Harness, ids: impl IntoIterator<Item = u64>) -> Vec<Strin
 async fn until_members(harness: &Harness, expected: &[(u64, bool)]) -> u64 {
     wait_for("the members are those", WAIT_TIMEOUT, || async {
         let ran = harness.run(&harness.administrator, &["cluster", "status", "-o", "json"]).await;
-        if ran.code() != 0 {
+        if ran.code() != exit::OK {
             return Err(ran.stderr());
         }
         let status = ran.json();
@@ -131,7 +133,7 @@ async fn init_waits_for_a_server_that_does_not_respond_yet() {
     };
     let init = harness.run_as(&mut command, &harness.administrator, &args, "");
     let (output, ()) = tokio::join!(init, resume_after_first_failure);
-    assert_eq!(output.code(), 0, "{}", printed());
+    assert_eq!(output.code(), exit::OK, "{}", printed());
     assert!(printed().starts_with("waiting up to 60 s for the servers: node 3"), "{}", printed());
     until_members(&harness, &[(1, true), (2, true), (3, true)]).await;
 }
@@ -216,7 +218,7 @@ async fn assert_removed_id_is_not_reused(harness: &mut Harness) {
     harness.cluster.start_node(3).await.unwrap();
     let node = format!("3={},{}", spec.client_address, spec.peer_address);
     for args in [&["cluster", "add-node", &node][..], &["cluster", "replace", "2", &node]] {
-        let refused = harness.run(&harness.administrator, args).await.assert_code(6);
+        let refused = harness.run(&harness.administrator, args).await.assert_code(exit::CONFLICT);
         assert!(refused.stderr().contains("node id 3"), "{}", refused.stderr());
         assert!(refused.stderr().contains("never used"), "{}", refused.stderr());
     }
@@ -266,7 +268,8 @@ async fn change_that_would_lose_quorum_is_refused_and_writes_continue() {
     let agent = harness.client(&harness.agent);
     let leader = harness.cluster.leader().await.unwrap();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    let (dead, alive) = (others[0], others[1]);
+    let dead = others[0];
+    let alive = others[1];
     harness.cluster.kill_node(dead).await.unwrap();
     // The server's failure is detected within half a second.
     let refused = wait_for("it is noticed", WAIT_TIMEOUT, || async {

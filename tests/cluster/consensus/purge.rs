@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use holdfast_client::Client;
 use holdfast_devtools::local_cluster::wait_for;
 
+use crate::exit;
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, advance_escrow, new_escrow, new_key, stable_leader_settings, write_file,
 };
@@ -246,7 +247,7 @@ async fn i5_a_damaged_snapshot_is_not_served_and_a_new_one_is_taken() {
     std::fs::remove_dir_all(data(&harness, victim).join("state")).unwrap();
     harness.cluster.spawn_node(victim).unwrap();
     let (code, last) = harness.wait_for_exit(victim).await;
-    assert_eq!(code, Some(1), "{last}");
+    assert_eq!(code, Some(exit::START_FAILED), "{last}");
     assert!(last.contains("the state can't be rebuilt"), "{last}");
     assert!(last.contains("under a new id"), "{last}");
     harness.cluster.stop().await.unwrap();
@@ -273,7 +274,7 @@ async fn new_server_gets_a_snapshot_instead_of_a_long_log_although_none_is_due()
     let spec = harness.cluster.spec(4).unwrap();
     let new = format!("4={},{}", spec.client_address, spec.peer_address);
     let replace = ["cluster", "replace", &dead.to_string(), &new];
-    harness.run(&harness.administrator, &replace).await.assert_code(0);
+    harness.run(&harness.administrator, &replace).await.assert_code(exit::OK);
     harness.wait_for_log(4, "snapshot installed").await;
     written.assert_all_stored(&harness.client_of_node(4, &harness.agent)).await;
 }

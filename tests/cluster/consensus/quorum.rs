@@ -16,6 +16,7 @@ use tonic::transport::Channel;
 use tonic_types::StatusExt as _;
 use uuid::Uuid;
 
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, advance_escrow, new_escrow, new_key};
 use crate::support::load::Load;
 
@@ -88,7 +89,11 @@ async fn server_without_quorum_reports_it_and_refuses_all_but_stale_reads() {
     assert_eq!(metric(&harness, leader, "holdfast_raft_is_leader").await, "0.0");
     refuses_all_but_stale_reads(&harness, leader).await;
     let (code, status_json) = status_of(&harness, leader).await;
-    assert_eq!((code, &status_json["leader_id"]), (3, &Value::from(0)), "{status_json}");
+    assert_eq!(
+        (code, &status_json["leader_id"]),
+        (exit::UNAVAILABLE, &Value::from(0)),
+        "{status_json}"
+    );
     let members = status_json["members"].as_array().unwrap();
     let own = members.iter().find(|member| member["node_id"] == leader).unwrap();
     assert_eq!(own["role"], "isolated leader");
@@ -108,7 +113,7 @@ async fn server_without_quorum_reports_it_and_refuses_all_but_stale_reads() {
     until_ready(&harness, follower, 503).await;
     assert_eq!(metric(&harness, follower, "holdfast_raft_leader").await, "0.0");
     refuses_all_but_stale_reads(&harness, follower).await;
-    assert_eq!(status_of(&harness, follower).await.0, 3);
+    assert_eq!(status_of(&harness, follower).await.0, exit::UNAVAILABLE);
     others.iter().for_each(|id| harness.signal(*id, Signal::CONT));
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     harness.cluster.stop().await.unwrap();
@@ -225,8 +230,10 @@ async fn concurrent_writes_share_fsyncs() {
     let fsyncs = || harness.metric(leader, "holdfast_wal_fsyncs_total");
     let load = Load::start(&harness.client(&harness.agent), harness.device, 64);
     load.wait_for_writes(100).await;
-    let (before, written) = (fsyncs().await, load.count());
+    let before = fsyncs().await;
+    let written = load.count();
     load.wait_for_writes(1000).await;
-    let (after, written) = (fsyncs().await, load.count() - written);
+    let after = fsyncs().await;
+    let written = load.count() - written;
     assert!((after - before) * 2.0 < written as f64, "{} for {written}", after - before);
 }

@@ -41,7 +41,8 @@ async fn start_slow_proxy(to: String) -> (SocketAddr, JoinSet<()>) {
         let mut connections = JoinSet::new();
         while let Ok((near, _)) = listener.accept().await {
             let Ok(far) = TcpStream::connect(&to).await else { continue };
-            let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
+            let (near_in, near_out) = near.into_split();
+            let (far_in, far_out) = far.into_split();
             connections.spawn(async move {
                 tokio::join!(copy_throttled(near_in, far_out), copy_throttled(far_in, near_out));
             });

@@ -3,6 +3,7 @@
 
 use holdfast_devtools::local_cluster::wait_for;
 
+use crate::exit;
 use crate::support::backups::escrow;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, disclosure, temporary_dir};
 use crate::support::load::Load;
@@ -11,7 +12,7 @@ use crate::support::load::Load;
 async fn status_exit_code_distinguishes_healthy_degraded_and_no_quorum() {
     let mut harness = Harness::start().await;
     let status = ["cluster", "status", "-o", "json"];
-    let healthy = harness.run(&harness.administrator, &status).await.assert_code(0).json();
+    let healthy = harness.run(&harness.administrator, &status).await.assert_code(exit::OK).json();
     let members = healthy["members"].as_array().unwrap();
     assert_eq!(members.len(), 3);
     assert!(members.iter().all(|member| member["reachable"] == true), "{healthy}");
@@ -25,7 +26,7 @@ async fn status_exit_code_distinguishes_healthy_degraded_and_no_quorum() {
     })
     .await
     .unwrap()
-    .assert_code(7);
+    .assert_code(exit::PARTIAL);
     assert!(partial.stderr().contains("node 3"), "{}", partial.stderr());
     let members = partial.json();
     let dead = members["members"].as_array().unwrap().iter().find(|m| m["node_id"] == 3).unwrap();
@@ -40,7 +41,7 @@ async fn status_exit_code_distinguishes_healthy_degraded_and_no_quorum() {
     })
     .await
     .unwrap()
-    .assert_code(3);
+    .assert_code(exit::UNAVAILABLE);
     assert_eq!(lost.json()["members"].as_array().unwrap().len(), 3, "all are listed all the same");
     let isolated = "Server 1 (127.0.0.1) cannot reach a majority";
     assert!(lost.stderr().contains(isolated), "{}", lost.stderr());
@@ -49,22 +50,23 @@ async fn status_exit_code_distinguishes_healthy_degraded_and_no_quorum() {
     harness
         .run(&harness.help_desk, &["key", "find", "00000000", "--timeout", "2"])
         .await
-        .assert_code(3);
+        .assert_code(exit::UNAVAILABLE);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_voters_need_attention_and_no_server_may_be_stopped() {
     let harness = Harness::start().await;
-    let (admin, safe_to_stop) = (&harness.administrator, ["cluster", "status", "--safe-to-stop"]);
-    harness.run(admin, &safe_to_stop).await.assert_code(0);
+    let admin = &harness.administrator;
+    let safe_to_stop = ["cluster", "status", "--safe-to-stop"];
+    harness.run(admin, &safe_to_stop).await.assert_code(exit::OK);
     let leader = harness.cluster.leader().await.unwrap();
     let removed = (leader % 3 + 1).to_string();
-    harness.run(admin, &["cluster", "remove-node", &removed]).await.assert_code(0);
+    harness.run(admin, &["cluster", "remove-node", &removed]).await.assert_code(exit::OK);
     harness.wait_for_metric(leader, "holdfast_raft_voters", 2.0).await;
     let address = harness.cluster.node(leader).unwrap().ports().client_address();
     for command in [&safe_to_stop[..2], &safe_to_stop] {
         let ran = harness.run(admin, &[command, &["--addr", &address]].concat()).await;
-        let error = ran.assert_code(7).stderr();
+        let error = ran.assert_code(exit::PARTIAL).stderr();
         assert!(error.contains("2 of the 3 voters"), "{error}");
     }
 }
@@ -110,7 +112,7 @@ async fn commands_fail_immediately_on_an_uninitialised_cluster() {
     for args in [&["cluster", "status"][..], &["user", "list"]] {
         let started = std::time::Instant::now();
         let ran = harness.run(&harness.administrator, &[args, &["--timeout", "60"]].concat()).await;
-        let ran = ran.assert_code(6);
+        let ran = ran.assert_code(exit::CONFLICT);
         assert!(ran.stderr().contains("holdfast cluster init"), "{}", ran.stderr());
         assert!(started.elapsed() < WAIT_TIMEOUT / 2, "it waited {:?}", started.elapsed());
     }
@@ -127,7 +129,7 @@ async fn init_for_another_administrator_warns_the_caller() {
     };
     let nodes: Vec<String> = nodes.iter().map(node_arg).collect();
     args.extend(nodes.iter().flat_map(|node| ["--node", node.as_str()]));
-    let ran = harness.run(&harness.administrator, &args).await.assert_code(0);
+    let ran = harness.run(&harness.administrator, &args).await.assert_code(exit::OK);
     let stderr = ran.stderr();
     assert!(stderr.contains("zoe is the administrator") && stderr.contains("admin,"), "{stderr}");
 }
@@ -151,7 +153,8 @@ async fn servers_export_every_metric_that_the_alerts_and_dashboard_use() {
     let names: std::collections::BTreeSet<_> =
         names.filter(|name| name.starts_with("holdfast_")).collect();
     assert!(names.len() > 15, "{names:?}");
-    let (dir, mut harness) = (temporary_dir(), Harness::not_started());
+    let dir = temporary_dir();
+    let mut harness = Harness::not_started();
     let backup = format!(
         "[backup]\nto = {:?}\nat = [\"02:00\"]\n[audit]\nrecords_file = {:?}",
         dir.path(),

@@ -6,6 +6,7 @@ use holdfast_state::StateVersion;
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::exit;
 use crate::programs::HOLDFAST_WITH_HOOKS;
 use crate::support::harness::{CommandOutput, Harness, WAIT_TIMEOUT, write_file};
 use crate::support::load::Load;
@@ -33,7 +34,7 @@ fn select_version(harness: &Harness, node: u64, next: bool) {
 
 async fn status(harness: &Harness) -> Value {
     let args = ["cluster", "status", "-o", "json"];
-    harness.run(&harness.administrator, &args).await.assert_code(0).json()
+    harness.run(&harness.administrator, &args).await.assert_code(exit::OK).json()
 }
 
 async fn finish(harness: &Harness) -> CommandOutput {
@@ -41,7 +42,7 @@ async fn finish(harness: &Harness) -> CommandOutput {
 }
 
 async fn assert_blocked(harness: &Harness, node: u64, remedy: &str) {
-    let why = finish(harness).await.assert_code(6).stderr();
+    let why = finish(harness).await.assert_code(exit::CONFLICT).stderr();
     assert!(why.contains(&format!("node {node}: ")) && why.contains(remedy), "{why}");
 }
 
@@ -70,7 +71,8 @@ async fn rolling_upgrade_under_load_is_reversible_until_an_administrator_finishe
         load.wait_for_writes(20).await;
     }
     let mixed = status(&harness).await;
-    let (old, next) = (StateVersion::NEWEST.get(), StateVersion::TEST.get());
+    let old = StateVersion::NEWEST.get();
+    let next = StateVersion::TEST.get();
     let known = mixed["members"].as_array().unwrap().iter().map(|m| &m["newest_state_version"]);
     assert_eq!(known.collect::<Vec<_>>(), [old, next, next]);
     assert_blocked(&harness, 1, "Install the new program").await;
@@ -84,13 +86,16 @@ async fn rolling_upgrade_under_load_is_reversible_until_an_administrator_finishe
     let trial = status(&harness).await;
     assert!(trial["state_version"] == old && is_unfinished(&trial), "{trial}");
 
-    add_old_server(&mut harness, 4).await.assert_code(0);
+    add_old_server(&mut harness, 4).await.assert_code(exit::OK);
     assert_blocked(&harness, 4, "Install the new program").await;
     harness.cluster.stop_node(4).await.unwrap();
     assert_blocked(&harness, 4, "Start that server").await;
-    harness.run(&harness.administrator, &["cluster", "remove-node", "4"]).await.assert_code(0);
+    harness
+        .run(&harness.administrator, &["cluster", "remove-node", "4"])
+        .await
+        .assert_code(exit::OK);
 
-    assert_eq!(finish(&harness).await.assert_code(0).json()["changed"], true);
+    assert_eq!(finish(&harness).await.assert_code(exit::OK).json()["changed"], true);
     wait_for("all servers have the next version", WAIT_TIMEOUT, || async {
         for node in 1..=3 {
             let status = harness.client_of_node(node, &harness.administrator).status(false).await;
@@ -110,14 +115,14 @@ async fn rolling_upgrade_under_load_is_reversible_until_an_administrator_finishe
     select_version(&harness, 2, false);
     harness.cluster.spawn_node(2).unwrap();
     let (code, why) = harness.wait_for_exit(2).await;
-    assert_eq!(code, Some(1), "{why}");
+    assert_eq!(code, Some(exit::START_FAILED), "{why}");
     let newer = format!("state has version {next}");
     assert!(why.contains(&newer) && why.contains("install a newer one"), "{why}");
-    assert_eq!(finish(&harness).await.assert_code(0).json()["changed"], false);
+    assert_eq!(finish(&harness).await.assert_code(exit::OK).json()["changed"], false);
     select_version(&harness, 2, true);
     harness.cluster.start_node(2).await.unwrap();
     harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
-    let why = add_old_server(&mut harness, 5).await.assert_code(6).stderr();
+    let why = add_old_server(&mut harness, 5).await.assert_code(exit::CONFLICT).stderr();
     assert!(why.contains(&format!("node 5: the cluster's {newer}")), "{why}");
     load.stop().assert_all_stored(&harness.client(&harness.agent)).await;
     assert!(!is_unfinished(&status(&harness).await));

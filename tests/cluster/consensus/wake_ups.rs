@@ -31,7 +31,8 @@ fn voluntary_context_switches(harness: &Harness, node: u64, name: &str) -> f64 {
 async fn an_escrow_wakes_few_threads() {
     let mut harness = Harness::start_with(stable_leader_settings()).await;
     let leader = harness.cluster.leader().await.unwrap();
-    let (agent, follower) = (harness.client_of_node(leader, &harness.agent), leader % 3 + 1);
+    let agent = harness.client_of_node(leader, &harness.agent);
+    let follower = leader % 3 + 1;
     agent.escrow_key().await.unwrap();
     // The allowed wake-ups per escrow, and per second (for heartbeats and periodic polls).
     let allowed = [

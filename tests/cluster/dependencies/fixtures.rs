@@ -116,7 +116,8 @@ impl Drop for Share {
     fn drop(&mut self) {
         self.delay = None;
         self.daemon.kill();
-        let (share, mount_point) = (self.unmount(), self.unmount());
+        let share = self.unmount();
+        let mount_point = self.unmount();
         assert!((share && mount_point) || std::thread::panicking());
     }
 }

@@ -8,6 +8,7 @@ use holdfast_devtools::local_cluster::{SECOND_ADMINISTRATOR, wait_for};
 use holdfast_proto::v1;
 
 use crate::certificates::enrolment::Fleet;
+use crate::exit;
 use crate::support::backups::{confirm_and_unseal, restore, text};
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, operator, temporary_dir, write_file,
@@ -34,9 +35,12 @@ async fn enrol(fleet: &Fleet, group: &str) -> (DeviceId, IssuedPaths) {
 /// Starts a cluster in which Paul is the help desk of the group `paris`, and returns his certificate.
 async fn fleet_with_paul() -> (Fleet, IssuedPaths) {
     let fleet = Fleet::start().await;
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
-    fleet.admin(&["device", "group", "create", "paris"]).await.assert_code(0);
-    fleet.admin(&["user", "grant", "paul", "help-desk", "--group", "paris"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
+    fleet.admin(&["device", "group", "create", "paris"]).await.assert_code(exit::OK);
+    fleet
+        .admin(&["user", "grant", "paul", "help-desk", "--group", "paris"])
+        .await
+        .assert_code(exit::OK);
     let paul = fleet.harness.cluster.operator(&operator("paul")).unwrap();
     (fleet, paul)
 }
@@ -49,21 +53,23 @@ async fn refusal(fleet: &Fleet, who: &IssuedPaths, key: ProtectorId) -> Option<S
 
 #[tokio::test(flavor = "multi_thread")]
 async fn enrolment_after_a_restore_does_not_capture_the_key_that_a_device_sends_again() {
-    let ((mut fleet, paul), dir) = (fleet_with_paul().await, temporary_dir());
-    fleet.admin(&["device", "group", "create", "vip"]).await.assert_code(0);
+    let (mut fleet, paul) = fleet_with_paul().await;
+    let dir = temporary_dir();
+    fleet.admin(&["device", "group", "create", "vip"]).await.assert_code(exit::OK);
     fleet.harness.set_dual_control("vip").await;
     let backup = dir.path().join("backup");
-    fleet.admin(&["backup", "create", "--to", text(&backup)]).await.assert_code(0);
+    fleet.admin(&["backup", "create", "--to", text(&backup)]).await.assert_code(exit::OK);
     let (device, victim) = enrol(&fleet, "vip").await;
     let harness = &mut fleet.harness;
     harness.cluster.stop().await.unwrap();
     harness.cluster.add_node(4).unwrap();
-    restore(harness, 4, &harness.administrator, &[text(&backup)]).await.assert_code(0);
+    restore(harness, 4, &harness.administrator, &[text(&backup)]).await.assert_code(exit::OK);
     harness.cluster.start_node(4).await.unwrap();
     confirm_and_unseal(harness, 4).await;
 
     enrol(&fleet, "paris").await;
-    let (escrow, key) = (new_escrow(device), new_key());
+    let escrow = new_escrow(device);
+    let key = new_key();
     wait_for("the device is served", WAIT_TIMEOUT, || async {
         let escrowed = fleet.harness.client_of_node(4, &victim).escrow(&escrow, &key, None).await;
         escrowed.map_err(|error| error.to_string())
@@ -73,7 +79,8 @@ async fn enrolment_after_a_restore_does_not_capture_the_key_that_a_device_sends_
     assert_eq!(refusal(&fleet, &paul, escrow.protector).await.unwrap(), "OUTSIDE_GROUPS");
     let unlimited = refusal(&fleet, &fleet.harness.help_desk, escrow.protector).await;
     assert_eq!(unlimited.unwrap(), "APPROVAL_REQUIRED");
-    let unplaced = fleet.admin(&["device", "list", "--state", "unplaced"]).await.assert_code(0);
+    let unplaced =
+        fleet.admin(&["device", "list", "--state", "unplaced"]).await.assert_code(exit::OK);
     assert!(unplaced.stdout().contains(&device.to_string()));
 }
 
@@ -82,11 +89,12 @@ async fn automatic_merge_gives_no_access_until_an_administrator_merges_the_two_i
     let (fleet, paul) = fleet_with_paul().await;
     let harness = &fleet.harness;
     harness.cluster.grant(&operator("mia"), &[Role::DataMigration]).await.unwrap();
-    let (mia, file) = (harness.cluster.operator(&operator("mia")).unwrap(), fleet.dir("keys.csv"));
+    let mia = harness.cluster.operator(&operator("mia")).unwrap();
+    let file = fleet.dir("keys.csv");
     let id = "f52d6323-1eb0-4baa-8689-ec9147e4b131";
     let key = "427438-052107-078254-570911-549054-504603-100254-219252";
     write_file(&file, format!("Computer,KeyId,Key\nPC-4,{id},{key}\n").as_bytes());
-    harness.run(&mia, &["key", "import", text(&file), "--yes"]).await.assert_code(0);
+    harness.run(&mia, &["key", "import", text(&file), "--yes"]).await.assert_code(exit::OK);
 
     let (device, files) = enrol(&fleet, "paris").await;
     let impostor = harness.client(&files);
@@ -109,12 +117,15 @@ async fn automatic_merge_gives_no_access_until_an_administrator_merges_the_two_i
     .await
     .unwrap();
     let merge = ["device", "merge", "--imported", "--yes", "-o", "json"];
-    let merged = fleet.admin(&merge).await.assert_code(0).json();
-    fleet.admin(&["device", "group", "add", "paris", &device.to_string()]).await.assert_code(0);
+    let merged = fleet.admin(&merge).await.assert_code(exit::OK).json();
+    fleet
+        .admin(&["device", "group", "add", "paris", &device.to_string()])
+        .await
+        .assert_code(exit::OK);
     assert_eq!(refusal(&fleet, &paul, id.parse().unwrap()).await.unwrap(), "OUTSIDE_GROUPS");
 
     let old = merged["devices"][0]["imported_id"].as_str().unwrap();
-    fleet.admin(&["device", "merge", old, &device.to_string()]).await.assert_code(0);
+    fleet.admin(&["device", "merge", old, &device.to_string()]).await.assert_code(exit::OK);
     assert_eq!(refusal(&fleet, &paul, id.parse().unwrap()).await, None);
 }
 
@@ -135,21 +146,26 @@ async fn repeat(harness: &Harness, changes: &serde_json::Value, mode: Mode, sour
         let line = change["command"].as_str().unwrap().replace("<SOURCE>", text(source));
         let words: Vec<_> = line.split(' ').skip(1).collect();
         if line.contains("key import") {
-            let output = harness.run(&harness.administrator, &words).await.assert_code(7).stdout();
+            let output = harness
+                .run(&harness.administrator, &words)
+                .await
+                .assert_code(exit::PARTIAL)
+                .stdout();
             assert!(output.contains("SKIPPED: 1 of 2 keys"), "{output}");
             assert!(output.contains("again once a server is unsealed"), "{output}");
             continue;
         }
 
         let places = line.contains("group add") && !line.contains(&harness.device.to_string());
-        let code = if places && mode.is_two_person() { 8 } else { 0 };
+        let code = if places && mode.is_two_person() { exit::PENDING } else { exit::OK };
         harness.run(&harness.administrator, &words).await.assert_code(code);
     }
 }
 
 /// Asserts that an administrator without the root key sees the changes, and cannot confirm them.
 async fn assert_role_alone_does_not_confirm(fleet: &Fleet) {
-    let shown = fleet.admin(&["cluster", "confirm-restore"]).await.assert_code(6).stdout();
+    let shown =
+        fleet.admin(&["cluster", "confirm-restore"]).await.assert_code(exit::CONFLICT).stdout();
     assert!(shown.contains("device-lost") && shown.contains("ivan"), "{shown}");
     assert!(shown.contains(&format!("\n  operator/{SECOND_ADMINISTRATOR} (")), "{shown}");
 
@@ -164,7 +180,7 @@ async fn assert_role_alone_does_not_confirm(fleet: &Fleet) {
 async fn assert_evidence_states_the_loss(fleet: &Fleet, device: DeviceId) {
     let file = fleet.dir("evidence.txt");
     let save = ["device", "evidence", &device.to_string(), "--out", text(&file)];
-    fleet.harness.run(&fleet.harness.auditor, &save).await.assert_code(0);
+    fleet.harness.run(&fleet.harness.auditor, &save).await.assert_code(exit::OK);
 
     let evidence = std::fs::read_to_string(file).unwrap();
     assert_eq!(evidence.matches("NOT COVERED:").count(), 1, "{evidence}");
@@ -172,33 +188,36 @@ async fn assert_evidence_states_the_loss(fleet: &Fleet, device: DeviceId) {
 }
 
 async fn check_printed_commands(mode: Mode) {
-    let ((mut fleet, paul), dir) = (fleet_with_paul().await, temporary_dir());
+    let (mut fleet, paul) = fleet_with_paul().await;
+    let dir = temporary_dir();
     if mode.is_two_person() {
         fleet.harness.enter_two_person_mode().await;
     }
     let [backup, export, source] = ["backup", "export", "keys"].map(|name| dir.path().join(name));
     let import = ["key", "import", text(&source), "--yes", "-o", "json"];
     write_file(&source, FIRST_EXPORT.as_bytes());
-    fleet.admin(&import).await.assert_code(0);
-    fleet.admin(&["backup", "create", "--to", text(&backup)]).await.assert_code(0);
+    fleet.admin(&import).await.assert_code(exit::OK);
+    fleet.admin(&["backup", "create", "--to", text(&backup)]).await.assert_code(exit::OK);
 
     // The mark can be repeated only after the import of its device.
     write_file(&source, [FIRST_EXPORT, LATER_ROW].concat().as_bytes());
-    fleet.admin(&import).await.assert_code(0);
-    fleet.admin(&["device", "mark-lost", "PC-2", "--reason", "taxi"]).await.assert_code(0);
+    fleet.admin(&import).await.assert_code(exit::OK);
+    fleet.admin(&["device", "mark-lost", "PC-2", "--reason", "taxi"]).await.assert_code(exit::OK);
 
     // One device enrols, and one has a certificate of the configured CA.
     let (lost, _) = enrol(&fleet, "vip").await;
     let devices =
         [enrol(&fleet, "paris").await, (fleet.harness.device, fleet.harness.agent.clone())];
     fleet.escrow_on_every_node(devices[0].0, &devices[0].1).await;
-    let (mut escrows, harness) = (Vec::new(), &mut fleet.harness);
+    let mut escrows = Vec::new();
+    let harness = &mut fleet.harness;
     let run = async |harness: &Harness, who: &IssuedPaths, line: &str| {
-        harness.run(who, &line.split(' ').collect::<Vec<_>>()).await.assert_code(0)
+        harness.run(who, &line.split(' ').collect::<Vec<_>>()).await.assert_code(exit::OK)
     };
     let admin = harness.administrator.clone();
     for (id, files) in &devices {
-        let (escrow, key) = (new_escrow(*id), new_key());
+        let escrow = new_escrow(*id);
+        let key = new_key();
         run(harness, files, &format!("device report --device {id} --user ivan")).await;
         harness.client(files).escrow(&escrow, &key, None).await.unwrap();
         harness.client(&harness.help_desk).disclose(&disclosure(escrow.protector)).await.unwrap();
@@ -214,15 +233,15 @@ async fn check_printed_commands(mode: Mode) {
     harness.cluster.stop().await.unwrap();
     harness.cluster.add_node(4).unwrap();
     let args = [text(&backup), "--audit-file", text(&export), "-o", "json"];
-    let restored = restore(harness, 4, &admin, &args).await.assert_code(0).json();
+    let restored = restore(harness, 4, &admin, &args).await.assert_code(exit::OK).json();
     harness.cluster.start_node(4).await.unwrap();
     let harness = &fleet.harness;
     repeat(harness, &restored["missing"]["changes"], mode, &source).await;
     assert_role_alone_does_not_confirm(&fleet).await;
     confirm_and_unseal(harness, 4).await;
 
-    assert_eq!(fleet.admin(&import).await.assert_code(0).json()["known"], 2);
-    let imported = fleet.admin(&["device", "show", "PC-2"]).await.assert_code(0).stdout();
+    assert_eq!(fleet.admin(&import).await.assert_code(exit::OK).json()["known"], 2);
+    let imported = fleet.admin(&["device", "show", "PC-2"]).await.assert_code(exit::OK).stdout();
     assert!(imported.contains("taxi"), "{imported}");
 
     for ((id, files), (escrow, key)) in devices.iter().zip(&escrows) {

@@ -205,7 +205,8 @@ fn fill(samba: &Samba) {
 
 /// Reads the directory as an import does, and returns the entries and the import result.
 async fn import(directory: &LdapConfig) -> Result<(Vec<Entry>, ImportResult), DirectoryError> {
-    let (mut entries, mut result) = (Vec::new(), ImportResult::default());
+    let mut entries = Vec::new();
+    let mut result = ImportResult::default();
     ldap::read(directory, &mut result, |_, entry| entries.push(entry)).await?;
     Ok((entries, result))
 }

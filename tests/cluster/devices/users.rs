@@ -7,6 +7,7 @@ use holdfast_proto::v1;
 use tokio::process::Command;
 use uuid::Uuid;
 
+use crate::exit;
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, new_escrow, new_key, operator, temporary_dir, write_file,
 };
@@ -15,15 +16,17 @@ use crate::support::require;
 #[tokio::test(flavor = "multi_thread")]
 async fn users_are_listed_assigned_by_two_administrators_and_removed() {
     let harness = Harness::start().await;
-    let (admin, device) = (&harness.administrator, DeviceId::new(Uuid::new_v4()));
-    harness.run(admin, &["user", "grant", "ruth", "administrator"]).await.assert_code(0);
+    let admin = &harness.administrator;
+    let device = DeviceId::new(Uuid::new_v4());
+    harness.run(admin, &["user", "grant", "ruth", "administrator"]).await.assert_code(exit::OK);
     let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
-    let (agent, id) = (harness.cluster.agent(device).unwrap(), device.to_string());
+    let agent = harness.cluster.agent(device).unwrap();
+    let id = device.to_string();
     let report = ["device", "report", "--device", &id, "--host-name", "pc-7", "--user", "ivan"];
-    harness.run(&agent, &report).await.assert_code(0);
+    harness.run(&agent, &report).await.assert_code(exit::OK);
     let devices_of = async |user: &str| {
         let args = ["report", "enterprise-compliance-details", "--user", user];
-        harness.run(admin, &args).await.assert_code(0).stdout().contains("pc-7")
+        harness.run(admin, &args).await.assert_code(exit::OK).stdout().contains("pc-7")
     };
     assert!(devices_of("ivan@corp.example").await && devices_of("CORP\\IVAN").await);
 
@@ -32,23 +35,26 @@ async fn users_are_listed_assigned_by_two_administrators_and_removed() {
     let pending = harness.run(admin, &add).await.stderr();
     assert!(pending.contains("CHANGE_PENDING"), "{pending}");
     assert!(!devices_of("maria").await);
-    harness.run(&ruth, &["approval", "change", "approve", "2"]).await.assert_code(0);
+    harness.run(&ruth, &["approval", "change", "approve", "2"]).await.assert_code(exit::OK);
     assert!(devices_of("maria@corp.example").await && !devices_of("OTHER\\maria").await);
 
     let unknown = harness.run(admin, &["device", "user", "remove", "pc-7", "olga"]).await;
-    assert!(unknown.assert_code(4).stderr().contains("no such user"));
-    harness.run(admin, &["device", "user", "remove", "pc-7", "CORP\\ivan"]).await.assert_code(0);
-    harness.run(&agent, &report).await.assert_code(0);
+    assert!(unknown.assert_code(exit::NOT_FOUND).stderr().contains("no such user"));
+    harness
+        .run(admin, &["device", "user", "remove", "pc-7", "CORP\\ivan"])
+        .await
+        .assert_code(exit::OK);
+    harness.run(&agent, &report).await.assert_code(exit::OK);
     assert!(!devices_of("ivan").await);
 
     let list = ["device", "user", "list", "pc-7", "-o", "json"];
-    let listed = harness.run(admin, &list).await.assert_code(0).json();
+    let listed = harness.run(admin, &list).await.assert_code(exit::OK).json();
     let users = &listed["users"];
     assert_eq!(users[0]["status"], serde_json::json!(["configured", "removed"]));
     assert_eq!(users[1]["user"], "CORP\\maria");
     assert_eq!(users[0]["self_service"], false);
     assert_eq!(users[1]["self_service"], true);
-    harness.run(admin, &["device", "user", "remove", "pc-7", "maria"]).await.assert_code(0);
+    harness.run(admin, &["device", "user", "remove", "pc-7", "maria"]).await.assert_code(exit::OK);
     let text = harness.run(admin, &["device", "user", "list", "pc-7"]).await.stdout();
     assert!(text.matches("removed").count() == 2 && !text.contains("yes"), "{text}");
 }
@@ -59,7 +65,7 @@ async fn imported_keys_of_a_fleet_are_planned_and_assigned_with_few_approvals() 
     const APPROVALS: usize = COMPUTERS.div_ceil(250);
     let harness = Harness::start().await;
     let admin = &harness.administrator;
-    harness.run(admin, &["user", "grant", "ruth", "administrator"]).await.assert_code(0);
+    harness.run(admin, &["user", "grant", "ruth", "administrator"]).await.assert_code(exit::OK);
     let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
     let write = |name: &str, text: &str| {
         let path = harness.cluster.dir().join(name);
@@ -75,16 +81,21 @@ async fn imported_keys_of_a_fleet_are_planned_and_assigned_with_few_approvals() 
     };
     let mut keys = format!("Computer,RecoveryKeyId,RecoveryKey\n{}", key_row(0, 9999));
     keys.extend((0..=COMPUTERS).map(|number| key_row(number, number)));
-    harness.run(admin, &["key", "import", &write("keys.csv", &keys), "--yes"]).await.assert_code(0);
+    harness
+        .run(admin, &["key", "import", &write("keys.csv", &keys), "--yes"])
+        .await
+        .assert_code(exit::OK);
     harness.enter_two_person_mode().await;
 
     let mut users = "Computer;User\npc-gone;CORP\\ann\npc-gone;a<b\n".to_owned();
     users.extend((0..=COMPUTERS).map(|number| format!("PC-{number};CORP\\user{number}\n")));
     let users = write("users.csv", &users);
-    let unplanned = harness.run(admin, &["device", "user", "apply", &users]).await.assert_code(2);
+    let unplanned =
+        harness.run(admin, &["device", "user", "apply", &users]).await.assert_code(exit::USAGE);
     assert!(unplanned.stderr().contains("device user plan"), "{}", unplanned.stderr());
 
-    let planned = harness.run(admin, &["device", "user", "plan", &users]).await.assert_code(7);
+    let planned =
+        harness.run(admin, &["device", "user", "plan", &users]).await.assert_code(exit::PARTIAL);
     let summary = format!("with key ids: {COMPUTERS}, held back: 3");
     assert!(planned.stderr().contains(&summary), "{}", planned.stderr());
     let plan = planned.stdout();
@@ -97,29 +108,33 @@ async fn imported_keys_of_a_fleet_are_planned_and_assigned_with_few_approvals() 
     let plan = write("plan.csv", &plan);
     let apply = ["device", "user", "apply", &plan, "-o", "json"];
     for _ in 0..2 {
-        let applied = harness.run(admin, &apply).await.assert_code(8).json();
+        let applied = harness.run(admin, &apply).await.assert_code(exit::PENDING).json();
         assert_eq!([&applied["proposed"], &applied["pending_changes"]], [COMPUTERS, APPROVALS]);
     }
-    let pending = harness.run(&ruth, &["approval", "change", "list"]).await.assert_code(0).stdout();
+    let pending =
+        harness.run(&ruth, &["approval", "change", "list"]).await.assert_code(exit::OK).stdout();
     assert_eq!(pending.matches(" gains the key ").count(), COMPUTERS);
     assert!(pending.contains(&format!("CORP\\user7 gains the key {} of pc-7", key_id(7))));
 
-    harness.run(admin, &["device", "user", "remove", "pc-7", "CORP\\user7"]).await.assert_code(0);
+    harness
+        .run(admin, &["device", "user", "remove", "pc-7", "CORP\\user7"])
+        .await
+        .assert_code(exit::OK);
     for change in 2..2 + APPROVALS {
         let approve = ["approval", "change", "approve", &change.to_string()];
-        harness.run(&ruth, &approve).await.assert_code(0);
+        harness.run(&ruth, &approve).await.assert_code(exit::OK);
     }
-    let applied = harness.run(admin, &apply).await.assert_code(7).json();
+    let applied = harness.run(admin, &apply).await.assert_code(exit::PARTIAL).json();
     assert_eq!(applied["already_assigned"], COMPUTERS - 1);
     assert_eq!(applied["skipped"][0]["computer"], "PC-7");
 
     let add = ["device", "user", "add", "pc-0", "CORP\\user0", "--key-id", &key_id(9999)];
-    harness.run(admin, &add).await.assert_code(8);
+    harness.run(admin, &add).await.assert_code(exit::PENDING);
     let change = (2 + APPROVALS).to_string();
-    harness.run(&ruth, &["approval", "change", "approve", &change]).await.assert_code(0);
+    harness.run(&ruth, &["approval", "change", "approve", &change]).await.assert_code(exit::OK);
     for (computer, key) in [("pc-0", 9999), ("pc-8", 8)] {
         let list = ["device", "user", "list", computer, "-o", "json"];
-        let listed = harness.run(admin, &list).await.assert_code(0).json();
+        let listed = harness.run(admin, &list).await.assert_code(exit::OK).json();
         assert_eq!(listed["users"][0]["assigned_key_ids"], serde_json::json!([key_id(key)]));
         assert_eq!(listed["users"][0]["self_service"], true);
     }
@@ -140,7 +155,8 @@ async fn colleague_becomes_the_first_primary_user_only_with_the_mail_and_the_rot
 /// Reports the counters of Ivan and Eve on the first days, after which Eve works every day.
 async fn eve_takes_over(first_days: [(u64, [u32; 2]); 4], announcement: &str) {
     require::faketime();
-    let (dir, (port, _claim)) = (temporary_dir(), choose_one().unwrap());
+    let dir = temporary_dir();
+    let (port, _claim) = choose_one().unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/audit/mail_server.py");
     let mut server = Command::new(require::python_with("aiosmtpd"));
     server.arg(script).arg(port.to_string()).arg(dir.path()).kill_on_drop(true);
@@ -176,7 +192,7 @@ async fn eve_takes_over(first_days: [(u64, [u32; 2]); 4], announcement: &str) {
     };
     let admin = async |day: u64, args: &[&str]| {
         let output = harness.run_at(&format!("+{day}d"), &harness.administrator, args).await;
-        output.assert_code(0).stdout()
+        output.assert_code(exit::OK).stdout()
     };
     for (day, counters) in first_days {
         assert!(!report(day, counters).await);

@@ -43,7 +43,8 @@ pub(crate) fn base64_forms(name: &str, bytes: &[u8]) -> Vec<Needle> {
     let aligned = (0..3_usize).map(|before| {
         let padded: Vec<u8> = vec![0; before].into_iter().chain(bytes.iter().copied()).collect();
         let text = STANDARD_NO_PAD.encode(&padded);
-        let (skip, keep) = ((before * 8).div_ceil(6), padded.len() * 8 / 6);
+        let skip = (before * 8).div_ceil(6);
+        let keep = padded.len() * 8 / 6;
         (format!("{name} in base64, aligned by {before}"), text.as_bytes()[skip..keep].to_vec())
     });
     aligned.collect()

@@ -10,6 +10,7 @@ use holdfast_proto::v1;
 use prost::Message as _;
 use uuid::Uuid;
 
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key};
 
 #[track_caller]
@@ -64,11 +65,11 @@ async fn prefix_that_matches_several_keys_returns_every_candidate() {
         assert_eq!(ids(&helen.find_keys(exact).await.unwrap()), [same[1].0.as_str()]);
     }
     let listed = ["key", "find", "1854C11F", "-o", "json"];
-    let listed = harness.run(&harness.help_desk, &listed).await.assert_code(0).json();
+    let listed = harness.run(&harness.help_desk, &listed).await.assert_code(exit::OK).json();
     assert_eq!(listed["keys"].as_array().unwrap().len(), 3);
     // A prefix only finds candidates. A disclosure requires all 32 digits.
     let short = ["key", "disclose", "1854c11f", "--reason", "LOST_PIN", "--user", "CORP\\alice"];
-    harness.run(&harness.help_desk, &short).await.assert_code(2);
+    harness.run(&harness.help_desk, &short).await.assert_code(exit::USAGE);
 }
 
 /// Returns the externally visible state of the device: everything except the time of its last
@@ -90,8 +91,8 @@ async fn unknown_or_foreign_objects_are_refused_with_a_reason_and_no_change() {
     agent.send(&original).await.unwrap();
     let before = visible_state(&harness).await;
 
-    let (unknown_device, unknown_volume) =
-        (DeviceId::new(Uuid::new_v4()), VolumeId::new(Uuid::new_v4()));
+    let unknown_device = DeviceId::new(Uuid::new_v4());
+    let unknown_volume = VolumeId::new(Uuid::new_v4());
     assert_refused(
         helen.find_keys(KeyQuery::Device(unknown_device)).await,
         ErrorKind::NotFound,

@@ -20,7 +20,8 @@ const ZEROS: [u8; PAGE] = [0; PAGE];
 fn in_memory(search: &Search, pid: u32) -> Vec<String> {
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap();
     let memory = std::fs::File::open(format!("/proc/{pid}/mem")).unwrap();
-    let (mut found, mut pages) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut pages = 0;
     for line in maps.lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let of_a_file = fields.get(5).is_some_and(|name| name.starts_with('/'));
@@ -30,7 +31,8 @@ fn in_memory(search: &Search, pid: u32) -> Vec<String> {
         }
         let address = |text| usize::from_str_radix(text, 16).unwrap();
         let (from, to) = fields[0].split_once('-').unwrap();
-        let (from, to) = (address(from), address(to));
+        let from = address(from);
+        let to = address(to);
         // A key may span two pages, in which case neither page is all zeros.
         let mut run = Vec::new();
         for at in (from..to).step_by(CHUNK_SIZE) {
@@ -80,7 +82,8 @@ async fn a_server_that_disclosed_nothing_has_no_key_in_its_memory() {
     let agent = harness.client(&harness.agent);
     let luks2 = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
     let keys = [new_key(), new_key(), luks2];
-    let (mut ids, mut protectors) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut protectors = Vec::new();
     for key in &keys {
         let escrow = new_escrow(harness.device);
         agent.escrow(&escrow, key, Some(b"package")).await.unwrap();
@@ -88,7 +91,8 @@ async fn a_server_that_disclosed_nothing_has_no_key_in_its_memory() {
         protectors.push(escrow.protector);
     }
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
-    let (ids, keys) = (Search::new(ids), Search::new(keys.iter().flat_map(forms).collect()));
+    let ids = Search::new(ids);
+    let keys = Search::new(keys.iter().flat_map(forms).collect());
     let pids = pids(&harness.cluster);
     for pid in &pids {
         assert!(!in_memory(&ids, *pid).is_empty(), "what a server has in memory is found");

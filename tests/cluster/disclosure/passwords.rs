@@ -3,6 +3,7 @@
 
 use uuid::Uuid;
 
+use crate::exit;
 use crate::support::harness::Harness;
 
 /// Published examples of valid recovery passwords: libbde, libbde.ini, dislocker's manual page,
@@ -44,8 +45,9 @@ async fn mistyped_passwords_are_rejected_by_group_and_valid_ones_round_trip() {
         harness.run_with_input(&harness.agent, &args, typed).await
     };
     for (typed, names) in WRONG {
-        let (protector, volume) = (Uuid::new_v4().to_string(), Uuid::new_v4().to_string());
-        let refused = escrow(&protector, &volume, typed).await.assert_code(2);
+        let protector = Uuid::new_v4().to_string();
+        let volume = Uuid::new_v4().to_string();
+        let refused = escrow(&protector, &volume, typed).await.assert_code(exit::USAGE);
         assert!(refused.stderr().contains(names), "{typed}: {}", refused.stderr());
         assert!(refused.stdout().is_empty(), "{typed}");
         for group in typed.split('-').filter(|group| group.len() > 4) {
@@ -57,18 +59,22 @@ async fn mistyped_passwords_are_rejected_by_group_and_valid_ones_round_trip() {
         }
     }
     // None of these passwords was sent, so the servers do not know the device.
-    harness.run(&harness.help_desk, &["key", "find", "--device", &device]).await.assert_code(4);
-    harness.run(&harness.reader, &["device", "show", &device]).await.assert_code(4);
+    harness
+        .run(&harness.help_desk, &["key", "find", "--device", &device])
+        .await
+        .assert_code(exit::NOT_FOUND);
+    harness.run(&harness.reader, &["device", "show", &device]).await.assert_code(exit::NOT_FOUND);
 
     for typed in VALID {
-        let (protector, volume) = (Uuid::new_v4().to_string(), Uuid::new_v4().to_string());
-        escrow(&protector, &volume, typed).await.assert_code(0);
+        let protector = Uuid::new_v4().to_string();
+        let volume = Uuid::new_v4().to_string();
+        escrow(&protector, &volume, typed).await.assert_code(exit::OK);
         let disclose =
             ["key", "disclose", &protector, "--reason", "LOST_PIN", "--user", "CORP\\alice"];
-        let shown = harness.run(&harness.help_desk, &disclose).await.assert_code(0);
+        let shown = harness.run(&harness.help_desk, &disclose).await.assert_code(exit::OK);
         assert_eq!(shown.stdout().lines().next(), Some(typed));
     }
     let found = ["key", "find", "--device", &device, "-o", "json"];
-    let found = harness.run(&harness.help_desk, &found).await.assert_code(0).json();
+    let found = harness.run(&harness.help_desk, &found).await.assert_code(exit::OK).json();
     assert_eq!(found["keys"].as_array().unwrap().len(), VALID.len());
 }

@@ -10,17 +10,22 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
+use crate::exit;
 use crate::root_key::seal::{disclose, escrowed, generate, rekey, submit_share};
 use crate::support::backups::text;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key};
 
 async fn admin(harness: &Harness, args: &str) {
-    harness.run(&harness.administrator, &args.split(' ').collect::<Vec<_>>()).await.assert_code(0);
+    harness
+        .run(&harness.administrator, &args.split(' ').collect::<Vec<_>>())
+        .await
+        .assert_code(exit::OK);
 }
 
 /// Switches network unlock on, binds a volume, and returns the binding's public key.
 async fn bind(harness: &Harness) -> Point {
-    let (agent, escrow) = (harness.client(&harness.agent), new_escrow(harness.device));
+    let agent = harness.client(&harness.agent);
+    let escrow = new_escrow(harness.device);
     agent.escrow(&escrow, &new_key(), None).await.unwrap();
     admin(harness, "device group create servers").await;
     admin(harness, &format!("device group add servers {}", harness.device)).await;
@@ -56,7 +61,8 @@ async fn bind(harness: &Harness) -> Point {
 
 /// Posts the generator, and returns the whole response.
 async fn post(address: String, path: String) -> std::io::Result<String> {
-    let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
+    let mut stream = TcpStream::connect(address).await?;
+    let mut response = String::new();
     let head = format!("POST {path} HTTP/1.1\r\nContent-Length: {}\r\n\r\n", TANG_GENERATOR.len());
     stream.write_all((head + TANG_GENERATOR).as_bytes()).await?;
     tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_string(&mut response)).await??;
@@ -78,7 +84,7 @@ async fn binding_is_answered_during_a_flood_and_after_new_keys_and_a_power_cut()
     };
     join_all(servers.iter().map(unlock)).await;
     let list = ["audit", "list", "--action", "network-unlock", "-o", "json"];
-    let listed = harness.run(&harness.auditor, &list).await.assert_code(0).json();
+    let listed = harness.run(&harness.auditor, &list).await.assert_code(exit::OK).json();
     assert_eq!(listed["records"].as_array().unwrap().len(), 1, "{listed}");
 
     // Each caller repeats at once, so every port works at its rate limits or as fast as it can.
@@ -86,7 +92,8 @@ async fn binding_is_answered_during_a_flood_and_after_new_keys_and_a_power_cut()
     let unknown = format!("/{}/rec/{}", harness.device, "A".repeat(43));
     for server in &servers {
         for path in [request.path(), unknown.clone()].iter().cycle().take(48) {
-            let (server, path) = (server.clone(), path.clone());
+            let server = server.clone();
+            let path = path.clone();
             flood.spawn(async move { while post(server.clone(), path.clone()).await.is_ok() {} });
         }
     }
@@ -96,7 +103,7 @@ async fn binding_is_answered_during_a_flood_and_after_new_keys_and_a_power_cut()
         if count > 100.0 { Ok(()) } else { Err(count.to_string()) }
     });
     flooded.await.unwrap();
-    disclose(&harness, escrowed(&harness).await).await.assert_code(0);
+    disclose(&harness, escrowed(&harness).await).await.assert_code(exit::OK);
     join_all(servers.iter().map(unlock)).await;
     assert!(flood.try_join_next().is_none(), "the flood has lasted");
     flood.shutdown().await;
@@ -105,7 +112,7 @@ async fn binding_is_answered_during_a_flood_and_after_new_keys_and_a_power_cut()
     admin(&harness, "escrow-key reseal").await;
     let shares = generate(&harness, "shares", ["2", "2"], &[]).await;
     let root = harness.cluster.dir().join("root.key");
-    rekey(&harness, &shares, &["--current-key-file", text(&root)]).await.assert_code(0);
+    rekey(&harness, &shares, &["--current-key-file", text(&root)]).await.assert_code(exit::OK);
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     for node in 1..=3 {
         harness.cluster.kill_node(node).await.unwrap();
@@ -120,7 +127,7 @@ async fn binding_is_answered_during_a_flood_and_after_new_keys_and_a_power_cut()
     }
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     for share in &shares {
-        submit_share(&harness, share).await.assert_code(0);
+        submit_share(&harness, share).await.assert_code(exit::OK);
     }
     held.await.unwrap();
     join_all(servers.iter().map(unlock)).await;

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use crate::exit;
 use crate::support::harness::{CommandOutput, Harness, advance_escrow, new_escrow, new_key};
 
 /// Runs a workload for `seconds` seconds. The benchmark creates its own keys, certificates and
@@ -23,11 +24,12 @@ async fn every_workload_reports_results_and_fails_if_no_call_succeeds() {
     let harness = Harness::start_with(crate::support::harness::stable_leader_settings()).await;
     let leader = harness.cluster.leader().await.unwrap();
     for load in ["escrow", "find", "disclose", "compliance", "read", "gap"] {
-        let report = bench(&harness, load, "1", &[]).await.assert_code(0).json();
+        let report = bench(&harness, load, "1", &[]).await.assert_code(exit::OK).json();
         assert_eq!(report["workload"], load);
         assert_eq!((&report["clients"], &report["connections"]), (&2.into(), &2.into()));
         assert_eq!(report["errors"], serde_json::json!({}), "{report}");
-        let (count, seconds) = (number(&report, "/operations"), number(&report, "/seconds"));
+        let count = number(&report, "/operations");
+        let seconds = number(&report, "/seconds");
         assert!(count >= 1.0 && seconds > 0.0 && seconds <= 1.0, "{report}");
         let rate = number(&report, "/operations_per_second");
         assert!((rate * seconds / count - 1.0).abs() < 0.01, "{report}");
@@ -41,7 +43,9 @@ async fn every_workload_reports_results_and_fails_if_no_call_succeeds() {
     }
 
     let unknown_device = uuid::Uuid::new_v4().to_string();
-    let failed = bench(&harness, "read", "1", &["--device", &unknown_device]).await.assert_code(1);
+    let failed = bench(&harness, "read", "1", &["--device", &unknown_device])
+        .await
+        .assert_code(exit::FAILED);
     assert_eq!(failed.json()["operations"], 0, "the report is printed all the same");
     let stderr = failed.stderr();
     assert!(stderr.contains("no call succeeded") && stderr.contains("not-found"), "{stderr}");
@@ -64,7 +68,7 @@ async fn election_under_load_appears_in_the_report() {
         }
     };
     let report = tokio::select! {
-        ran = bench(&harness, "gap", "3", &[]) => ran.assert_code(0).json(),
+        ran = bench(&harness, "gap", "3", &[]) => ran.assert_code(exit::OK).json(),
         () = moves => unreachable!("it goes on for ever"),
     };
     let term = |when: &str| number(&report, &format!("/leadership_{when}/term"));

@@ -21,15 +21,15 @@ block() { awk -v fence="\`\`\`$1" -v text="$2" '$1 == fence { open = 1; lines = 
     open && $1 == "```" { open = 0; if (index(lines, text)) printf "%s", lines } open { lines = lines $0 "\n" }' "$repository/docs/operate/root-key-pkcs11.md"; }
 
 new_tpm
-expect 0 'unencrypted in /etc/holdfast/root.key' holdfast setup server --host localhost --no-tpm
-expect 7 'the root key is unencrypted on node 1' holdfast cluster status
-expect 2 'not an offline copy' holdfast root-key protect --copy /etc/holdfast/root.key
-expect 2 'not an offline copy' holdfast root-key protect --copy - </etc/holdfast/root.key
+expect "$EXIT_OK" 'unencrypted in /etc/holdfast/root.key' holdfast setup server --host localhost --no-tpm
+expect "$EXIT_PARTIAL" 'the root key is unencrypted on node 1' holdfast cluster status
+expect "$EXIT_USAGE" 'not an offline copy' holdfast root-key protect --copy /etc/holdfast/root.key
+expect "$EXIT_USAGE" 'not an offline copy' holdfast root-key protect --copy - </etc/holdfast/root.key
 echo 'disk /media/safe ext4 defaults' >/etc/fstab
-expect 2 'not an offline copy' holdfast root-key protect --copy /media/safe/root.key
+expect "$EXIT_USAGE" 'not an offline copy' holdfast root-key protect --copy /media/safe/root.key
 echo 'stick /media/safe ext4 user,noauto' >/etc/fstab
 holdfast root-key generate --out /media/safe/other.key >/dev/null
-expect 1 "not this cluster's current root key" holdfast root-key protect --copy /media/safe/other.key
+expect "$EXIT_FAILED" "not this cluster's current root key" holdfast root-key protect --copy /media/safe/other.key
 [ ! -e $credential ]
 rm /etc/fstab
 cp /etc/holdfast/root.key /media/safe/
@@ -38,7 +38,7 @@ cp /etc/holdfast/root.key /media/safe/
 mkdir /etc/systemd/system/holdfast.service.d
 printf '[Service]\nExecStartPre=+/usr/bin/test ! -e %s\n' $credential >/etc/systemd/system/holdfast.service.d/test.conf
 systemctl daemon-reload
-expect 1 'runs as before' holdfast root-key protect --copy /media/safe/root.key
+expect "$EXIT_FAILED" 'runs as before' holdfast root-key protect --copy /media/safe/root.key
 [ ! -e $credential ]
 cmp /etc/holdfast/root.key /media/safe/root.key
 # An automatic restart must not begin by chance: without a resource manager, an interrupted start
@@ -46,31 +46,31 @@ cmp /etc/holdfast/root.key /media/safe/root.key
 printf '[Service]\nRestartSec=1h\n' >/etc/systemd/system/holdfast.service.d/test.conf
 systemctl daemon-reload
 
-expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy /media/safe/root.key
+expect "$EXIT_OK" "encrypted with this host's TPM" holdfast root-key protect --copy /media/safe/root.key
 discloses
-expect 7 'node 1: systemd credential' holdfast cluster status
+expect "$EXIT_PARTIAL" 'node 1: systemd credential' holdfast cluster status
 expect 1 '' grep -rF "$(cut -d: -f2 /media/safe/root.key)" /etc/holdfast /etc/credstore.encrypted /var/lib/holdfast
-expect 0 'is valid' runuser -u holdfast -- holdfast server check-config --config /etc/holdfast/server.toml
-expect 0 $credential holdfast backup paths --config /etc/holdfast/server.toml
+expect "$EXIT_OK" 'is valid' runuser -u holdfast -- holdfast server check-config --config /etc/holdfast/server.toml
+expect "$EXIT_OK" $credential holdfast backup paths --config /etc/holdfast/server.toml
 
 # A firmware update clears the TPM.
 systemctl stop holdfast tpm
 new_tpm
 expect 1 '' systemctl start holdfast
 wait_for has_logged 243/CREDENTIALS >/dev/null
-expect 1 'not the one that was last verified' holdfast root-key protect --copy /media/safe/other.key
-expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy /etc/holdfast/pki/encrypted-root.key
+expect "$EXIT_FAILED" 'not the one that was last verified' holdfast root-key protect --copy /media/safe/other.key
+expect "$EXIT_OK" "encrypted with this host's TPM" holdfast root-key protect --copy /etc/holdfast/pki/encrypted-root.key
 discloses
-expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy - </media/safe/root.key
+expect "$EXIT_OK" "encrypted with this host's TPM" holdfast root-key protect --copy - </media/safe/root.key
 discloses
 
 # After a rekey, the replicated check value decides which copy is the right one.
 admin=/etc/holdfast/pki/administrator/operator-admin
 holdfast root-key rekey --current-key-file /media/safe/root.key --key-file /media/safe/other.key \
     --addr localhost:7401 --cacert /etc/holdfast/node-ca.pem --cert $admin.pem --key $admin.key >/dev/null 2>&1
-expect 1 "not this cluster's current root key" holdfast root-key protect --copy /media/safe/root.key
+expect "$EXIT_FAILED" "not this cluster's current root key" holdfast root-key protect --copy /media/safe/root.key
 mv /media/safe/{other,root}.key
-expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy /media/safe/root.key
+expect "$EXIT_OK" "encrypted with this host's TPM" holdfast root-key protect --copy /media/safe/root.key
 discloses
 
 # Follows docs/operate/root-key-pkcs11.md.
@@ -86,7 +86,7 @@ sed -i s/=1h/=1/ /etc/systemd/system/holdfast.service.d/test.conf
 systemctl daemon-reload
 systemctl restart holdfast
 discloses
-expect 7 'node 1: command' holdfast cluster status
+expect "$EXIT_PARTIAL" 'node 1: command' holdfast cluster status
 
 # A refused PIN is not tried again after a restart by systemd: not even the right PIN is.
 echo wrong-pin >/etc/holdfast/pkcs11.pin

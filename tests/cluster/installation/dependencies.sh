@@ -159,7 +159,7 @@ access_key_id = 'holdfast'
 secret_access_key_file = 'secret'
 END
     # The stand-in stores no objects, so the command reports a fault after it has saved the settings.
-    holdfast settings set --file settings.toml || [ $? = 7 ]
+    holdfast settings set --file settings.toml || [ $? = "$EXIT_PARTIAL" ]
     restart_during_failures discloses
 
     # Without its root key, the server starts sealed, and unseals once the share is back.

@@ -9,6 +9,7 @@ use holdfast_proto::v1;
 use rustix::process::Signal;
 
 use crate::certificates::enrolment::Fleet;
+use crate::exit;
 use crate::support::harness::WAIT_TIMEOUT;
 
 const DEVICES: usize = 40;
@@ -21,7 +22,7 @@ async fn devices(fleet: &Fleet) -> Vec<v1::Device> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_simulated_agent_is_protected_and_reports_despite_a_leader_kill() {
     let fleet = Fleet::start().await;
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     let count = DEVICES.to_string();
     let (token, _) = fleet.token("token", &["--group", "pilot", "--count", &count]).await;
     let token = token.display().to_string();
@@ -39,7 +40,7 @@ async fn every_simulated_agent_is_protected_and_reports_despite_a_leader_kill() 
         fleet.harness.signal(leader, Signal::KILL);
     };
     let (ran, ()) = tokio::join!(fleet.harness.run(&fleet.harness.agent, &args), kill);
-    let report = ran.assert_code(0).json();
+    let report = ran.assert_code(exit::OK).json();
     let phases = report["phases"].as_array().unwrap();
     assert_eq!(phases.len(), 4);
     for phase in phases {
@@ -74,7 +75,7 @@ async fn total(fleet: &Fleet, parts: &[&str]) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn check_ins_resume_tls_survive_a_crash_and_do_not_bypass_the_deny_list() {
     let mut fleet = Fleet::start().await;
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     let (token, _) = fleet.token("token", &["--group", "pilot", "--count", "1"]).await;
     let layer = Layer {
         servers: Some(fleet.harness.cluster.endpoints().split(',').map(str::to_owned).collect()),
@@ -93,7 +94,8 @@ async fn check_ins_resume_tls_survive_a_crash_and_do_not_bypass_the_deny_list() 
         [calls("ReportCompliance").await, calls("CheckIn").await, resumed]
     };
     let last_contact = async |fleet: &Fleet| devices(fleet).await[0].last_contact_ms;
-    let (before, reported_at) = (counts(&fleet).await, last_contact(&fleet).await);
+    let before = counts(&fleet).await;
+    let reported_at = last_contact(&fleet).await;
     for _ in 0..2 {
         // A server that has not applied the last contact yet would ask for a full report.
         fleet.harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
@@ -115,7 +117,7 @@ async fn check_ins_resume_tls_survive_a_crash_and_do_not_bypass_the_deny_list() 
     let contact = last_contact(&fleet).await;
     let id = devices(&fleet).await[0].device_id.clone();
     let deny = ["cert", "deny", &format!("agent/{id}"), "--reason", "stolen"];
-    fleet.admin(&deny).await.assert_code(0);
+    fleet.admin(&deny).await.assert_code(exit::OK);
     let refusal = device.call(true).await.unwrap_err().to_string();
     assert!(refusal.contains("denied"), "{refusal}");
     assert_eq!(last_contact(&fleet).await, contact);

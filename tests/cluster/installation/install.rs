@@ -13,6 +13,7 @@ use tokio::process::Command;
 
 use super::hosts::{COMMAND_TIMEOUT, Hosts, ROOT, kill, run_script};
 use crate::certificates::automatic_renewal::{days_ago, reissue};
+use crate::exit;
 use crate::support::harness::{operator, write_file};
 use crate::support::require;
 
@@ -67,7 +68,7 @@ impl Hosts {
 
     async fn ok(&self, host: u8, line: &str) -> String {
         let (code, output) = self.run(host, line).await;
-        assert_eq!(code, 0, "{output}");
+        assert_eq!(code, exit::OK, "{output}");
         output
     }
 
@@ -76,7 +77,7 @@ impl Hosts {
     async fn healthy(&self, host: u8, status: &str) -> String {
         let healthy_status = wait_for(status, COMMAND_TIMEOUT, || async {
             let (code, output) = self.run(host, status).await;
-            if code == 0 { Ok(output) } else { Err(output) }
+            if code == exit::OK { Ok(output) } else { Err(output) }
         });
         healthy_status.await.unwrap()
     }
@@ -115,7 +116,7 @@ async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
     write_file(&hosts.path(1, "/etc/holdfast.setup"), b"rm -r /etc/holdfast\n");
     assert!(hosts.ok(1, setup).await.contains("nothing was changed"));
     let (code, output) = hosts.run(1, "holdfast setup server --host keys1 --join").await;
-    assert!(code == 6 && output.contains("is a server already"), "{code}: {output}");
+    assert!(code == exit::CONFLICT && output.contains("is a server already"), "{code}: {output}");
     invite::failed_joins(&hosts).await;
     hosts.invite(1, "holdfast cluster invite --host keys2", 2).await;
     let output = hosts.ok(1, "holdfast setup check").await;
@@ -137,7 +138,7 @@ async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
         }
     }
     let (code, output) = hosts.run(2, "holdfast user list").await;
-    assert!(code == 2 && output.contains("holdfast setup client"), "{output}");
+    assert!(code == exit::USAGE && output.contains("holdfast setup client"), "{output}");
     // The first server and the invited ones can all be renewed, and can renew each other.
     for host in 1..=3 {
         let [cert, key] =
@@ -176,7 +177,7 @@ async fn modes_do_not_depend_on_the_umask(hosts: &Hosts) {
 async fn assert_failed_setups_leave_nothing(hosts: &Hosts, setup: &str) {
     let fails_with = async |message: &str| {
         let (code, output) = hosts.run(1, setup).await;
-        assert!(code == 1 && output.contains(message), "{message}: {output}");
+        assert!(code == exit::FAILED && output.contains(message), "{message}: {output}");
         assert!(!output.contains("NOT undone"), "{output}");
         assert_eq!(hosts.installed_items(1), [""; 0], "{output}");
     };
@@ -209,7 +210,7 @@ async fn assert_killed_setup_is_recoverable(hosts: &Hosts, setup: &str) {
     hosts.resume_systemd(1);
 
     let (code, output) = hosts.run(1, setup).await;
-    assert_eq!(code, 2, "{output}");
+    assert_eq!(code, exit::USAGE, "{output}");
     let list = output.split_once("run it again: ").unwrap().1.lines().next().unwrap();
     let pasted = hosts.command(1, "sh -ec").arg(list).output().await.unwrap();
     assert!(pasted.status.success(), "{list}: {pasted:?}");
@@ -266,8 +267,8 @@ async fn destroy_and_restore(hosts: &Hosts) {
     let pki = pki.unlock(&[CaKind::Operator], &mut unlocker).unwrap();
     let [certificate, private_key] =
         ["pem", "key"].map(|end| hosts.path(1, &format!("{admin}.{end}")));
-    let (alice, files) =
-        (Subject::Operator(operator("alice")), IssuedPaths { certificate, private_key });
+    let alice = Subject::Operator(operator("alice"));
+    let files = IssuedPaths { certificate, private_key };
     reissue(&pki, &alice, Term::Default, days_ago(800), &files);
     for host in 1..=3 {
         hosts.shell(host, "systemctl kill --signal=KILL holdfast").await;
@@ -276,7 +277,7 @@ async fn destroy_and_restore(hosts: &Hosts) {
     let invite = format!("holdfast cluster invite --pki {kept}/pki --config {kept}/server.toml");
     hosts.ok(1, &format!("rm {kept}/pki/encrypted-root.key")).await;
     let (code, output) = hosts.run(1, &format!("{invite} --restore --host keys2")).await;
-    assert!(code == 2 && output.contains("--root-key: is missing"), "{output}");
+    assert!(code == exit::USAGE && output.contains("--root-key: is missing"), "{output}");
     let invite = format!("{invite} --root-key {kept}/root.key");
     let output = hosts.restore(1, &invite, &format!("{kept}/a.backup"), &[2, 3, 1]).await;
     assert!(output.contains("001 has the state"), "{output}");

@@ -10,6 +10,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
+use crate::exit;
 use crate::support::harness::{WAIT_TIMEOUT, binary, prepared, slowdown_factor, temporary_dir};
 
 /// Timeout for a whole demo. Each of its steps has its own deadline.
@@ -79,7 +80,8 @@ pub(crate) async fn paste(commands: &str) -> (Option<i32>, String, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_prints_working_commands_and_keeps_data_across_a_restart() {
     let temporary = tempfile::tempdir().unwrap();
-    let (dir, name) = (temporary.path(), temporary.path().display().to_string());
+    let dir = temporary.path();
+    let name = temporary.path().display().to_string();
     let dev = start(&["dev", "--devices=0", "--dir", &name]);
     let first = description(dir, &dev).await;
     for identity in ["administrator", "help_desk", "auditor", "agent"] {
@@ -91,21 +93,21 @@ async fn dev_prints_working_commands_and_keeps_data_across_a_restart() {
         assert!(Path::new(first[ca].as_str().unwrap()).is_file(), "{ca}");
     }
     let (code, _, err) = wait_for_output(start(&["dev", "--devices=0", "--dir", &name])).await;
-    assert_eq!(code, Some(6), "a second one in the same directory: {err}");
+    assert_eq!(code, Some(exit::CONFLICT), "a second one in the same directory: {err}");
     assert!(err.contains("is in use"), "{err}");
 
     // The printed commands are needed while `dev` is still running. The pipe buffers them.
     let mut dev = dev;
     let commands = printed_commands(&mut dev).await;
     let (code, out, err) = paste(&commands).await;
-    assert_eq!(code, Some(0), "{commands}\n{out}\n{err}");
+    assert_eq!(code, Some(exit::OK), "{commands}\n{out}\n{err}");
     assert!(out.contains("471207-278498-422125-177177-561902-537405-468006-693451"), "{out}");
     assert!(out.contains("audit log verified"), "{out}");
     assert_eq!(grants(&out), 8, "{out}");
 
     signal(&dev, Signal::INT);
     let (code, _, err) = wait_for_output(dev).await;
-    assert_eq!(code, Some(0), "{err}");
+    assert_eq!(code, Some(exit::OK), "{err}");
     for server in server_pids(&first) {
         wait_until_exited(server).await;
     }
@@ -117,12 +119,12 @@ async fn dev_prints_working_commands_and_keeps_data_across_a_restart() {
     // their key.
     let again = printed_commands(&mut dev).await;
     let (code, out, err) = paste(&again).await;
-    assert_eq!(code, Some(0), "{again}\n{out}\n{err}");
+    assert_eq!(code, Some(exit::OK), "{again}\n{out}\n{err}");
     assert_eq!(grants(&out), 8, "a second start grants what is granted already: {out}");
     let escrows = |line: &&str| line.contains("key escrow") || line.trim().starts_with("--device");
     let find: Vec<&str> = commands.lines().filter(|line| !escrows(line)).collect();
     let (code, out, err) = paste(&find.join("\n")).await;
-    assert_eq!(code, Some(0), "{find:?}\n{out}\n{err}");
+    assert_eq!(code, Some(exit::OK), "{find:?}\n{out}\n{err}");
     assert!(out.contains("471207-278498"), "{out}");
 
     kill_process(pid(server_pids(&second)[1]), Signal::KILL).unwrap();
@@ -137,7 +139,7 @@ async fn dev_prints_working_commands_and_keeps_data_across_a_restart() {
     };
     tokio::time::timeout(WAIT_TIMEOUT, reported).await.unwrap();
     signal(&dev, Signal::TERM);
-    assert_eq!(wait_for_output(dev).await.0, Some(0));
+    assert_eq!(wait_for_output(dev).await.0, Some(exit::OK));
 }
 
 /// `dev` restarts a killed server, and Ctrl-C may arrive at that very moment.
@@ -175,7 +177,7 @@ async fn printed_commands(dev: &mut Child) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn demo_succeeds_and_leaves_nothing_running() {
     let (code, out, err) = wait_for_output(start(&["demo"])).await;
-    assert_eq!(code, Some(0), "{out}\n{err}");
+    assert_eq!(code, Some(exit::OK), "{out}\n{err}");
     let end = out.lines().last().unwrap();
     let took = end.strip_prefix("All 12 steps passed in ").and_then(|end| end.strip_suffix(" s."));
     let took = took.unwrap_or_else(|| panic!("{out}")).parse().unwrap();
@@ -188,7 +190,7 @@ async fn demo_succeeds_and_leaves_nothing_running() {
 #[tokio::test(flavor = "multi_thread")]
 async fn disaster_demo_succeeds() {
     let (code, out, err) = wait_for_output(start(&["demo", "disaster"])).await;
-    assert_eq!(code, Some(0), "{out}\n{err}");
+    assert_eq!(code, Some(exit::OK), "{out}\n{err}");
     assert!(out.contains("All 7 steps passed") && out.contains("after the loss"), "{out}");
 }
 
@@ -206,7 +208,7 @@ async fn failed_demo_step_is_named_and_exits_with_code_1() {
     }
     drop(lines);
     let (code, out, err) = wait_for_output(demo).await;
-    assert_eq!(code, Some(1), "{out}\n{err}");
+    assert_eq!(code, Some(exit::FAILED), "{out}\n{err}");
     assert!(err.contains("step ") && err.contains(") failed: "), "{err}");
     assert!(!out.contains("steps passed"), "{out}");
     wait_until_exited(servers[0]).await;

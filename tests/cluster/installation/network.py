@@ -21,6 +21,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "support"))
 import cluster
+from cluster import Exit
 from hosts import PATH, SWITCH, WORK, Host, network
 
 SERVERS, LAPTOP = (1, 2, 3), 4
@@ -118,7 +119,7 @@ def install(hosts=NAMES):
         joined = json.loads(inviter.stdout.readline())
         assert (joined["event"], joined["node_id"], joined["changed"]) == ("joined", host, True), joined
     inviter.communicate(timeout=cluster.TIMEOUT)
-    assert inviter.returncode == 0
+    assert inviter.returncode == Exit.OK
     run(1, "holdfast device group create all")
     run(1, f"holdfast token create --group all --count 1 --out {WORK}/setup.toml; cp -a /etc/holdfast/pki {WORK}")
     return output
@@ -150,7 +151,7 @@ def restart(hosts, forget=False):
     stops = at_once(*(lambda host=host: attempt(host, "systemctl stop holdfast") for host in hosts))
     note(f"servers {hosts} stopped within {max(seconds for _, _, seconds in stops):.1f} s")
     # A lookup hangs for 10 s or more, and must not delay the exit.
-    assert all(code == 0 and seconds < 8 for code, _, seconds in stops), stops
+    assert all(code == Exit.OK and seconds < 8 for code, _, seconds in stops), stops
     on_all(hosts, "rm -f /var/lib/holdfast/data/resolved-names.json; " * forget + "systemctl start holdfast")
 
 
@@ -188,7 +189,7 @@ def silent_first_name_server():
     restart(SERVERS, forget=True)
     at_once(wait_until_ready, enrol, lambda: run(LAPTOP, laptop("user list")))
     wait_for_fault(True)
-    fails(1, "holdfast cluster status", 7, "respond slowly")
+    fails(1, "holdfast cluster status", Exit.PARTIAL, "respond slowly")
 
 
 def all_name_servers_fail():
@@ -209,7 +210,7 @@ def all_name_servers_fail():
     for rule, message in (("drop", "name resolution has had no response"), ("reject", "name resolution failed")):
         fault(SWITCH, f"udp dport 53 {rule}")
         _, (output, seconds) = at_once(
-            lambda: wait_for_fault(True), lambda message=message: fails(LAPTOP, change, 3, message)
+            lambda: wait_for_fault(True), lambda message=message: fails(LAPTOP, change, Exit.UNAVAILABLE, message)
         )
         assert seconds < 8 and "carried out" not in output, output
         for threads in on_all(
@@ -220,13 +221,13 @@ def all_name_servers_fail():
         wait_until_ready()
         at_once(report, lambda: run(1, "holdfast setup check"))
     wait_for_fault(True)
-    fails(2, "holdfast cluster status", 7, "the last good addresses are used")
+    fails(2, "holdfast cluster status", Exit.PARTIAL, "the last good addresses are used")
     assert all("component.failed" in log for log in on_all(SERVERS, "journalctl --sync; journalctl --unit holdfast"))
 
     restart(SERVERS, forget=True)
     wait_for_fault(True)
     run(1, "echo 10.9.0.1 keys1.test >> /etc/hosts")
-    fails(1, "holdfast cluster status", 3, "Name resolution is failing")
+    fails(1, "holdfast cluster status", Exit.UNAVAILABLE, "Name resolution is failing")
     fault(SWITCH)
     wait_for_fault(False)
     wait_until_ready()
@@ -236,7 +237,7 @@ def blocked_client_ports():
     for host in (1, 2):
         fault(host, "tcp dport 7401 reject with tcp reset")
     unreached = "Servers 1 (keys1.test) and 2 (keys2.test) are running, but"
-    output, _ = fails(LAPTOP, laptop("cluster status --safe-to-stop"), 7, unreached)
+    output, _ = fails(LAPTOP, laptop("cluster status --safe-to-stop"), Exit.PARTIAL, unreached)
     assert "keys1.test:7401 FAILS" in output and "keys2.test:7401 FAILS" in output, output
 
     fault(2)
@@ -250,10 +251,10 @@ def isolated_first_server():
 
     def has_leaders_list():
         code, output, _ = attempt(LAPTOP, laptop("cluster status"))
-        return code == 7 and "Server 1 (keys1.test) does not answer" in output and "CRITICAL" not in output
+        return code == Exit.PARTIAL and "Server 1 (keys1.test) does not answer" in output and "CRITICAL" not in output
 
     wait_for("the laptop shows the leader's list", has_leaders_list)
-    output, _ = fails(1, "holdfast cluster status", 3, "Server 1 (keys1.test) cannot reach a majority")
+    output, _ = fails(1, "holdfast cluster status", Exit.UNAVAILABLE, "Server 1 (keys1.test) cannot reach a majority")
     assert "server_unreachable" not in output and "UNREACHABLE" not in output, output
     fault(1)
 
@@ -269,27 +270,27 @@ def faults_behind_open_connections():
 
         wait_for(f"both checks exit with {code}: {words}", has_status)
 
-    wait_for_status(0)
+    wait_for_status(Exit.OK)
     fault(3, "tcp dport 7402 tcp flags == syn drop")
-    wait_for_status(7, "New connections to server 3 fail")
+    wait_for_status(Exit.PARTIAL, "New connections to server 3 fail")
     assert 'holdfast_fault{kind="peer_connection",severity="warning",node="3"} 1' in page(1, "metrics")[1]
     fault(3)
-    wait_for_status(0)
+    wait_for_status(Exit.OK)
 
     blocked_client_ports()
     isolated_first_server()
-    wait_for_status(0)
+    wait_for_status(Exit.OK)
 
     for host in SERVERS:
         others = " ".join(NAMES[other] for other in SERVERS if other != host)
         run(host, f"echo {GOOD_DNS} {others} >> /etc/hosts")
-    wait_for_status(7, "New connections to servers 1, 2 and 3 fail")
+    wait_for_status(Exit.PARTIAL, "New connections to servers 1, 2 and 3 fail")
     on_all(SERVERS, "sed -i '$d' /etc/hosts")
-    wait_for_status(0)
+    wait_for_status(Exit.OK)
 
     run(2, "echo mistake >> /etc/holdfast/server.toml; mkdir /var/lib/holdfast/data/write-test.tmp")
-    wait_for_status(7, "cannot be used on server 2")
-    wait_for_status(7, "fails or hangs on server 2")
+    wait_for_status(Exit.PARTIAL, "cannot be used on server 2")
+    wait_for_status(Exit.PARTIAL, "fails or hangs on server 2")
 
 
 def serve(port, session):
@@ -391,8 +392,9 @@ def silent_first_addresses():
     wait_for("the others have a leader", lambda: attempt(2, laptop("user list", "keys2.test:7401"))[0] == 0)
     code, output, seconds = attempt(LAPTOP, laptop("user list"))
     note(f"failover from a silent server: {seconds:.1f} s")
-    assert code == 0 and seconds < 7, output
-    fails(LAPTOP, laptop("user list --timeout 2", "keys1.test:7401"), 3, "the TCP connection has had no response")
+    assert code == Exit.OK and seconds < 7, output
+    list_users = laptop("user list --timeout 2", "keys1.test:7401")
+    fails(LAPTOP, list_users, Exit.UNAVAILABLE, "the TCP connection has had no response")
 
 
 def ipv6_only():
@@ -405,7 +407,7 @@ def ipv6_only():
         ("services.test", "another host"),
         ("keys1.test:7401", "without a port"),
     ):
-        output, seconds = fails(1, f"holdfast setup server --host {host}", 2, why)
+        output, seconds = fails(1, f"holdfast setup server --host {host}", Exit.USAGE, why)
         assert "--host" in output and seconds < 8, output
         run(1, "test ! -e /etc/holdfast; ! grep holdfast /etc/passwd")
     other.close()

@@ -9,6 +9,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use rustix::process::Signal;
 
 use crate::certificates::automatic_renewal::{age, wait_renewed};
+use crate::exit;
 use crate::support::backups::{confirm_and_unseal, escrow, text};
 use crate::support::harness::{Harness, WAIT_TIMEOUT, operator, temporary_dir, write_file};
 
@@ -41,54 +42,67 @@ async fn wait_for_mailer(harness: &Harness, node: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_apply_at_once_and_redirecting_a_secret_needs_a_second_administrator() {
-    let (dir, harness) = (temporary_dir(), Harness::start().await);
-    let (admin, ruth) =
-        (&harness.administrator, harness.cluster.operator(&operator("ruth")).unwrap());
+    let dir = temporary_dir();
+    let harness = Harness::start().await;
+    let admin = &harness.administrator;
+    let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
     harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
     let file = dir.path().join("settings.toml");
     write_file(&file, MAIL.as_bytes());
     write_file(&dir.path().join("password"), PASSWORD.as_bytes());
-    let (set, diff) =
-        (["settings", "set", "--file", text(&file)], ["settings", "diff", "--file", text(&file)]);
+    let set = ["settings", "set", "--file", text(&file)];
+    let diff = ["settings", "diff", "--file", text(&file)];
 
     let invalid = harness.run(admin, &[&set[..], &["mail.server", "smtp://h"]].concat()).await;
-    assert!(invalid.assert_code(2).stderr().contains("without TLS"));
+    assert!(invalid.assert_code(exit::USAGE).stderr().contains("without TLS"));
     let typo = harness.run(admin, &[&set[..], &["mail.sever", "x"]].concat()).await;
-    assert!(typo.assert_code(2).stderr().contains("mail.sever is not the name"));
-    let described = harness.run(admin, &diff).await.assert_code(0).stdout();
+    assert!(typo.assert_code(exit::USAGE).stderr().contains("mail.sever is not the name"));
+    let described = harness.run(admin, &diff).await.assert_code(exit::OK).stdout();
     assert!(described.contains(r#"mail.password from "" to "(secret)""#), "{described}");
-    harness.run(&harness.auditor, &set).await.assert_code(5);
-    assert_eq!(harness.run(admin, &set).await.assert_code(0).stdout(), described);
+    harness.run(&harness.auditor, &set).await.assert_code(exit::DENIED);
+    assert_eq!(harness.run(admin, &set).await.assert_code(exit::OK).stdout(), described);
     for node in 1..=3 {
         assert!(harness.page(node, "/metrics").await.1.contains(MAILER), "node {node}");
     }
     assert_eq!(
-        harness.run(admin, &set).await.assert_code(0).stdout(),
+        harness.run(admin, &set).await.assert_code(exit::OK).stdout(),
         "no change: the settings already have these values\n"
     );
 
     // Only an administrator who supplies the password can move it.
     let moved = harness.run(admin, &["settings", "set", "mail.server", "smtps://other"]).await;
-    assert!(moved.code() != 0 && moved.stderr().contains("mail.password"), "{}", moved.stderr());
+    assert!(
+        moved.code() != exit::OK && moved.stderr().contains("mail.password"),
+        "{}",
+        moved.stderr()
+    );
     escrow(&harness).await;
     harness.enter_two_person_mode().await;
     for server in ["smtps://other", "smtps://evil.example"] {
-        harness.run(admin, &[&set[..], &["mail.server", server]].concat()).await.assert_code(8);
+        harness
+            .run(admin, &[&set[..], &["mail.server", server]].concat())
+            .await
+            .assert_code(exit::PENDING);
     }
     let change = r#"mail.server from "smtps://localhost:1" to "smtps://evil.example""#;
     assert!(harness.run(&ruth, &["approval", "change", "list"]).await.stdout().contains(change));
-    harness.run(&ruth, &["approval", "change", "approve", "3"]).await.assert_code(0);
+    harness.run(&ruth, &["approval", "change", "approve", "3"]).await.assert_code(exit::OK);
     harness.agree(&["cluster", "mode", "standard"]).await;
-    let history = harness.run(admin, &["settings", "history"]).await.assert_code(0).stdout();
-    let shown = harness.run(admin, &["settings", "show"]).await.assert_code(0).stdout();
+    let history = harness.run(admin, &["settings", "history"]).await.assert_code(exit::OK).stdout();
+    let shown = harness.run(admin, &["settings", "show"]).await.assert_code(exit::OK).stdout();
     assert!(history.contains(change) && shown.contains("mail.addresses.CORP"), "{history}{shown}");
     assert!(!history.contains(PASSWORD) && !shown.contains(PASSWORD));
 
     // A server that lacks something on its host is reported until the host has it.
     let share = dir.path().join("share");
     let stored = harness.run(admin, &["settings", "set", "backup.to", text(&share)]).await;
-    assert!(stored.assert_code(7).stderr().contains("on node 2, the test write to backup.to"));
-    let status = harness.run(admin, &["cluster", "status"]).await.assert_code(7);
+    assert!(
+        stored
+            .assert_code(exit::PARTIAL)
+            .stderr()
+            .contains("on node 2, the test write to backup.to")
+    );
+    let status = harness.run(admin, &["cluster", "status"]).await.assert_code(exit::PARTIAL);
     assert!(
         status.stderr().contains("cannot be written from servers 1, 2 and 3"),
         "{}",
@@ -98,13 +112,15 @@ async fn settings_apply_at_once_and_redirecting_a_secret_needs_a_second_administ
     for node in 1..=3 {
         harness.wait_for_metric(node, FaultKind::BackupLocation, 0.0).await;
     }
-    harness.run(admin, &["cluster", "status"]).await.assert_code(0);
+    harness.run(admin, &["cluster", "status"]).await.assert_code(exit::OK);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secrets_reach_sealed_joined_and_restored_servers_and_no_file_has_them() {
-    let (dir, mut harness) = (temporary_dir(), Harness::start().await);
-    let (admin, password) = (harness.administrator.clone(), dir.path().join("password"));
+    let dir = temporary_dir();
+    let mut harness = Harness::start().await;
+    let admin = harness.administrator.clone();
+    let password = dir.path().join("password");
     write_file(&password, PASSWORD.as_bytes());
     harness.set_settings(&MAIL.replace("'password'", &format!("{password:?}"))).await;
 
@@ -144,11 +160,11 @@ async fn secrets_reach_sealed_joined_and_restored_servers_and_no_file_has_them()
     let backup = dir.path().join("backup");
     let address = harness.cluster.node(1).unwrap().ports().client_address();
     let create = ["backup", "create", "--to", text(&backup), "--addr", &address];
-    harness.run(&admin, &create).await.assert_code(0);
+    harness.run(&admin, &create).await.assert_code(exit::OK);
     harness.cluster.stop().await.unwrap();
     let config = harness.cluster.add_node(5).unwrap().config_path();
     let restore = ["backup", "restore", "--keep-node-id", "--config", text(&config), text(&backup)];
-    harness.run(&admin, &restore).await.assert_code(0);
+    harness.run(&admin, &restore).await.assert_code(exit::OK);
     harness.cluster.start_node(5).await.unwrap();
     harness.wait_for_metric(5, MAIL_FAILING, 1.0).await;
     confirm_and_unseal(&harness, 5).await;

@@ -6,6 +6,9 @@ trap 'echo "failed in line $LINENO of ${BASH_SOURCE[0]}" >&2' ERR
 [ -e /etc/systemd/system/test.target ] || { echo "Run this script through systemd.rs: it changes its host." >&2 && exit 2; }
 here=$(dirname "$0")
 repository=$here/../../..
+# Holdfast's exit codes, as in tests/support/exit.rs.
+# shellcheck disable=SC2034 # The sourced scenarios use them.
+readonly EXIT_OK=0 EXIT_FAILED=1 EXIT_USAGE=2 EXIT_PARTIAL=7
 
 install_package() { dpkg --install /srv/"$1"_*.deb >/dev/null; }
 # The first block of this language in the manual's section.
@@ -43,7 +46,7 @@ portal() {
     systemctl daemon-reload
     systemctl restart holdfast || :
     wait_for has_ended
-    [ "$(property SubState) $(property ExecMainStatus)" = "failed 2" ]
+    [ "$(property SubState) $(property ExecMainStatus)" = "failed $EXIT_USAGE" ]
     wait_for has_logged 'portal_listen.*CAP_NET_BIND_SERVICE'
 }
 

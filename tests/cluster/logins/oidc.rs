@@ -15,6 +15,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, binary, new_escrow, new_key, write_file};
 use crate::support::require;
 
@@ -104,7 +105,10 @@ pub(crate) async fn grant_groups(harness: &Harness) {
         ("group/audit", "auditor"),
         ("group/admins", "administrator"),
     ] {
-        harness.run(&harness.administrator, &["user", "grant", group, role]).await.assert_code(0);
+        harness
+            .run(&harness.administrator, &["user", "grant", group, role])
+            .await
+            .assert_code(exit::OK);
     }
 }
 
@@ -122,7 +126,7 @@ struct CommandOutput {
 impl CommandOutput {
     #[track_caller]
     fn json(&self) -> Value {
-        assert_eq!(self.code, Some(0), "{}\n{}", self.out, self.err);
+        assert_eq!(self.code, Some(exit::OK), "{}\n{}", self.out, self.err);
         serde_json::from_str(&self.out).unwrap()
     }
 
@@ -186,12 +190,13 @@ async fn holder_of_a_jwt_works_without_a_certificate_despite_a_leader_kill() {
     let mut provider = Provider::start(python, &people).await;
     let mut harness = Harness::start_with(provider.settings()).await;
     grant_groups(&harness).await;
-    let (escrow, key) = (new_escrow(harness.device), new_key());
+    let escrow = new_escrow(harness.device);
+    let key = new_key();
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
 
     // A caller with neither a certificate nor a token is rejected. Then alice gets a token.
     let anonymous = run(&harness, &provider, "alice", &["key", "reasons"]).await;
-    assert_eq!(anonymous.code, Some(2), "{}", anonymous.err);
+    assert_eq!(anonymous.code, Some(exit::USAGE), "{}", anonymous.err);
     obtain_token(&provider, "alice").await;
     let token = provider.token("alice");
     assert!(token.len() > 10_000, "{}", token.len());
@@ -211,19 +216,19 @@ async fn holder_of_a_jwt_works_without_a_certificate_despite_a_leader_kill() {
 
     // Each user has exactly the roles that their groups map to.
     let audit = run(&harness, &provider, "alice", &audit).await.refusal();
-    assert_eq!(audit, (Some(5), "ROLE_MISSING".to_owned()));
+    assert_eq!(audit, (Some(exit::DENIED), "ROLE_MISSING".to_owned()));
     obtain_token(&provider, "bob").await;
     let bob = run(&harness, &provider, "bob", &["key", "reasons"]).await.refusal();
-    assert_eq!(bob, (Some(5), "OIDC_NO_ROLE".to_owned()));
+    assert_eq!(bob, (Some(exit::DENIED), "OIDC_NO_ROLE".to_owned()));
 
     // An administrator who is authenticated by token denies alice.
     obtain_token(&provider, "root").await;
     let deny = ["cert", "deny", &alice, "--reason", "left"];
     let denied = run(&harness, &provider, "root", &deny).await;
-    assert_eq!(denied.code, Some(0), "{}", denied.err);
+    assert_eq!(denied.code, Some(exit::OK), "{}", denied.err);
     wait_for("alice is denied", WAIT_TIMEOUT, || async {
         let refusal = run(&harness, &provider, "alice", &["key", "reasons"]).await;
-        if refusal.code == Some(5) { Ok(()) } else { Err(refusal.err) }
+        if refusal.code == Some(exit::DENIED) { Ok(()) } else { Err(refusal.err) }
     })
     .await
     .unwrap();
@@ -258,7 +263,7 @@ async fn assert_provider_outage(harness: &Harness, provider: &mut Provider) {
     let status = ["cluster", "status"];
     provider.process.kill().await.unwrap();
     let still = run(harness, provider, "root", &["user", "list"]).await;
-    assert_eq!(still.code, Some(0), "{}", still.err);
+    assert_eq!(still.code, Some(exit::OK), "{}", still.err);
     wait_for("the keys are too old", WAIT_TIMEOUT, || async {
         let refused = run(harness, provider, "root", &["--timeout", "3", "user", "list"]).await;
         let is_expected = refused.err.contains("the provider's keys could not be read");
@@ -268,15 +273,19 @@ async fn assert_provider_outage(harness: &Harness, provider: &mut Provider) {
     .unwrap();
     wait_for("who was refused for it is in the audit chain", WAIT_TIMEOUT, || async {
         let list = ["audit", "list", "--action", "refuse", "-o", "json"];
-        let listed = harness.run(&harness.auditor, &list).await.assert_code(0).stdout();
+        let listed = harness.run(&harness.auditor, &list).await.assert_code(exit::OK).stdout();
         if listed.contains("OIDC_KEYS_UNAVAILABLE") { Ok(()) } else { Err(listed) }
     })
     .await
     .unwrap();
     // One server is down, so the status may be partial, but the command does get a response.
     let by_certificate = harness.run(&harness.administrator, &status).await;
-    assert!([0, 7].contains(&by_certificate.code()), "{}", by_certificate.stderr());
-    harness.run(&harness.auditor, &["audit", "head"]).await.assert_code(0);
+    assert!(
+        [exit::OK, exit::PARTIAL].contains(&by_certificate.code()),
+        "{}",
+        by_certificate.stderr()
+    );
+    harness.run(&harness.auditor, &["audit", "head"]).await.assert_code(exit::OK);
 }
 
 async fn assert_logout(harness: &Harness, provider: &Provider) {

@@ -23,6 +23,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
+use crate::exit;
 use crate::installation::local::{description, paste, signal, start, wait_for_output};
 use crate::support::harness::{WAIT_TIMEOUT, write_file};
 use crate::support::require;
@@ -104,17 +105,18 @@ impl Browser {
     /// issue` creates it for browsers.
     async fn open_with_certificate(axe: &str, width: u32, url: &str, pki: &Path) -> Self {
         let profile = tempfile::tempdir().unwrap();
-        let (own, pki) = (profile.path().display().to_string(), pki.display().to_string());
+        let own = profile.path().display().to_string();
+        let pki = pki.display().to_string();
         let issue = ["user", "create", "helpdesk", "-ojson", "--dir", &pki, "--out", &own];
         let (code, issued, errors) = wait_for_output(start(&issue)).await;
-        assert_eq!(code, Some(0), "{errors}");
+        assert_eq!(code, Some(exit::OK), "{errors}");
         let issued: Value = serde_json::from_str(&issued).unwrap();
         let import = format!(
             "cd {own}; mkdir -p .pki/nssdb; certutil -N -d sql:.pki/nssdb --empty-password; pk12util -i {} -d sql:.pki/nssdb -W {}",
             issued["browser_file"], issued["browser_password"]
         );
         let (code, _, errors) = paste(&import).await;
-        assert_eq!(code, Some(0), "{errors}");
+        assert_eq!(code, Some(exit::OK), "{errors}");
         // Each zoom level is a factor of 1.2. Without the second preference, the browser would
         // prompt for the certificate to present, and there is no user to answer.
         let preferences = json!({
@@ -329,5 +331,5 @@ async fn help_desk_gets_a_key_by_keyboard_and_a_user_gets_it_on_a_phone() {
     console::administrator_and_auditor_work_in_the_console(&axe, url, &phone).await;
     operators_log_in_with_a_certificate(&axe, url, &dir.path().join("pki")).await;
     signal(&dev, Signal::TERM);
-    assert_eq!(wait_for_output(dev).await.0, Some(0));
+    assert_eq!(wait_for_output(dev).await.0, Some(exit::OK));
 }

@@ -54,10 +54,12 @@ async fn servers_read_root_key_from_a_host_or_tpm2_encrypted_systemd_credential(
     let mut harness =
         Harness::not_started_with("export CREDENTIALS_DIRECTORY=\"$own/credentials\"");
     let plain = harness.cluster.dir().join("root.key");
-    let (from, name) = (plain.to_str().unwrap(), format!("--name={CREDENTIAL_NAME}"));
+    let from = plain.to_str().unwrap();
+    let name = format!("--name={CREDENTIAL_NAME}");
     for (node, by) in harness.cluster.nodes().iter().zip(["host", "tpm2", "host+tpm2"]) {
         let encrypted = node.config_path().with_file_name(CREDENTIAL_NAME);
-        let (by, to) = (format!("--with-key={by}"), encrypted.to_str().unwrap());
+        let by = format!("--with-key={by}");
+        let to = encrypted.to_str().unwrap();
         run("systemd-creds", &["encrypt", &by, &tpm, "--tpm2-pcrs=16", &name, from, to]);
         install_credential(&encrypted, &tpm, &node.config_path().with_file_name("credentials"));
     }
@@ -80,9 +82,11 @@ fn root_key_credential_opens_again_after_the_documented_cure_for_a_tpm_lockout()
     let mut tpm = SoftTpm::start();
     let page = include_str!("../../../docs/operate/root-key-custody.md");
     let dir = tempfile::tempdir().unwrap();
-    let (plain, sealed) = (dir.path().join("root.key"), dir.path().join(CREDENTIAL_NAME));
+    let plain = dir.path().join("root.key");
+    let sealed = dir.path().join(CREDENTIAL_NAME);
     crate::support::harness::write_file(&plain, b"root key");
-    let (plain, sealed) = (plain.to_str().unwrap(), sealed.to_str().unwrap());
+    let plain = plain.to_str().unwrap();
+    let sealed = sealed.to_str().unwrap();
     let device = format!("--tpm2-device={}", tpm.device());
     run("systemd-creds", &["encrypt", "--with-key=tpm2", &device, "--tpm2-pcrs=16", plain, sealed]);
     let decrypt = ["decrypt", &device, sealed, "-"];

@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use crate::certificates::ports::{Claims, connect};
 use crate::disclosure::key_leaks::{Search, base64_forms};
+use crate::exit;
 use crate::root_key::seal::{
     disclose, escrowed, init_with_shares_and, status, submit_share, wait_for_unsealed,
 };
@@ -76,7 +77,7 @@ async fn restarted_server_unseals_from_a_peer_but_a_cold_cluster_stays_sealed() 
         helen.disclose(&disclosure(protector)).await.unwrap();
     }
     let records = ["audit", "list", "--action", "unseal", "-o", "json"];
-    let records = harness.run(&harness.auditor, &records).await.assert_code(0).stdout();
+    let records = harness.run(&harness.auditor, &records).await.assert_code(exit::OK).stdout();
     for node in [2, 3] {
         let given = format!("node {node} with the root key from node ");
         assert!(records.matches(&given).count() >= 1, "{records}");
@@ -94,19 +95,19 @@ async fn restarted_server_unseals_from_a_peer_but_a_cold_cluster_stays_sealed() 
     .await
     .unwrap();
     for share in &shares[..2] {
-        submit_share(&harness, share).await.assert_code(0);
+        submit_share(&harness, share).await.assert_code(exit::OK);
     }
     let args = ["root-key", "unseal", "--node", "1", "--share-file", &shares[2]];
-    harness.run(&harness.auditor, &args).await.assert_code(0);
+    harness.run(&harness.auditor, &args).await.assert_code(exit::OK);
     wait_for_unsealed(&harness, 3).await;
 
     // After an operator has sealed the cluster, no server obtains the root key from any peer.
     let seal = ["root-key", "seal", "--reason", "incident 7"];
-    harness.run(&harness.administrator, &seal).await.assert_code(0);
+    harness.run(&harness.administrator, &seal).await.assert_code(exit::OK);
     harness.cluster.stop_node(2).await.unwrap();
     harness.cluster.start_node(2).await.unwrap();
     assert_stays_sealed(&harness).await;
-    disclose(&harness, protector).await.assert_code(6);
+    disclose(&harness, protector).await.assert_code(exit::CONFLICT);
 
     let texts = shares.iter().map(|file| std::fs::read(file).unwrap());
     let parsed: Vec<_> = texts.map(|text| Share::parse(text.trim_ascii_end()).unwrap()).collect();
@@ -180,11 +181,14 @@ async fn root_key_goes_only_to_undenied_members_and_only_if_configured() {
     let other = Claims { from_incarnation: Uuid::new_v4().to_string(), ..claims.clone() };
     assert_refused(request_root_key(&harness, &other, &thief).await, "another incarnation");
     let deny = ["cert", "deny", "node/2", "--reason", "disk stolen"];
-    harness.run(&harness.administrator, &deny).await.assert_code(0);
+    harness.run(&harness.administrator, &deny).await.assert_code(exit::OK);
     assert_refused(request_root_key(&harness, &claims, &thief).await, "denied by an administrator");
-    harness.run(&harness.administrator, &["cert", "allow", "node/2"]).await.assert_code(0);
+    harness.run(&harness.administrator, &["cert", "allow", "node/2"]).await.assert_code(exit::OK);
     let third = Claims::of_member(&harness, 3, 1).await;
-    harness.run(&harness.administrator, &["cluster", "remove-node", "3"]).await.assert_code(0);
+    harness
+        .run(&harness.administrator, &["cluster", "remove-node", "3"])
+        .await
+        .assert_code(exit::OK);
     assert_refused(request_root_key(&harness, &third, &harness.node_identity(3)).await, "removed");
     assert_eq!(harness.metric(1, "holdfast_root_keys_given_total").await, 1.0);
 
@@ -193,7 +197,7 @@ async fn root_key_goes_only_to_undenied_members_and_only_if_configured() {
     let mut reasons = Vec::new();
     for node in ["node/2", "node/3"] {
         let args = ["audit", "list", "--actor", node, "-o", "json"];
-        reasons.push(harness.run(&harness.auditor, &args).await.assert_code(0).stdout());
+        reasons.push(harness.run(&harness.auditor, &args).await.assert_code(exit::OK).stdout());
     }
     for reason in ["PEER_UNSEAL_OFF", "OTHER_INCARNATION", "CERTIFICATE_DENIED"] {
         assert!(reasons[0].contains(reason), "{reason} in {}", reasons[0]);

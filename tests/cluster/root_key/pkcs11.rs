@@ -94,7 +94,8 @@ impl Token {
     }
 
     fn args(&self, action: &str) -> Vec<String> {
-        let (module, dir) = (&self.module, self.dir.display());
+        let module = &self.module;
+        let dir = self.dir.display();
         let line = format!(
             "root-key {action} --module {module} --token-label holdfast --key-label root --pin-file {dir}/pin --wrapped {dir}/wrapped"
         );
@@ -180,7 +181,8 @@ async fn servers_without_their_tokens_accept_escrows_and_unseal_when_the_tokens_
 fn ambiguous_tokens_and_keys_and_unusable_files_are_refused() {
     require_module(SOFTHSM);
     let dir = temporary_dir();
-    let (token, (root_key, text)) = (Token::soft(dir.path()), new_root_key(dir.path()));
+    let token = Token::soft(dir.path());
+    let (root_key, text) = new_root_key(dir.path());
     assert_fails(&token.wrap(&token.dir.join("pin")), "must hold holdfast-root-key-v1:");
     succeeded(token.wrap(&root_key));
     let other = temporary_dir();

@@ -9,11 +9,13 @@ use holdfast_core::domain::{DeviceId, ProtectorId, RecoveryKey};
 use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key};
 
 /// Escrows a key for a new volume.
 async fn escrow(agent: &Client, device: DeviceId) -> (ProtectorId, RecoveryKey) {
-    let (escrow, key) = (new_escrow(device), new_key());
+    let escrow = new_escrow(device);
+    let key = new_key();
     agent.escrow(&escrow, &key, None).await.unwrap();
     (escrow.protector, key)
 }
@@ -26,7 +28,8 @@ async fn epoch(harness: &Harness) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_key_decrypts_after_rotate_and_reseal_under_load_with_a_node_down() {
     let mut harness = Harness::start().await;
-    let (agent, device) = (harness.client(&harness.agent), harness.device);
+    let agent = harness.client(&harness.agent);
+    let device = harness.device;
     let mut keys = Vec::new();
     for _ in 0..20 {
         keys.push(escrow(&agent, device).await);
@@ -36,14 +39,15 @@ async fn every_key_decrypts_after_rotate_and_reseal_under_load_with_a_node_down(
     harness.cluster.kill_node(away).await.unwrap();
     wait_for("a new leader makes an epoch", WAIT_TIMEOUT, || async {
         let ran = harness.run(&harness.administrator, &["escrow-key", "rotate"]).await;
-        if ran.code() == 0 { Ok(()) } else { Err(ran.stderr()) }
+        if ran.code() == exit::OK { Ok(()) } else { Err(ran.stderr()) }
     })
     .await
     .unwrap();
 
     let stop = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
-        let (agent, stop) = (agent.clone(), Arc::clone(&stop));
+        let agent = agent.clone();
+        let stop = Arc::clone(&stop);
         async move {
             let mut written = Vec::new();
             while !stop.load(Ordering::SeqCst) && written.len() < 40 {
@@ -53,13 +57,13 @@ async fn every_key_decrypts_after_rotate_and_reseal_under_load_with_a_node_down(
         }
     });
     let reseal = ["escrow-key", "reseal", "-o", "json"];
-    let ran = harness.run(&harness.administrator, &reseal).await.assert_code(0).json();
+    let ran = harness.run(&harness.administrator, &reseal).await.assert_code(exit::OK).json();
     assert!(ran["resealed"].as_u64().unwrap() >= 20, "{ran}");
     assert_eq!((&ran["failed"], &ran["epoch"]), (&0.into(), &2.into()));
     stop.store(true, Ordering::SeqCst);
     keys.extend(writer.await.unwrap());
-    let rest = harness.run(&harness.administrator, &reseal).await.assert_code(0).json();
-    let none = harness.run(&harness.administrator, &reseal).await.assert_code(0).json();
+    let rest = harness.run(&harness.administrator, &reseal).await.assert_code(exit::OK).json();
+    let none = harness.run(&harness.administrator, &reseal).await.assert_code(exit::OK).json();
     assert_eq!(none["resealed"], 0, "{rest} {none}");
 
     harness.cluster.start_node(away).await.unwrap();

@@ -11,6 +11,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use serde_json::Value;
 
+use crate::exit;
 use crate::support::harness::{
     CommandOutput, Harness, WAIT_TIMEOUT, new_escrow, new_key, operator, write_file,
 };
@@ -52,17 +53,18 @@ async fn init_with(
         ["root-key", "init", "--admin", "admin", "-o", "json"].map(str::to_owned).into();
     args.extend(["--pki".to_owned(), pki]);
     for node in harness.cluster.nodes() {
-        let (id, ports) = (node.id(), node.ports());
+        let id = node.id();
+        let ports = node.ports();
         args.push("--node".to_owned());
         args.push(format!("{id}={},{}", ports.client_address(), ports.peer_address()));
     }
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let enough = repeated("--share-file", &files[..threshold.parse().unwrap()]);
     let too_few = [&args, &enough[2..]].concat();
-    let refused = harness.run(&harness.administrator, &too_few).await.assert_code(2);
+    let refused = harness.run(&harness.administrator, &too_few).await.assert_code(exit::USAGE);
     assert!(refused.stderr().contains("the new root key needs"), "{}", refused.stderr());
     let args = [args, enough].concat();
-    let created = harness.run(&harness.administrator, &args).await.assert_code(0).json();
+    let created = harness.run(&harness.administrator, &args).await.assert_code(exit::OK).json();
     assert_eq!(created["threshold"].to_string(), threshold);
     let cluster = &harness.cluster;
     cluster.grant(&operator("helen"), &[Role::HelpDesk]).await.unwrap();
@@ -80,7 +82,7 @@ pub(crate) async fn generate(
     let dir = harness.cluster.dir().join(name).display().to_string();
     let split = ["--key-shares", shares, "--key-threshold", threshold, "--share-dir", &dir];
     let args = [&["root-key", "generate", "-o", "json"], &split[..], options].concat();
-    let created = harness.run(&harness.administrator, &args).await.assert_code(0).json();
+    let created = harness.run(&harness.administrator, &args).await.assert_code(exit::OK).json();
     let files: Vec<String> = serde_json::from_value(created["share_files"].clone()).unwrap();
     assert_eq!(files.len().to_string(), shares);
     files
@@ -122,7 +124,8 @@ pub(crate) async fn submit_share(harness: &Harness, file: &str) -> CommandOutput
 
 /// Returns a share of another cluster's root key.
 fn foreign_share() -> String {
-    let (root, cluster) = (RootKey::generate(&mut system_rng()), ClusterId::from_bytes([9; 16]));
+    let root = RootKey::generate(&mut system_rng());
+    let cluster = ClusterId::from_bytes([9; 16]);
     let shares = Share::split(&root, cluster, (5, 3), &mut system_rng()).unwrap();
     shares[0].expose_text().to_string()
 }
@@ -159,8 +162,8 @@ async fn sealed_servers_accept_escrows_and_disclose_after_three_of_five_shares()
     let device = harness.device.to_string();
     let shown =
         harness.run(&harness.administrator, &["device", "show", &device, "-o", "json"]).await;
-    assert_eq!(shown.assert_code(0).json()["device"]["host_name"], "reported-while-sealed");
-    let refused = disclose(&harness, protector).await.assert_code(3);
+    assert_eq!(shown.assert_code(exit::OK).json()["device"]["host_name"], "reported-while-sealed");
+    let refused = disclose(&harness, protector).await.assert_code(exit::UNAVAILABLE);
     let stderr = refused.stderr();
     assert!(stderr.contains("SEALED") && stderr.contains("root-key unseal"), "{stderr}");
     assert!(!stderr.contains("that a majority of the servers is running"), "{stderr}");
@@ -168,38 +171,39 @@ async fn sealed_servers_accept_escrows_and_disclose_after_three_of_five_shares()
     // `--auto` cannot replace the shares, and must not suggest that an operator had sealed the
     // cluster.
     let order = ["root-key", "unseal", "--auto"];
-    let order = harness.run(&harness.administrator, &order).await.assert_code(2);
+    let order = harness.run(&harness.administrator, &order).await.assert_code(exit::USAGE);
     assert!(order.stderr().contains("SHARES_NEEDED"), "{}", order.stderr());
 
-    let first = submit_share(&harness, &files[1]).await.assert_code(0).json();
+    let first = submit_share(&harness, &files[1]).await.assert_code(exit::OK).json();
     for node in first["nodes"].as_array().unwrap() {
         assert_eq!((&node["shares_given"], &node["unsealed"]), (&1.into(), &false.into()));
     }
-    let repeated = submit_share(&harness, &files[1]).await.assert_code(2);
+    let repeated = submit_share(&harness, &files[1]).await.assert_code(exit::USAGE);
     assert!(repeated.stderr().contains("share 2 was given already"), "{}", repeated.stderr());
     let text = std::fs::read_to_string(&files[2]).unwrap();
     let digit = if text.ends_with("0\n") { "1\n" } else { "0\n" };
     let typed = format!("{}{digit}", &text[..text.len() - 2]);
     let input = ["root-key", "unseal", "--share-file", "-"];
-    let mistyped = harness.run_with_input(&harness.auditor, &input, &typed).await.assert_code(2);
+    let mistyped =
+        harness.run_with_input(&harness.auditor, &input, &typed).await.assert_code(exit::USAGE);
     assert!(mistyped.stderr().contains("checksum"), "{}", mistyped.stderr());
 
-    submit_share(&harness, &files[4]).await.assert_code(0);
+    submit_share(&harness, &files[4]).await.assert_code(exit::OK);
     let sealed = status(&harness).await;
     assert_eq!(sealed["nodes"][2]["shares_given"], 2, "{sealed}");
-    let last = submit_share(&harness, &files[0]).await.assert_code(0).json();
+    let last = submit_share(&harness, &files[0]).await.assert_code(exit::OK).json();
     assert!(last["nodes"].as_array().unwrap().iter().all(|node| node["unsealed"] == true));
     wait_for_unsealed(&harness, 3).await;
-    disclose(&harness, protector).await.assert_code(0);
+    disclose(&harness, protector).await.assert_code(exit::OK);
     // Servers that are already unsealed still validate a share.
-    let needless = submit_share(&harness, &files[3]).await.assert_code(0).json();
+    let needless = submit_share(&harness, &files[3]).await.assert_code(exit::OK).json();
     assert!(needless["nodes"].as_array().unwrap().iter().all(|node| node["was_unsealed"] == true));
     let input = ["root-key", "unseal", "--share-file", "-"];
     let foreign = harness.run_with_input(&harness.auditor, &input, &foreign_share()).await;
-    assert!(foreign.assert_code(2).stderr().contains("SHARE_OF_OTHER_CLUSTER"));
+    assert!(foreign.assert_code(exit::USAGE).stderr().contains("SHARE_OF_OTHER_CLUSTER"));
 
     let records = ["audit", "list", "--action", "unseal", "-o", "json"];
-    let records = harness.run(&harness.auditor, &records).await.assert_code(0);
+    let records = harness.run(&harness.auditor, &records).await.assert_code(exit::OK);
     assert_eq!(records.stdout().matches("by shares 1, 2, 5").count(), 3, "{}", records.stdout());
     for node in 1..=3 {
         let log = harness.log(node);
@@ -215,17 +219,17 @@ async fn sealed_servers_accept_escrows_and_disclose_after_three_of_five_shares()
 async fn seal_applies_to_a_server_that_was_down_and_lasts_until_unsealed() {
     let mut harness = Harness::start().await;
     let protector = escrowed(&harness).await;
-    disclose(&harness, protector).await.assert_code(0);
+    disclose(&harness, protector).await.assert_code(exit::OK);
     let away = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(away).await.unwrap();
     wait_for("a new leader seals the cluster", WAIT_TIMEOUT, || async {
         let args = ["root-key", "seal", "--reason", "incident 7"];
         let ran = harness.run(&harness.administrator, &args).await;
-        if ran.code() == 0 { Ok(()) } else { Err(ran.stderr()) }
+        if ran.code() == exit::OK { Ok(()) } else { Err(ran.stderr()) }
     })
     .await
     .unwrap();
-    let refused = disclose(&harness, protector).await.assert_code(6);
+    let refused = disclose(&harness, protector).await.assert_code(exit::CONFLICT);
     assert!(refused.stderr().contains("CLUSTER_SEALED"), "{}", refused.stderr());
     harness.cluster.start_node(away).await.unwrap();
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
@@ -257,16 +261,18 @@ async fn seal_applies_to_a_server_that_was_down_and_lasts_until_unsealed() {
         (&true.into(), &"incident 7".into())
     );
     assert_eq!(sealed["sealed_by"], "operator/admin");
-    let refused =
-        harness.run(&harness.help_desk, &["root-key", "unseal", "--auto"]).await.assert_code(5);
+    let refused = harness
+        .run(&harness.help_desk, &["root-key", "unseal", "--auto"])
+        .await
+        .assert_code(exit::DENIED);
     assert!(refused.stderr().contains("ROLE_MISSING"), "{}", refused.stderr());
     // The command does not prompt for a share if the cluster has no shares.
-    harness.run(&harness.administrator, &["root-key", "unseal"]).await.assert_code(0);
+    harness.run(&harness.administrator, &["root-key", "unseal"]).await.assert_code(exit::OK);
     wait_for_unsealed(&harness, 3).await;
-    disclose(&harness, second).await.assert_code(0);
+    disclose(&harness, second).await.assert_code(exit::OK);
     // The disclosure attempts during the seal are in the audit log.
     let listed = ["audit", "list", "--action", "disclose", "-o", "json"];
-    let listed = harness.run(&harness.auditor, &listed).await.assert_code(0).stdout();
+    let listed = harness.run(&harness.auditor, &listed).await.assert_code(exit::OK).stdout();
     assert_eq!(listed.matches("CLUSTER_SEALED").count(), 2, "{listed}");
 }
 
@@ -278,7 +284,7 @@ async fn server_that_missed_the_seal_stays_locked_until_a_quorum_answers() {
     wait_for("the other two seal the cluster", WAIT_TIMEOUT, || async {
         let args = ["root-key", "seal", "--reason", "incident 8"];
         let ran = harness.run(&harness.administrator, &args).await;
-        if ran.code() == 0 { Ok(()) } else { Err(ran.stderr()) }
+        if ran.code() == exit::OK { Ok(()) } else { Err(ran.stderr()) }
     })
     .await
     .unwrap();
@@ -306,7 +312,7 @@ async fn the_only_unsealed_server_is_not_removed_until_another_one_is_unsealed()
         assert!(refused.contains("unseal another one first"), "{refused}");
     }
     for file in &files[..3] {
-        submit_share(&harness, file).await.assert_code(0);
+        submit_share(&harness, file).await.assert_code(exit::OK);
     }
     harness.client(&harness.administrator).remove_node(only).await.unwrap();
 }
@@ -325,7 +331,7 @@ async fn dead_server_is_listed_and_delays_neither_seal_status_nor_unseal() {
     let seen = status(&harness).await;
     assert_eq!(seen["nodes"][2]["unsealed"], Value::Null, "{seen}");
     assert!(is_soon(&seen["nodes"][2]["why"]), "{seen}");
-    let given = submit_share(&harness, &files[0]).await.assert_code(7).json();
+    let given = submit_share(&harness, &files[0]).await.assert_code(exit::PARTIAL).json();
     assert!(is_soon(&given["nodes"][2]["error"]), "{given}");
     assert_eq!(given["nodes"][0]["error"], "", "{given}");
 }
@@ -339,13 +345,13 @@ async fn shares_are_encrypted_to_their_holders_who_unseal_with_what_they_decrypt
     let recipients: Vec<_> = holders.iter().flat_map(ShareHolder::args).collect();
     let split = ["root-key", "generate", "--key-shares", "3", "--key-threshold", "2"];
     let args = [&split[..], &["--share-dir", keys.path().to_str().unwrap()], &recipients].concat();
-    let wrong = harness.run(&harness.administrator, &args).await.assert_code(2);
+    let wrong = harness.run(&harness.administrator, &args).await.assert_code(exit::USAGE);
     assert!(wrong.stderr().contains("there are 3 shares, not 2"), "{}", wrong.stderr());
     let files = generate(&harness, "next", ["2", "2"], &recipients).await;
     let current = repeated("--current-share-file", &first);
     // Shares that no holder has decrypted cannot take effect.
-    rekey(&harness, &files, &current).await.assert_code(2);
-    rekey(&harness, &decrypt_all(&holders, &files), &current).await.assert_code(0);
+    rekey(&harness, &files, &current).await.assert_code(exit::USAGE);
+    rekey(&harness, &decrypt_all(&holders, &files), &current).await.assert_code(exit::OK);
 
     harness.cluster.stop().await.unwrap();
     harness.cluster.start_nodes().await.unwrap();
@@ -353,10 +359,10 @@ async fn shares_are_encrypted_to_their_holders_who_unseal_with_what_they_decrypt
     for (holder, file) in holders.iter().zip(&files) {
         let share = holder.decrypt(file);
         let args = ["root-key", "unseal", "--share-file", "-"];
-        harness.run_with_input(&harness.auditor, &args, &share).await.assert_code(0);
+        harness.run_with_input(&harness.auditor, &args, &share).await.assert_code(exit::OK);
     }
     wait_for_unsealed(&harness, 3).await;
-    disclose(&harness, protector).await.assert_code(0);
+    disclose(&harness, protector).await.assert_code(exit::OK);
 }
 
 /// Has each holder decrypt a share into a file, and returns the paths of those files.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use holdfast_client::Client;
 use holdfast_devtools::local_cluster::LocalNode;
 
+use crate::exit;
 use crate::storage::data_dir::contents;
 use crate::support::backups::copy_dir;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key, write_file};
@@ -36,7 +37,8 @@ fn cut(file: &Path, length: usize) {
 /// by the length of the data after its header.
 fn batches(segment: &Path) -> Vec<usize> {
     let bytes = std::fs::read(segment).unwrap();
-    let (mut found, mut at) = (Vec::new(), SEGMENT_HEADER_LEN);
+    let mut found = Vec::new();
+    let mut at = SEGMENT_HEADER_LEN;
     while bytes[at..].starts_with(b"HFB1") {
         found.push(at);
         let length = u32::from_le_bytes(bytes[at + 4..at + 8].try_into().unwrap());
@@ -93,7 +95,7 @@ async fn assert_refuses_to_start(harness: &mut Harness, what: &str, words: &[&st
     let before = used_segments(&wal);
     harness.cluster.spawn_node(NODE).unwrap();
     let (code, last) = harness.wait_for_exit(NODE).await;
-    assert_eq!(code, Some(1), "{what}: {last}");
+    assert_eq!(code, Some(exit::START_FAILED), "{what}: {last}");
     for word in ["the server can't start"].iter().chain(words) {
         assert!(last.contains(word), "{what}: {word}: {last}");
     }
@@ -137,7 +139,8 @@ async fn i6_i7_corrupt_truncated_or_lost_wal_is_refused_and_node_is_replaced() {
     std::fs::rename(&early.intact, &older).unwrap();
     let data_dir = RestorableDataDir::of(harness.cluster.node(NODE).unwrap());
     let segment = data_dir.data.join(SEGMENT);
-    let (all, vote) = (batches(&segment), vote_batch(&segment));
+    let all = batches(&segment);
+    let vote = vote_batch(&segment);
     let middle = all[all.len() / 2];
 
     let damaged = ["the log is damaged", SEGMENT, "fresh node id"];
@@ -187,7 +190,7 @@ async fn i6_i7_corrupt_truncated_or_lost_wal_is_refused_and_node_is_replaced() {
     let spec = harness.cluster.spec(4).unwrap();
     let node = format!("4={},{}", spec.client_address, spec.peer_address);
     let replace = ["cluster", "replace", "3", &node];
-    harness.run(&harness.administrator, &replace).await.assert_code(0);
+    harness.run(&harness.administrator, &replace).await.assert_code(exit::OK);
     harness.cluster.wait_caught_up(4, WAIT_TIMEOUT).await.unwrap();
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     harness.cluster.stop().await.unwrap();
@@ -203,7 +206,8 @@ async fn i7_node_on_outdated_data_directory_stops_and_leader_continues() {
     let node = leader % 3 + 1;
     harness.cluster.stop_node(node).await.unwrap();
     let data = harness.cluster.node(node).unwrap().data_dir();
-    let (older, newest) = (data.with_extension("older"), data.with_extension("newest"));
+    let older = data.with_extension("older");
+    let newest = data.with_extension("newest");
     copy_dir(&data, &older);
     harness.cluster.start_node(node).await.unwrap();
     escrow(&agent, &harness, 10).await;
@@ -215,14 +219,14 @@ async fn i7_node_on_outdated_data_directory_stops_and_leader_continues() {
     std::fs::rename(&older, &data).unwrap();
     harness.cluster.spawn_node(node).unwrap();
     let (code, last) = harness.wait_for_exit(node).await;
-    assert_eq!(code, Some(70), "{last}");
+    assert_eq!(code, Some(exit::FATAL), "{last}");
     for word in ["lost entries that it had acknowledged", "an older copy", REPLACE] {
         assert!(last.contains(word), "{word}: {last}");
     }
     // The node never votes again, even if it is restarted.
     harness.cluster.spawn_node(node).unwrap();
     let (code, last) = harness.wait_for_exit(node).await;
-    assert_eq!(code, Some(1), "{last}");
+    assert_eq!(code, Some(exit::START_FAILED), "{last}");
     assert!(last.contains("OUTDATED") && last.contains("fresh node id"), "{last}");
     escrow(&agent, &harness, 3).await;
     assert_eq!(harness.cluster.leader().await.unwrap(), leader);

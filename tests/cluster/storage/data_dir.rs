@@ -7,6 +7,7 @@ use std::process::Command;
 
 use holdfast_devtools::local_cluster::LocalCluster;
 
+use crate::exit;
 use crate::support::backups::copy_dir;
 use crate::support::harness::{binary, prepared, temporary_dir, wait_for_exit, write_file};
 
@@ -38,7 +39,7 @@ async fn assert_refuses_data_dir(cluster: &mut LocalCluster, node: u64, words: &
     let before = contents(&dir);
     cluster.spawn_node(node).unwrap();
     let (code, last) = wait_for_exit(cluster, node).await;
-    assert_eq!(code, Some(1), "{last}");
+    assert_eq!(code, Some(exit::START_FAILED), "{last}");
     assert!(last.contains("the server can't start"), "{last}");
     assert!(last.contains(dir.to_str().unwrap()), "{last}");
     for word in words {
@@ -49,8 +50,10 @@ async fn assert_refuses_data_dir(cluster: &mut LocalCluster, node: u64, words: &
 
 #[tokio::test(flavor = "multi_thread")]
 async fn i7_data_directory_of_another_cluster_or_node_is_refused_unchanged() {
-    let (dir, other) = (temporary_dir(), temporary_dir());
-    let (mut cluster, mut stranger) = (prepared(&dir), prepared(&other));
+    let dir = temporary_dir();
+    let other = temporary_dir();
+    let mut cluster = prepared(&dir);
+    let mut stranger = prepared(&other);
     let data = create_data_dir(&mut cluster).await;
     copy_dir(&data, &stranger.node(1).unwrap().data_dir());
     let cluster_id = cluster.pki().cluster().to_string();
@@ -102,7 +105,7 @@ async fn data_directory_in_use_is_refused_and_the_first_server_continues() {
     second.args(["--http-listen", &free.http_address()]);
     let output = second.output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{error}");
+    assert_eq!(output.status.code(), Some(exit::START_FAILED), "{error}");
     let last = error.lines().last().unwrap();
     assert!(last.contains("is in use by another process"), "{error}");
     assert!(last.contains(node.data_dir().to_str().unwrap()), "{error}");

@@ -6,6 +6,7 @@ use std::process::{Child, Command};
 use holdfast_devtools::local_cluster::wait_for;
 use tokio::net::TcpStream;
 
+use crate::exit;
 use crate::support::harness::{Harness, WAIT_TIMEOUT};
 use crate::support::load::Load;
 use crate::support::require;
@@ -66,7 +67,7 @@ async fn failed_write_or_fsync_stops_server_with_clear_error_and_loses_nothing()
         let fault = inject(&harness, node, call, error).await;
         let (code, last) = harness.wait_for_exit(node).await;
         drop(fault);
-        assert_eq!(code, Some(70), "{last}");
+        assert_eq!(code, Some(exit::FATAL), "{last}");
         assert!(last.contains("the node cannot continue"), "{last}");
         assert!(last.contains(words) && last.contains("/wal/"), "{last}");
         assert!(last.contains("failed write or fsync"), "{last}");
@@ -97,7 +98,7 @@ async fn total_disk_failure_logs_the_same_error_and_does_not_panic() {
     let fault = trace(&harness, node, "fsync,fdatasync", "EIO", &[]).await;
     let (code, last) = harness.wait_for_exit(node).await;
     drop(fault);
-    assert_eq!(code, Some(70), "{last}");
+    assert_eq!(code, Some(exit::FATAL), "{last}");
     assert!(last.contains("the node cannot continue") && last.contains("/wal/"), "{last}");
     load.wait_for_writes(10).await;
     harness.cluster.start_node(node).await.unwrap();

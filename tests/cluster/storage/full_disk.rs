@@ -9,6 +9,7 @@ use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 
+use crate::exit;
 use crate::support::backups::{text, with_root_key};
 use crate::support::disk::Mount;
 use crate::support::harness::{
@@ -79,7 +80,8 @@ async fn i9_follower_with_full_disk_rejects_entries_still_votes_and_catches_up()
     let load = Load::start(&agent, harness.device, 3);
     load.wait_for_writes(20).await;
     let leader = harness.cluster.leader().await.unwrap();
-    let (full, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let full = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     fill(&harness, full).await;
     harness.wait_for_log(full, "low disk space for the WAL").await;
     assert_node_refuses_escrow(&harness, full).await;
@@ -275,13 +277,16 @@ async fn damaged_snapshot_on_a_full_disk_is_reported_until_it_is_replaced() {
     let dir = temporary_dir();
     let backup = dir.path().join("disk.backup");
     let salvage = ["from-data-dir", text(&data), "--to", text(&backup)];
-    with_root_key(&harness, &salvage).await.assert_code(0);
-    with_root_key(&harness, &["verify", text(&backup)]).await.assert_code(0);
+    with_root_key(&harness, &salvage).await.assert_code(exit::OK);
+    with_root_key(&harness, &["verify", text(&backup)]).await.assert_code(exit::OK);
 
     disk(&harness, node).fill_all_but(512 << 10);
     harness.cluster.start_node(node).await.unwrap();
     harness.wait_for_metric(node, SNAPSHOT_FAILING, 1.0).await;
-    let status = harness.run(&harness.administrator, &["cluster", "status"]).await.assert_code(7);
+    let status = harness
+        .run(&harness.administrator, &["cluster", "status"])
+        .await
+        .assert_code(exit::PARTIAL);
     assert!(status.stderr().contains("WARNING (snapshot"), "{}", status.stderr());
     free(&harness, node).await;
     harness.wait_for_metric(node, SNAPSHOT_FAILING, 0.0).await;

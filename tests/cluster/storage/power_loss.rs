@@ -45,8 +45,8 @@ async fn flushed_state_store_survives_a_power_loss() {
     drop(load.stop());
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     harness.wait_for_metric(1, "holdfast_state_store_overlay_bytes", 0.0).await;
-    let (applied, before) =
-        (harness.metric(1, "holdfast_raft_applied_index").await, harness.log(1));
+    let applied = harness.metric(1, "holdfast_raft_applied_index").await;
+    let before = harness.log(1);
     harness.mounts[0].power_off();
     // Started alone, the node has only its own disk. Its WAL records the last commit only with the
     // next entry.

@@ -7,6 +7,7 @@ use holdfast_client::ClientError;
 use holdfast_core::domain::{ProtectorId, RecoveryKey};
 use secrecy::ExposeSecret as _;
 
+use crate::exit;
 use crate::support::harness::{CommandOutput, Harness, disclosure, new_escrow, new_key};
 
 pub(crate) fn text(path: &Path) -> &str {
@@ -14,7 +15,8 @@ pub(crate) fn text(path: &Path) -> &str {
 }
 
 pub(crate) async fn escrow(harness: &Harness) -> (ProtectorId, RecoveryKey) {
-    let (new, key) = (new_escrow(harness.device), new_key());
+    let new = new_escrow(harness.device);
+    let key = new_key();
     harness.client(&harness.agent).escrow(&new, &key, None).await.unwrap();
     (new.protector, key)
 }
@@ -65,7 +67,7 @@ pub(crate) async fn confirm_and_unseal(harness: &Harness, node: u64) {
     let confirm = ["cluster", "confirm-restore", "--config", text(&config), "--yes"];
     for command in [confirm.as_slice(), &["root-key", "unseal", "--auto"]] {
         let args = [command, &["--addr", &address]].concat();
-        harness.run(&harness.administrator, &args).await.assert_code(0);
+        harness.run(&harness.administrator, &args).await.assert_code(exit::OK);
     }
 }
 

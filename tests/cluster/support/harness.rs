@@ -23,6 +23,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use uuid::Uuid;
 
+use crate::exit;
 use crate::support::disk::Mount;
 
 /// Timeout for waiting on a condition. It is far longer than any wait takes on an idle machine.
@@ -76,7 +77,8 @@ fn settings() -> toml::Table {
 /// Returns settings for a test that needs a stable leader: one slow fdatasync does not cause an
 /// election.
 pub(crate) fn stable_leader_settings() -> toml::Table {
-    let (least, most) = (i64::from(2000 * slowdown_factor()), i64::from(2500 * slowdown_factor()));
+    let least = i64::from(2000 * slowdown_factor());
+    let most = i64::from(2500 * slowdown_factor());
     toml::toml! {
         [raft]
         election_min_ms = least
@@ -138,7 +140,7 @@ impl Harness {
 
     /// Runs a command that must become a proposal, and approves it as the second administrator.
     pub(crate) async fn agree(&self, args: &[&str]) {
-        self.run(&self.administrator, args).await.assert_code(8);
+        self.run(&self.administrator, args).await.assert_code(exit::PENDING);
         let second = operator(holdfast_devtools::local_cluster::SECOND_ADMINISTRATOR);
         let second = self.client(&self.cluster.operator(&second).unwrap());
         let newest = second.pending_changes().await.unwrap().pop().unwrap();
@@ -466,7 +468,9 @@ impl CommandOutput {
     /// Asserts that the command exited with `code`.
     #[track_caller]
     pub(crate) fn assert_code(self, code: i32) -> Self {
-        let (args, out, err) = (&self.args, self.stdout(), self.stderr());
+        let args = &self.args;
+        let out = self.stdout();
+        let err = self.stderr();
         assert_eq!(self.output.status.code(), Some(code), "{args}\n{out}\n{err}");
         self
     }

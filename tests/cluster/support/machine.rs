@@ -13,6 +13,7 @@ use tokio::process::{Child, Command};
 
 use crate::certificates::enrolment::Fleet;
 use crate::certificates::ports;
+use crate::exit;
 use crate::support::harness::{
     CommandOutput, FAKETIME, WAIT_TIMEOUT, new_escrow, new_key, write_file,
 };
@@ -47,7 +48,7 @@ pub(crate) fn require_encryption() {
 }
 
 pub(crate) async fn machine_of(fleet: Fleet, more: &str) -> Machine {
-    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(exit::OK);
     // The servers poll for a new agent CA four times per second, and a device could enrol before
     // the next poll.
     for node in 1..=3 {
@@ -110,7 +111,7 @@ impl Machine {
     pub(crate) async fn enrol_with(&self, more: &[&str]) -> Value {
         let (token, _) = self.fleet.single_token("machine-token").await;
         let args = ["enrol", token.to_str().unwrap(), "-o", "json"];
-        self.run(&[&args, more].concat(), "").await.assert_code(0).json()
+        self.run(&[&args, more].concat(), "").await.assert_code(exit::OK).json()
     }
 
     /// Starts a malicious server between this machine and its cluster. It uses the certificate
@@ -158,7 +159,7 @@ impl Machine {
     }
 
     pub(crate) async fn status(&self) -> Value {
-        self.run(&["status", "-o", "json"], "").await.assert_code(0).json()
+        self.run(&["status", "-o", "json"], "").await.assert_code(exit::OK).json()
     }
 
     /// Returns the disk's entry in the agent's status.
@@ -209,5 +210,5 @@ pub(crate) async fn stop_process(mut agent: Child, id: u32) {
     kill_process(pid, Signal::TERM).unwrap();
     let status =
         tokio::time::timeout(Duration::from_secs(10), agent.wait()).await.unwrap().unwrap();
-    assert_eq!(status.code(), Some(0));
+    assert_eq!(status.code(), Some(exit::OK));
 }

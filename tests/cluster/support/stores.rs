@@ -33,7 +33,8 @@ fn signal(child: &Child, signal: Signal) {
 /// returned process is dropped. The programs that the process starts are not affected.
 pub(crate) async fn slow_down(child: &Child, call: &str, millis: u32) -> Child {
     require::tool("strace");
-    let (pid, delay) = (child.id().unwrap(), format!("inject={call}:delay_enter={millis}ms"));
+    let pid = child.id().unwrap();
+    let delay = format!("inject={call}:delay_enter={millis}ms");
     let options =
         ["-f", "-b", "execve", "-qq", "-o", "/dev/null", "-e", &delay, "-p", &pid.to_string()];
     let tracer = spawn(Command::new("strace").args(options));
@@ -56,7 +57,8 @@ pub(crate) struct S3Server {
 
 impl S3Server {
     pub(crate) async fn start(harness: &Harness) -> Self {
-        let (dir, identity) = (temporary_dir(), harness.node_identity(1));
+        let dir = temporary_dir();
+        let identity = harness.node_identity(1);
         std::fs::copy(&identity.certificate, dir.path().join("public.crt")).unwrap();
         // MinIO refuses a key file that also contains the certificate.
         let mut extract = Command::new("openssl");
@@ -71,7 +73,8 @@ impl S3Server {
                 .envs([("MINIO_ROOT_PASSWORD", CREDENTIALS[1].1), ("MINIO_BROWSER", "off")])
                 .current_dir(dir.path()),
         );
-        let (endpoint, ca) = (format!("https://localhost:{port}"), harness.cluster.client_ca());
+        let endpoint = format!("https://localhost:{port}");
+        let ca = harness.cluster.client_ca();
         let store = Self { server, endpoint, ca, dir };
         wait_for("the store answers", WAIT_TIMEOUT, || store.try_shell("mc mb -p store/keys"))
             .await
@@ -117,7 +120,9 @@ impl S3Server {
 
     /// Returns the lines of the settings' section `backup` that give a user access to the server.
     pub(crate) fn access(&self, user: &str, secret: &str) -> String {
-        let (endpoint, ca, file) = (&self.endpoint, &self.ca, self.dir.path().join("s3.secret"));
+        let endpoint = &self.endpoint;
+        let ca = &self.ca;
+        let file = self.dir.path().join("s3.secret");
         crate::support::harness::write_file(&file, secret.as_bytes());
         format!(
             "endpoint = {endpoint:?}\nca_file = {ca:?}\naccess_key_id = {user:?}\nsecret_access_key_file = {file:?}\n"

@@ -20,6 +20,7 @@ use uuid::Uuid;
 
 use crate::agents::firmware::FAKE_IDS_SCRIPT;
 use crate::certificates::enrolment::Fleet;
+use crate::exit;
 use crate::support::harness::{
     CommandOutput, FAKETIME, Harness, WAIT_TIMEOUT, operator, set_clock, write_file,
 };
@@ -67,7 +68,7 @@ impl Laptop {
         let harness = Harness::not_started_with_time_hook();
         let fleet = Fleet::begin(harness).await;
         fleet.harness.set_settings(&settings).await;
-        fleet.admin(&["user", "grant", "group/desk", "help-desk"]).await.assert_code(0);
+        fleet.admin(&["user", "grant", "group/desk", "help-desk"]).await.assert_code(exit::OK);
         let machine = machine_of(fleet, "").await;
         let cluster = &machine.fleet.harness.cluster;
         let second_administrator = cluster.operator(&operator("ruth")).unwrap();
@@ -126,7 +127,7 @@ impl Laptop {
                 let offset = format!("+{}", self.day * 86_400 - ago_s);
                 set_clock(&self.machine.dir.join("date"), &offset);
                 write_file(&file, format!("{fields}REALTIME={started}\n").as_bytes());
-                self.machine.run(&["report"], "").await.assert_code(0);
+                self.machine.run(&["report"], "").await.assert_code(exit::OK);
             }
         }
         self.set_day(self.day);
@@ -158,7 +159,8 @@ impl Laptop {
     }
 
     fn agent_command(&self) -> Command {
-        let (mut command, dir) = (Command::new("unshare"), &self.machine.dir);
+        let mut command = Command::new("unshare");
+        let dir = &self.machine.dir;
         command
             .args(["--pid", "--kill-child", "--mount-proc", "sh", "-c", FAKE_IDS_SCRIPT])
             .arg(dir);
@@ -172,11 +174,15 @@ impl Laptop {
 
     pub(super) async fn enrol(&mut self, group: &str) {
         let token = self.file(&format!("token-{}", self.day));
-        self.admin(&format!("device group create {group}")).await.assert_code(0);
+        self.admin(&format!("device group create {group}")).await.assert_code(exit::OK);
         let create = format!("token create --group {group} --count 1 --out {token}");
-        self.admin(&create).await.assert_code(0);
-        let (harness, enrol) = (self.harness(), ["enrol", &token]);
-        harness.run_as(&mut self.agent_command(), &harness.agent, &enrol, "").await.assert_code(0);
+        self.admin(&create).await.assert_code(exit::OK);
+        let harness = self.harness();
+        let enrol = ["enrol", &token];
+        harness
+            .run_as(&mut self.agent_command(), &harness.agent, &enrol, "")
+            .await
+            .assert_code(exit::OK);
         self.id = self.machine.device().to_string();
     }
 
@@ -195,7 +201,7 @@ impl Laptop {
 
     pub(super) async fn encrypt(&self) {
         let protect = ["protect", "--wait", self.machine.disk.to_str().unwrap()];
-        self.machine.run(&protect, PASSPHRASE).await.assert_code(0);
+        self.machine.run(&protect, PASSPHRASE).await.assert_code(exit::OK);
     }
 
     /// Waits until the servers have a verified key of the disk whose id is not `old`, and returns
@@ -206,7 +212,7 @@ impl Laptop {
             let disk = self.machine.disk().await;
             let id = disk["key_id"].as_str().filter(|id| *id != old && disk["finished"] == true);
             let find = format!("key find {} -o json", id.ok_or(disk.to_string())?);
-            let key = self.desk(&find).await.assert_code(0).json()["keys"][0].clone();
+            let key = self.desk(&find).await.assert_code(exit::OK).json()["keys"][0].clone();
             if key["status"] == "verified" { Ok(key) } else { Err(key.to_string()) }
         });
         let log = || std::fs::read_to_string(self.machine.log_path()).unwrap();

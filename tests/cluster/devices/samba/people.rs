@@ -1,6 +1,5 @@
 //! Tests of grants and of mail addresses against the domain controller, Postfix and three servers.
 
-use holdfast_client::console::Exit;
 use holdfast_core::domain::{DeviceId, User};
 use holdfast_devtools::local_cluster::choose_one;
 use holdfast_proto::v1;
@@ -9,6 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::*;
 use crate::consensus::quorum::connect;
+use crate::exit;
 use crate::support::harness::{Harness, disclosure, new_escrow, new_key, write_file};
 use crate::support::postfix::Postfix;
 
@@ -24,9 +24,9 @@ struct Site {
 
 impl Site {
     /// Runs a command as the administrator, asserts its exit code, and returns all its output.
-    async fn run(&self, exit: Exit, args: &[&str]) -> String {
+    async fn run(&self, code: i32, args: &[&str]) -> String {
         let output = self.harness.run(&self.harness.administrator, args).await;
-        let output = output.assert_code(exit as i32);
+        let output = output.assert_code(code);
         output.stdout() + &output.stderr()
     }
 
@@ -106,7 +106,7 @@ async fn grants_and_mail_use_the_directory_and_survive_its_outage() {
     let harness = Harness::start().await;
     samba.start();
     let site = Site { harness, samba, postfix };
-    site.run(Exit::Ok, &["user", "grant", "group/early", "auditor"]).await;
+    site.run(exit::OK, &["user", "grant", "group/early", "auditor"]).await;
 
     write_file(&site.samba.path("password"), PASSWORD.as_bytes());
     let settings = format!(
@@ -121,7 +121,7 @@ async fn grants_and_mail_use_the_directory_and_survive_its_outage() {
     write_file(&file, settings.as_bytes());
     // These servers have no portal, so they apply all but its URL. `tests/login/run` covers it.
     let command = ["settings", "set", "--file", file.to_str().unwrap()];
-    let applied = site.run(Exit::Partial, &command).await;
+    let applied = site.run(exit::PARTIAL, &command).await;
     assert_eq!(applied.matches("can't apply portal.url").count(), 3);
 
     every_form_of_a_name_is_stored_as_a_sid(&site).await;
@@ -137,20 +137,20 @@ async fn grants_and_mail_use_the_directory_and_survive_its_outage() {
 async fn every_form_of_a_name_is_stored_as_a_sid(site: &Site) {
     let login = format!("ad/{}", site.sid("nora"));
     for name in ["nora", "login/nora", "corp\\NORA", "nora@corp.example", "n.lind@login.example"] {
-        site.run(Exit::Ok, &["user", "grant", name, "auditor"]).await;
+        site.run(exit::OK, &["user", "grant", name, "auditor"]).await;
         assert_eq!(site.names_of_grants(&login).await, ["nora"], "{name}");
-        site.run(Exit::Ok, &["user", "revoke", name, "auditor"]).await;
+        site.run(exit::OK, &["user", "revoke", name, "auditor"]).await;
         assert!(site.names_of_grants(&login).await.is_empty(), "{name}");
     }
 
     let group = format!("group/{}", site.sid("Help Desk"));
     for name in ["group/help desk", "group/CORP\\Help Desk", &group] {
-        site.run(Exit::Ok, &["user", "grant", name, "help-desk"]).await;
+        site.run(exit::OK, &["user", "grant", name, "help-desk"]).await;
         assert_eq!(site.names_of_grants(&group).await, ["Help Desk"], "{name}");
-        site.run(Exit::Ok, &["user", "revoke", name, "help-desk"]).await;
+        site.run(exit::OK, &["user", "revoke", name, "help-desk"]).await;
         assert!(site.names_of_grants(&group).await.is_empty(), "{name}");
     }
-    site.run(Exit::Ok, &["user", "grant", "group/Help Desk", "help-desk"]).await;
+    site.run(exit::OK, &["user", "grant", "group/Help Desk", "help-desk"]).await;
 }
 
 async fn unknown_names_are_refused(site: &Site) {
@@ -171,22 +171,22 @@ async fn unknown_names_are_refused(site: &Site) {
         "group/nora",
         "group/OTHER\\Help Desk",
     ] {
-        let error = site.run(Exit::Usage, &["user", "grant", name, "auditor"]).await;
+        let error = site.run(exit::USAGE, &["user", "grant", name, "auditor"]).await;
         assert!(error.contains("Active Directory has no"), "{name}: {error}");
     }
     assert_eq!(client.grants().await.unwrap(), before);
 }
 
 async fn grant_under_a_name_is_not_duplicated(site: &Site) {
-    let error = site.run(Exit::Usage, &["user", "grant", "group/CORP\\Early", "auditor"]).await;
+    let error = site.run(exit::USAGE, &["user", "grant", "group/CORP\\Early", "auditor"]).await;
     assert!(error.contains("revoke it from group/Early first"), "{error}");
 
-    site.run(Exit::Ok, &["user", "revoke", "group/Early", "auditor"]).await;
+    site.run(exit::OK, &["user", "revoke", "group/Early", "auditor"]).await;
     assert!(site.names_of_grants("group/early").await.is_empty());
 }
 
 async fn test_mail_goes_where_the_mail_of_administrators_goes(site: &Site) {
-    let granted = site.run(Exit::Ok, &["user", "grant", "CORP\\ruth", "administrator"]).await;
+    let granted = site.run(exit::OK, &["user", "grant", "CORP\\ruth", "administrator"]).await;
     assert!(granted.contains("Ruth Berg (ruth) <ad/S-1-5-21-"), "{granted}");
     site.postfix.wait_for_mail("it", &site.sid("ruth")).await;
 
@@ -194,7 +194,7 @@ async fn test_mail_goes_where_the_mail_of_administrators_goes(site: &Site) {
     site.postfix.wait_for_mail("it", "Subject: Test mail").await;
 
     // Without entered addresses, the test fails at the guessed address as real mail would.
-    site.run(Exit::Ok, &["user", "grant", "operator/guess@corp", "administrator"]).await;
+    site.run(exit::OK, &["user", "grant", "operator/guess@corp", "administrator"]).await;
     for (entered, refused) in [("", "guess@"), ("it@mail.example,typo@mail.example", "typo@")] {
         let report = site.test_mail(entered).await;
         assert!(report.problem.contains("550"), "{report:?}");
@@ -212,10 +212,10 @@ async fn users_get_mail_at_their_address_in_the_directory(site: &Site) {
 }
 
 async fn removed_administrators_are_told(site: &Site) {
-    site.run(Exit::Ok, &["user", "revoke", "operator/guess@corp", "administrator"]).await;
+    site.run(exit::OK, &["user", "revoke", "operator/guess@corp", "administrator"]).await;
     site.postfix.wait_for_mail("it", "Subject: An administrator of Holdfast was removed").await;
 
-    site.run(Exit::Ok, &["user", "revoke", "CORP\\ruth", "administrator"]).await;
+    site.run(exit::OK, &["user", "revoke", "CORP\\ruth", "administrator"]).await;
     site.postfix.wait_for_mail("ruth.berg", "was revoked").await;
 }
 
@@ -225,8 +225,8 @@ async fn change_of_addresses_needs_two_and_is_announced(site: &Site) {
     site.postfix.wait_for_mail("it", "Subject: The mail settings of Holdfast were changed").await;
 
     // The approver reads the group's name, although the proposal has its SID.
-    site.run(Exit::Pending, &["user", "grant", "group/Help Desk", "report-reader"]).await;
-    let pending = site.run(Exit::Ok, &["approval", "change", "list"]).await;
+    site.run(exit::PENDING, &["user", "grant", "group/Help Desk", "report-reader"]).await;
+    let pending = site.run(exit::OK, &["approval", "change", "list"]).await;
     assert!(pending.contains("the members of Help Desk <S-1-5-21-"), "{pending}");
     site.postfix.wait_for_mail("security", "Subject: A change waits for your decision").await;
 }
@@ -237,7 +237,7 @@ async fn hung_directory_blocks_only_grants_by_name(site: &Site) {
     site.signal_controller(Signal::STOP);
 
     for name in ["CORP\\tom", "group/Early"] {
-        let error = site.run(Exit::Unavailable, &["user", "grant", name, "auditor"]).await;
+        let error = site.run(exit::UNAVAILABLE, &["user", "grant", name, "auditor"]).await;
         assert!(error.contains("no answer within 3s") && error.contains("ad/SID"), "{error}");
     }
     for sid in [&login, &group] {
@@ -245,7 +245,7 @@ async fn hung_directory_blocks_only_grants_by_name(site: &Site) {
     }
     assert_eq!(site.names_of_grants(&login).await, [""]);
 
-    site.run(Exit::Ok, &["user", "revoke", "group/Help Desk", "help-desk"]).await;
+    site.run(exit::OK, &["user", "revoke", "group/Help Desk", "help-desk"]).await;
     assert_eq!(site.names_of_grants(&group).await, [""]);
 
     let key = site.disclose(&["CORP\\tom"]).await;

@@ -8,6 +8,7 @@ use holdfast_proto::v1::ComputerCounts;
 use holdfast_proto::v1::SyncOutcome::{self, Denied, Succeeded};
 
 use super::*;
+use crate::exit;
 use crate::support::harness::{Harness, binary, operator, write_file};
 
 /// The time within which a new key must be found.
@@ -126,7 +127,8 @@ async fn expect_computers(
 
 /// Runs on the empty domain, and restores its database afterwards.
 pub(super) async fn two_services_survive_outages_and_report_lost_rights(samba: &mut Samba) {
-    let (private, empty) = (samba.path("private"), samba.path("empty"));
+    let private = samba.path("private");
+    let empty = samba.path("empty");
     samba.run(Command::new("cp").arg("-a").args([&private, &empty]));
     let pc = format!("CN=PC-1,CN=Computers,{BASE}");
     samba.add(&(computer(&format!("CN=Computers,{BASE}"), "PC-1") + &key(&pc, 1)));
@@ -144,7 +146,7 @@ pub(super) async fn two_services_survive_outages_and_report_lost_rights(samba: &
     let services = [start(&harness, samba, "one").await, start(&harness, samba, "two").await];
     wait_for_outcome(&harness, Succeeded, "").await;
     let missing = ["\t@SUM(1)", "INVALID", "PC-1", "RIVAL-A", "RIVAL-B"];
-    expect_computers(&harness, samba, 3, &missing, 0).await;
+    expect_computers(&harness, samba, 3, &missing, exit::OK).await;
 
     samba.kill();
     harness.cluster.kill_node(1).await.unwrap();
@@ -164,8 +166,11 @@ pub(super) async fn two_services_survive_outages_and_report_lost_rights(samba: &
     grant(samba, &pc, "OD;CIIO;CR");
     wait_for_outcome(&harness, Denied, "may not read 2 of 7 recovery keys").await;
     let missing = ["\t@SUM(1)", "INVALID", "PC-1", "PC-1", "RIVAL-A", "RIVAL-B"];
-    expect_computers(&harness, samba, 2, &missing, 7).await;
-    let status = harness.run(&harness.administrator, &["cluster", "status"]).await.assert_code(7);
+    expect_computers(&harness, samba, 2, &missing, exit::PARTIAL).await;
+    let status = harness
+        .run(&harness.administrator, &["cluster", "status"])
+        .await
+        .assert_code(exit::PARTIAL);
     assert!(status.stdout().contains("by one: last success 20"), "{}", status.stdout());
     assert!(status.stderr().contains(&format!("{} by two", samba.address)), "{}", status.stderr());
     harness.wait_for_metric(2, FaultKind::SyncDenied, 1.0).await;
@@ -173,7 +178,7 @@ pub(super) async fn two_services_survive_outages_and_report_lost_rights(samba: &
     for mut service in services {
         service.kill().await.unwrap();
     }
-    for code in [0, 4] {
+    for code in [exit::OK, exit::NOT_FOUND] {
         let forget = ["key", "sync", "--forget", &samba.address];
         harness.run(&harness.administrator, &forget).await.assert_code(code);
     }

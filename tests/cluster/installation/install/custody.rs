@@ -1,6 +1,7 @@
 //! Tests of where `holdfast setup server` stores the root key on hosts with and without a TPM.
 
 use super::{Hosts, ROOT};
+use crate::exit;
 use crate::support::require;
 
 const CREDENTIAL: &str = "/etc/credstore.encrypted/holdfast.root-key";
@@ -28,7 +29,7 @@ async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() 
     let setup = "holdfast setup server --host keys1 --admin alice --root-key-copy";
     for on_host in ["/srv/root.key", "/dev/shm/root.key"] {
         let (code, output) = hosts.run(1, &format!("{setup} {on_host}")).await;
-        assert!(code == 2 && output.contains("not an offline copy"), "{output}");
+        assert!(code == exit::USAGE && output.contains("not an offline copy"), "{output}");
     }
     hosts.fail_start(1);
     assert_eq!(hosts.run(1, &format!("{setup} {COPY}")).await.0, 1);
@@ -49,7 +50,7 @@ async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() 
     assert_eq!(std::fs::read_to_string(hosts.path(3, "/etc/holdfast/root.key")).unwrap(), copy);
 
     let (code, output) = hosts.run(3, &format!("holdfast root-key protect --copy {COPY}")).await;
-    assert!(code == 7 && output.contains("can read every recovery key"), "{output}");
+    assert!(code == exit::PARTIAL && output.contains("can read every recovery key"), "{output}");
 
     // A restore from the offline copy uses the TPM too, and a TPM that does not work is an error.
     hosts
@@ -67,7 +68,7 @@ async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() 
     }
     let restore = "holdfast setup server --host keys1 --join --restore /srv/a.backup";
     let (code, output) = hosts.run(1, restore).await;
-    assert!(code == 2 && output.contains("root key of an earlier server"), "{output}");
+    assert!(code == exit::USAGE && output.contains("root key of an earlier server"), "{output}");
     hosts.ok(1, &format!("rm {CREDENTIAL}")).await;
     hosts.ok(1, "sed -i /^root_key_copy_check/d /srv/etc/server.toml").await;
     let invite = "holdfast cluster invite --pki /srv/etc/pki --config /srv/etc/server.toml";
@@ -76,7 +77,7 @@ async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() 
     hosts.ok(1, "systemctl disable --now holdfast").await;
     hosts.ok(2, "systemctl stop tpm").await;
     let (code, output) = hosts.run(2, "holdfast setup server --host keys2").await;
-    assert!(code == 1 && output.contains("the TPM can't be used"), "{output}");
+    assert!(code == exit::FAILED && output.contains("the TPM can't be used"), "{output}");
     let output = hosts.ok(2, "holdfast setup server --host keys2 --no-tpm").await;
     assert!(output.contains("the root key is unencrypted"), "{output}");
 
@@ -96,7 +97,7 @@ async fn without_a_medium_the_tpms_are_used_and_the_passphrase_recovers_from_the
     let without_file = "env -u HOLDFAST_CA_PASSPHRASE_FILE holdfast";
     let (code, output) =
         hosts.run(1, &format!("setsid --wait {without_file} setup server --host keys1")).await;
-    assert!(code == 2 && output.contains("the CA keys need a passphrase"), "{output}");
+    assert!(code == exit::USAGE && output.contains("the CA keys need a passphrase"), "{output}");
     assert_eq!(hosts.installed_items(1), ["/usr/bin/holdfast"], "only the package is installed");
     let output = hosts.ok(1, "holdfast setup server --host keys1 --admin alice").await;
     assert!(output.contains("encrypted-root.key to another machine"), "{output}");

@@ -6,6 +6,7 @@ use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout};
 
+use crate::exit;
 use crate::installation::hosts::{COMMAND_TIMEOUT, Hosts, kill, signal};
 
 const INVITE: &str = "holdfast cluster invite --host keys2";
@@ -91,8 +92,8 @@ impl Hosts {
         if !invite.contains("--skip-confirmation") {
             inviter.enter("yes").await;
         }
-        inviter.assert_exit(0, "").await;
-        joiner.assert_exit(0, "").await;
+        inviter.assert_exit(exit::OK, "").await;
+        joiner.assert_exit(exit::OK, "").await;
     }
 
     /// Joins `host` like [`Hosts::invite`], but interrupts its setup after the cluster has added it.
@@ -103,11 +104,11 @@ impl Hosts {
         let mut joiner = Terminal::join(self, host, &format!("keys{host}"), &invitation).await;
         assert_eq!(inviter.code().await, joiner.code().await);
         inviter.enter("yes").await;
-        inviter.assert_exit(0, "").await;
+        inviter.assert_exit(exit::OK, "").await;
         joiner.interrupt();
         line_with(&mut joiner.stderr, "interrupted").await;
         self.repair_start(host);
-        joiner.assert_exit(1, "so it keeps running").await;
+        joiner.assert_exit(exit::FAILED, "so it keeps running").await;
     }
 
     /// Rebuilds a cluster on `hosts` with the command `invite` on host `by`, which does not confirm
@@ -118,14 +119,14 @@ impl Hosts {
         let (mut inviter, invitation) = Terminal::invite(self, by, &line).await;
         let name = format!("keys{}", hosts[0]);
         let plain = Terminal::join(self, hosts[0], &name, &invitation).await;
-        plain.assert_exit(2, "add --restore").await;
+        plain.assert_exit(exit::USAGE, "add --restore").await;
         let name = format!("{name} --restore {backup}");
         let start = "systemctl enable --now holdfast";
         self.fail_start(hosts[0]);
         let mut first = Terminal::join(self, hosts[0], &name, &invitation).await;
         let restored = line_with(&mut first.stdout, "node ").await;
         // A server that may have started may have issued receipts, so its setup is not undone.
-        first.assert_exit(1, start).await;
+        first.assert_exit(exit::FAILED, start).await;
         self.repair_start(hosts[0]);
         self.ok(hosts[0], start).await;
         let confirm = line_with(&mut inviter.stderr, "  holdfast cluster confirm-restore").await;
@@ -141,9 +142,9 @@ impl Hosts {
         for host in &hosts[1..] {
             let invitation = line_with(&mut inviter.stdout, "holdfast-invitation:").await;
             let joiner = Terminal::join(self, *host, &format!("keys{host}"), &invitation).await;
-            joiner.assert_exit(0, "").await;
+            joiner.assert_exit(exit::OK, "").await;
         }
-        inviter.assert_exit(0, "").await;
+        inviter.assert_exit(exit::OK, "").await;
         restored
     }
 
@@ -170,7 +171,7 @@ pub(super) async fn failed_joins(hosts: &Hosts) {
     hosts.admin("user grant alice auditor").await;
     hosts.ok(1, "holdfast root-key generate --out /srv/other.key").await;
     let (code, output) = hosts.run(1, &format!("{INVITE} --root-key /srv/other.key")).await;
-    assert!(code == 2 && output.contains("the cluster's root key is"), "{output}");
+    assert!(code == exit::USAGE && output.contains("the cluster's root key is"), "{output}");
     // The thief also controls the name of the invited host.
     hosts.ok(1, "sed -i s/10.9.0.2/10.9.0.3/ /etc/hosts").await;
     assert_stolen_invitation_is_useless(hosts).await;
@@ -183,15 +184,15 @@ pub(super) async fn failed_joins(hosts: &Hosts) {
 async fn assert_stolen_invitation_is_useless(hosts: &Hosts) {
     let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
     let other = Terminal::join(hosts, 3, "keys3", &invitation).await;
-    other.assert_exit(2, "the invitation is for keys2").await;
+    other.assert_exit(exit::USAGE, "the invitation is for keys2").await;
     let restoring = Terminal::join(hosts, 3, "keys2 --restore /srv", &invitation).await;
-    restoring.assert_exit(2, "joining a running cluster").await;
+    restoring.assert_exit(exit::USAGE, "joining a running cluster").await;
     let mut thief = Terminal::join(hosts, 3, "keys2", &invitation).await;
     line_with(&mut inviter.stderr, "a machine at 10.9.0.3 ").await;
     assert_eq!(inviter.code().await, thief.code().await);
     inviter.enter("no").await;
-    inviter.assert_exit(1, "nothing was handed over").await;
-    thief.assert_exit(1, "this host was not admitted").await;
+    inviter.assert_exit(exit::FAILED, "nothing was handed over").await;
+    thief.assert_exit(exit::FAILED, "this host was not admitted").await;
 
     // A host accepts only the inviter whose invitation it was given.
     let (mut inviter, second) = Terminal::invite(hosts, 1, INVITE).await;
@@ -204,8 +205,8 @@ async fn assert_stolen_invitation_is_useless(hosts: &Hosts) {
     let invitation = second;
     drop(inviter.child.stdin.take());
     let thief = Terminal::join(hosts, 3, "keys2", &invitation).await;
-    inviter.assert_exit(2, "--skip-confirmation").await;
-    thief.assert_exit(1, "this host was not admitted").await;
+    inviter.assert_exit(exit::USAGE, "--skip-confirmation").await;
+    thief.assert_exit(exit::FAILED, "this host was not admitted").await;
     assert!(!hosts.admin("audit list").await.contains("node-admit"));
 }
 
@@ -214,7 +215,7 @@ async fn assert_lost_inviter_is_reported(hosts: &Hosts) {
     let joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
     inviter.code().await;
     kill(&mut inviter.child).await;
-    joiner.assert_exit(1, "Run that command again").await;
+    joiner.assert_exit(exit::FAILED, "Run that command again").await;
 }
 
 async fn assert_sealed_cluster_admits_no_host(hosts: &Hosts) {
@@ -223,11 +224,11 @@ async fn assert_sealed_cluster_admits_no_host(hosts: &Hosts) {
     assert_eq!(inviter.code().await, joiner.code().await);
     hosts.admin("root-key seal --reason incident").await;
     inviter.enter("yes").await;
-    inviter.assert_exit(6, "sealed").await;
-    joiner.assert_exit(1, "this host was not admitted").await;
+    inviter.assert_exit(exit::CONFLICT, "sealed").await;
+    joiner.assert_exit(exit::FAILED, "this host was not admitted").await;
     assert!(hosts.admin("audit list --action node-admit").await.contains("CLUSTER_SEALED"));
     let (code, output) = hosts.run(1, INVITE).await;
-    assert!(code == 6 && !output.contains("holdfast-invitation:"), "{output}");
+    assert!(code == exit::CONFLICT && !output.contains("holdfast-invitation:"), "{output}");
     hosts.admin("root-key unseal --auto").await;
 }
 
@@ -243,7 +244,7 @@ async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
             kill(&mut inviter.child).await;
         } else {
             hosts.admin("root-key seal --reason incident").await;
-            inviter.assert_exit(6, "stays denied").await;
+            inviter.assert_exit(exit::CONFLICT, "stays denied").await;
             hosts.admin("root-key unseal --auto").await;
         }
         let pem = std::fs::read(hosts.path(2, "/etc/holdfast/node.pem")).unwrap();
@@ -257,7 +258,7 @@ async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
         hosts.resume_systemd(2);
         line_with(&mut joiner.stderr, "waiting until this server has the state").await;
         joiner.interrupt();
-        joiner.assert_exit(1, "the setup was interrupted").await;
+        joiner.assert_exit(exit::FAILED, "the setup was interrupted").await;
         assert_eq!(hosts.installed_items(2), [""; 0]);
     }
 }
@@ -268,14 +269,16 @@ async fn invitation_resumes_replaces_a_server_and_never_reuses_an_id() {
     hosts.ok(1, "holdfast setup server --host keys1 --admin alice").await;
     resume_before_the_server_is_added(&hosts).await;
     assert!(hosts.ok(1, INVITE).await.contains("server 2 (keys2) is a member"));
-    for (replaced, code, why) in [("keys2", 6, "stop it first"), ("keys9", 4, "the members are")] {
+    for (replaced, code, why) in
+        [("keys2", exit::CONFLICT, "stop it first"), ("keys9", exit::NOT_FOUND, "the members are")]
+    {
         let (found, output) =
             hosts.run(1, &format!("holdfast cluster invite --replace {replaced}")).await;
         assert!(found == code && output.contains(why), "{output}");
         assert!(!output.contains("holdfast-invitation:"), "{output}");
     }
     let (code, output) = hosts.run(1, "holdfast cluster invite --replace keys2 --host keys1").await;
-    assert!(code == 6 && output.contains("is already a voter"), "{output}");
+    assert!(code == exit::CONFLICT && output.contains("is already a voter"), "{output}");
     hosts.invite(1, "holdfast cluster invite --replace keys2 --host keys3", 3).await;
     assert_eq!(voters(&hosts).await, [1, 3]);
 
@@ -307,7 +310,7 @@ async fn resume_before_the_server_is_added(hosts: &Hosts) {
     kill(&mut inviter.child).await;
     hosts.resume_systemd(2);
     let shown = line_with(&mut joiner.stderr, "this server's certificate: ").await;
-    for (answer, code) in [("no", 1), ("yes", 0)] {
+    for (answer, code) in [("no", exit::FAILED), ("yes", exit::OK)] {
         let mut inviter = Terminal::start(hosts, 1, INVITE);
         let asked = line_with(&mut inviter.stderr, "keys2 runs as server 2 ").await;
         assert_eq!(asked.rsplit(' ').next(), shown.rsplit(' ').next());
@@ -316,5 +319,5 @@ async fn resume_before_the_server_is_added(hosts: &Hosts) {
         inviter.enter(answer).await;
         inviter.assert_exit(code, "").await;
     }
-    joiner.assert_exit(0, "").await;
+    joiner.assert_exit(exit::OK, "").await;
 }

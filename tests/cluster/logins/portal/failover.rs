@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::proxies::{self, HAPROXY, NGINX, address_of};
 use super::*;
+use crate::exit;
 use crate::logins::oidc::{Provider, certificates};
 use crate::support::disk::Mount;
 use crate::support::harness::{Harness, new_escrow, new_key, temporary_dir};
@@ -42,7 +43,8 @@ impl Partition {
     /// its peer port as its group id.
     fn of(harness: &Harness, node: u64) -> Self {
         let port = |node| harness.cluster.node(node).unwrap().ports().peer;
-        let (own, table) = (port(node), format!("holdfast_test_{}", port(node)));
+        let own = port(node);
+        let table = format!("holdfast_test_{}", port(node));
         let all = format!("{}, {}, {}", port(1), port(2), port(3));
         nft(&format!(
             "table ip {table} {{ chain out {{ type filter hook output priority 0; \
@@ -152,7 +154,7 @@ impl FailoverFixture {
     async fn make_leader(&self, node: u64) {
         if self.harness.cluster.leader().await.unwrap() != node {
             let args = ["cluster", "transfer", &node.to_string()];
-            self.harness.run(&self.harness.administrator, &args).await.assert_code(0);
+            self.harness.run(&self.harness.administrator, &args).await.assert_code(exit::OK);
         }
     }
 
@@ -252,7 +254,8 @@ impl FailoverFixture {
     async fn expect_each_disclosed_once(&self) {
         let filter = AuditFilter { action: "disclose".to_owned(), ..AuditFilter::default() };
         let auditor = self.harness.client(&self.harness.auditor);
-        let (mut listing, mut disclosed) = (auditor.audit_records(&filter), 0);
+        let mut listing = auditor.audit_records(&filter);
+        let mut disclosed = 0;
         while let Some(page) = listing.next().await.unwrap() {
             disclosed += page.iter().filter(|record| record.outcome == "ok").count();
         }
@@ -294,7 +297,8 @@ async fn browser_gets_the_key_whichever_way_one_server_fails() {
     require::tools(&tools);
     let python = python_with("oidc_provider_mock");
     let provider = Provider::start(python, &["hugo=desk,reports"]).await;
-    let (dir, (port, _claim)) = (temporary_dir(), choose_one().unwrap());
+    let dir = temporary_dir();
+    let (port, _claim) = choose_one().unwrap();
     let (ca, cert, key) = certificates(dir.path(), NAME);
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
     let url = format!("https://{NAME}:{port}");
@@ -315,7 +319,8 @@ async fn browser_gets_the_key_whichever_way_one_server_fails() {
     harness.begin().await;
     harness.set_settings(&settings.to_string()).await;
     crate::logins::oidc::grant_groups(&harness).await;
-    let (escrow, recovery_key) = (new_escrow(harness.device), new_key());
+    let escrow = new_escrow(harness.device);
+    let recovery_key = new_key();
     harness.client(&harness.agent).escrow(&escrow, &recovery_key, None).await.unwrap();
     let _proxies = proxies::start(dir.path(), [&ca, &cert, &key], port).await;
     let browsers = [

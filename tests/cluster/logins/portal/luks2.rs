@@ -4,13 +4,14 @@ use holdfast_core::crypto::system_rng;
 use holdfast_core::domain::{ProtectorKind, RecoveryKey};
 
 use super::*;
+use crate::exit;
 
 const DEVICE_AND_KEY: &str = "7c0ffee0-2a5d-4c1b-8f0e-63d17ab295c4";
 
 /// Runs a shell script, which must succeed.
 async fn sh(script: &str) {
     let (code, _, errors) = paste(script).await;
-    assert_eq!(code, Some(0), "{script}: {errors}");
+    assert_eq!(code, Some(exit::OK), "{script}: {errors}");
 }
 
 /// Types the visible text of an element into cryptsetup. Line breaks are layout, not characters.
@@ -29,7 +30,9 @@ pub(super) async fn the_visible_key_opens_the_volume(
     dir: &Path,
 ) {
     let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
-    let (key, id, dir) = (key.expose_secret(), DEVICE_AND_KEY, dir.display());
+    let key = key.expose_secret();
+    let id = DEVICE_AND_KEY;
+    let dir = dir.display();
     let volume = format!("{dir}/volume.img");
     sh(&format!(
         "set -e; truncate -s 20M {volume}

@@ -69,7 +69,8 @@ pub(super) async fn start(dir: &Path, files: [&Path; 3], port: u16) -> [Proxy; 2
         http {{ access_log off; proxy_bind {SOURCE};\n{nginx} }}"
     );
     write_file(&dir.join("nginx.conf"), nginx.as_bytes());
-    let (mut haproxy, mut nginx) = (Command::new("haproxy"), Command::new("nginx"));
+    let mut haproxy = Command::new("haproxy");
+    let mut nginx = Command::new("nginx");
     haproxy.args(["-db", "-f"]).arg(dir.join("haproxy.cfg"));
     nginx.args(["-c", "nginx.conf", "-p"]).arg(dir);
     [spawn(&mut haproxy, HAPROXY, port).await, spawn(&mut nginx, NGINX, port).await]
