@@ -92,10 +92,11 @@ async fn check_unexpected_exit(server: &Server, world: &World, recorder: &Record
         return;
     }
 
-    let what =
+    let description =
         format!("node {} exited unexpectedly ({status}): {}", server.id(), server.last_line());
-    tracing::error!("{what}");
-    let finding = Finding { at: recorder.now(), checker: "panic".to_owned(), bad: true, what };
+    tracing::error!("{description}");
+    let finding =
+        Finding { at: recorder.now(), checker: "panic".to_owned(), bad: true, what: description };
     recorder.record(&Event::Finding(finding));
 
     if let Err(error) = world.start(server).await {

@@ -215,7 +215,7 @@ impl Config {
         let host_name = layer.host_name;
         if let Some(name) = &host_name {
             Text::host_name("host_name", name.clone())
-                .map_err(|error| invalid_setting("host_name", error.what))?;
+                .map_err(|error| invalid_setting("host_name", error.problem))?;
         }
 
         Ok(Self {
@@ -320,7 +320,7 @@ fn check_users(users: &[String]) -> Result<(), ConfigError> {
 
     for user in users {
         user.parse::<User>()
-            .map_err(|error| invalid_setting("users", format!("{user:?}: {}", error.what)))?;
+            .map_err(|error| invalid_setting("users", format!("{user:?}: {}", error.problem)))?;
     }
 
     Ok(())

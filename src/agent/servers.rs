@@ -567,8 +567,9 @@ mod tests {
         // neither is discarded.
         for next in [&old, &new, &old] {
             let endpoint = "keys1:7401".to_owned();
-            let what = "unknown CA".to_owned();
-            let refused = ClientError::IdentityRefused { endpoint, what, outcome_unknown: false };
+            let problem = "unknown CA".to_owned();
+            let refused =
+                ClientError::IdentityRefused { endpoint, problem, outcome_unknown: false };
             link.record_outcome::<()>(Err(refused)).unwrap_err();
 
             assert_eq!(known(), *next);

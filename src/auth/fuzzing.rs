@@ -51,7 +51,7 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     let mut seeds = Vec::new();
     for (kind, actor) in actors {
         let uri = actor.spiffe_uri(CLUSTER);
-        let chain = join([issue(&actor, &uri).0]);
+        let chain = join([issue(&actor, &uri).certificate]);
         seeds.push(("certificate", kind.to_owned(), chain));
         seeds.push(("certificate_name", kind.to_owned(), uri.into_bytes()));
     }
@@ -64,8 +64,8 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
 fn authorities() -> &'static crate::Authorities {
     static CAS: std::sync::OnceLock<crate::Authorities> = std::sync::OnceLock::new();
     CAS.get_or_init(|| {
-        let agent = authority(("agent", 2));
-        let operator = authority(("operator", 3));
+        let agent = authority("agent", 2);
+        let operator = authority("operator", 3);
         crate::Authorities::new(node_ca().clone(), agent, operator).expect("three CAs")
     })
 }

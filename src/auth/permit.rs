@@ -111,7 +111,8 @@ impl Permit {
 /// deny-list must be checked beforehand.
 pub fn authorize(
     caller: &Caller,
-    (operation, device): (Operation, Option<DeviceId>),
+    operation: Operation,
+    device: Option<DeviceId>,
     roles: &BTreeSet<Role>,
 ) -> Result<Permit, Denied> {
     decide(caller.actor(), operation, device, roles)?;

@@ -185,8 +185,8 @@ async fn execute(context: &Context, command: ClusterCommand) -> CommandResult {
         ClusterCommand::Mode(args) => return mode::run(context, client, args).await,
         ClusterCommand::AcceptClock => {
             let changed = client.accept_clock().await?;
-            let what = "the servers' clocks are not in doubt".to_owned();
-            context.printer.print(&ChangedView { what, changed })?;
+            let description = "the servers' clocks are not in doubt".to_owned();
+            context.printer.print(&ChangedView { what: description, changed })?;
             return Ok(Exit::Ok);
         }
         ClusterCommand::FinishUpgrade => {
@@ -195,8 +195,8 @@ async fn execute(context: &Context, command: ClusterCommand) -> CommandResult {
 
             let result =
                 if changed { "the upgrade is finished" } else { "there is nothing to finish" };
-            let what = format!("{result}: state version {state_version} is active");
-            context.printer.print(&ChangedView { what, changed })?;
+            let description = format!("{result}: state version {state_version} is active");
+            context.printer.print(&ChangedView { what: description, changed })?;
             return Ok(Exit::Ok);
         }
         ClusterCommand::Replace { old, node: NodeArg(node) } => {

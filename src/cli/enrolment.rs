@@ -121,8 +121,8 @@ async fn execute(context: &Context, command: TokenCommand) -> CommandResult {
         }
         TokenCommand::Revoke { token } => {
             let changed = client.revoke_token(token).await?;
-            let what = format!("token {token} is revoked");
-            context.printer.print(&ChangedView { what, changed })?;
+            let description = format!("token {token} is revoked");
+            context.printer.print(&ChangedView { what: description, changed })?;
         }
     }
 

@@ -214,8 +214,8 @@ async fn execute(context: &Context, command: KeyCommand) -> CommandResult {
         KeyCommand::Import(args) => import::run(context, args).await,
         KeyCommand::Replaced { id } => {
             let changed = client()?.mark_key_replaced(id).await?;
-            let what = format!("key {id} is recorded as replaced");
-            context.printer.print(&ChangedView { what, changed })?;
+            let description = format!("key {id} is recorded as replaced");
+            context.printer.print(&ChangedView { what: description, changed })?;
             Ok(Exit::Ok)
         }
         KeyCommand::Sync(args) => sync::run(context, args).await,

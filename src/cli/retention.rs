@@ -52,11 +52,11 @@ pub(crate) async fn run(context: &Context, command: DeletionCommand) -> CommandR
             let device = device.id(&client).await?;
             client.delete_device(device, &reason).await?;
 
-            let what = format!(
+            let description = format!(
                 "the device and all its keys will be deleted in {DELETION_WAIT_DAYS} days, unless \
                  an administrator runs `holdfast device cancel-deletion {device}`"
             );
-            context.printer.print(&ChangedView { what, changed: true })?;
+            context.printer.print(&ChangedView { what: description, changed: true })?;
         }
         DeletionCommand::Deletions => {
             let mut deletions: Vec<DeletionView> =

@@ -140,7 +140,7 @@ impl Pool {
     /// Formats each server's last error, grouping servers that returned the same error.
     fn summarise_errors(&self, last_errors: &LastErrors) -> String {
         let mut summary: Vec<(&str, Vec<String>)> = Vec::new();
-        for (index, ServerError { what: problem, .. }) in last_errors {
+        for (index, ServerError { problem, .. }) in last_errors {
             let address = self.endpoints.get(*index).map(|endpoint| endpoint.address().to_string());
             match summary.iter_mut().find(|(listed, _)| listed == problem) {
                 Some((_, addresses)) => {
@@ -305,7 +305,7 @@ async fn attempt_once<R>(
                 None => (format!("no answer within {limit:.1?}"), ConnectionState::Healthy),
             };
             let outcome_unknown = connection == ConnectionState::Healthy;
-            Err(Failure::Retry { what: problem, outcome_unknown, after: None, connection })
+            Err(Failure::Retry { problem, outcome_unknown, after: None, connection })
         }
     }
 }
@@ -334,7 +334,7 @@ fn failure_of(status: &Status, endpoint: &Endpoint) -> Failure {
                 Some(LocalFailure::Transport { sent: true, .. }) => ConnectionState::Dropped,
                 _ => ConnectionState::Healthy,
             };
-            Failure::Retry { what: problem, outcome_unknown, after: retry_after, connection }
+            Failure::Retry { problem, outcome_unknown, after: retry_after, connection }
         }
     }
 }
@@ -353,13 +353,13 @@ fn classify(status: &Status, endpoint: &Endpoint) -> Result<ClientError, Retryab
     match local_failure(status) {
         Some(LocalFailure::Untrusted(problem)) => {
             let endpoint = endpoint.address().to_string();
-            Ok(ClientError::ServerNotTrusted { endpoint, what: problem, outcome_unknown: false })
+            Ok(ClientError::ServerNotTrusted { endpoint, problem, outcome_unknown: false })
         }
         Some(LocalFailure::IdentityRefused(problem)) => {
             let endpoint = endpoint.address().to_string();
-            Ok(ClientError::IdentityRefused { endpoint, what: problem, outcome_unknown: false })
+            Ok(ClientError::IdentityRefused { endpoint, problem, outcome_unknown: false })
         }
-        Some(LocalFailure::Transport { what: problem, sent }) => {
+        Some(LocalFailure::Transport { problem, sent }) => {
             Err(Retryable { problem, outcome_unknown: sent, retry_after: None })
         }
         None => {

@@ -57,9 +57,10 @@ impl Client {
         nodes: Vec<v1::NodeSpec>,
         administrator: &OperatorName,
         signer: &SigningMaterial,
-        split: (&RootKey, ShareSet),
+        root: &RootKey,
+        share_set: ShareSet,
     ) -> Result<v1::InitClusterResponse, ClientError> {
-        self.init(nodes, administrator, signer, Some(split)).await
+        self.init(nodes, administrator, signer, Some((root, share_set))).await
     }
 
     async fn init(

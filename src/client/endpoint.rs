@@ -89,7 +89,7 @@ const CONNECTED: u8 = 2;
 pub(super) enum LocalFailure {
     /// The connection could not be established, or it broke. Another server or a later attempt may
     /// succeed.
-    Transport { what: String, sent: bool },
+    Transport { problem: String, sent: bool },
     /// The server's certificate is not trusted. Retrying does not help.
     Untrusted(String),
     /// The server rejected the client's certificate. Retrying does not help.
@@ -365,7 +365,7 @@ pub(super) fn local_failure(status: &Status) -> Option<LocalFailure> {
 
     // The innermost error is the most specific. The outer ones are "transport error" and similar.
     let problem = texts.pop().unwrap_or_else(|| status.message().to_owned());
-    Some(LocalFailure::Transport { what: problem, sent: !connecting })
+    Some(LocalFailure::Transport { problem, sent: !connecting })
 }
 
 /// Returns true for the TLS 1.3 alerts with which a server rejects the client's certificate. After

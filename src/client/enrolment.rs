@@ -116,7 +116,8 @@ impl Client {
     pub async fn renew_expired_certificate(
         &self,
         device: DeviceId,
-        (expired, expired_key): (&[u8], &DeviceKey),
+        expired: &[u8],
+        expired_key: &DeviceKey,
         key: &DeviceKey,
     ) -> Result<NewCertificate, ClientError> {
         let old = Fingerprint::of(expired);

@@ -162,23 +162,23 @@ pub enum ClientError {
         retry_after: Option<Duration>,
     },
     /// A server refused the client's certificate in the TLS handshake.
-    #[error("{endpoint} refused this client's certificate: {what}")]
+    #[error("{endpoint} refused this client's certificate: {problem}")]
     IdentityRefused {
         /// The address of the server that refused the client's certificate.
         endpoint: String,
         /// A description of the TLS alert with which the server refused the client's certificate.
-        what: String,
+        problem: String,
         /// Whether a server may have executed the request in an earlier attempt.
         outcome_unknown: bool,
     },
     /// A server's certificate doesn't chain to the pinned node CA, or isn't for the address that
     /// was dialled.
-    #[error("{endpoint} is not trusted: {what}")]
+    #[error("{endpoint} is not trusted: {problem}")]
     ServerNotTrusted {
         /// The address of the server whose certificate is not trusted.
         endpoint: String,
         /// What is wrong with the server's certificate.
-        what: String,
+        problem: String,
         /// Whether a server may have executed the request in an earlier attempt.
         outcome_unknown: bool,
     },
@@ -186,11 +186,11 @@ pub enum ClientError {
     #[error("{0}")]
     Deferred(String),
     /// A local file cannot be read or used.
-    #[error("{}", describe_file_error(path, what))]
+    #[error("{}", describe_file_error(path, problem))]
     File {
         path: PathBuf,
         /// A description of why the local file cannot be read or used.
-        what: String,
+        problem: String,
     },
     /// The client found a request field malformed. Nothing was sent.
     #[error(transparent)]

@@ -24,7 +24,7 @@ pub use checkpoint::Checkpoint;
 pub use device::DeviceEvidence;
 pub use error::EvidenceError;
 pub use error::format_time;
-pub use export::{ExportHead, ExportWriter, event};
+pub use export::{ExportHead, ExportWriter, FinishedExport, event};
 pub use receipt::{ReceiptExpectations, SavedReceipt, VerifiedReceipt};
 pub use records::{RecordReader, SavedLine};
 #[cfg(test)]
@@ -65,7 +65,7 @@ fn read_bounded(
     if u64::try_from(bytes.len()).is_ok_and(|length| length <= max_bytes) {
         Ok(bytes)
     } else {
-        Err(EvidenceError::TooLarge { what: kind, most: max_bytes })
+        Err(EvidenceError::TooLarge { kind, max_bytes })
     }
 }
 

@@ -109,7 +109,7 @@ fn tls_config(
 
     client_config(anchors, identity.as_ref()).map_err(|error| {
         let path = options.identity.as_ref().map_or(&options.ca, |files| &files.cert);
-        ClientError::File { path: path.clone(), what: with_causes(&error) }
+        ClientError::File { path: path.clone(), problem: with_causes(&error) }
     })
 }
 
@@ -122,7 +122,7 @@ fn load_identity(files: &IdentityFiles) -> Result<Identity, ClientError> {
             }
             _ => &files.cert,
         };
-        ClientError::File { path: path.clone(), what: with_causes(&error) }
+        ClientError::File { path: path.clone(), problem: with_causes(&error) }
     })
 }
 
@@ -135,7 +135,7 @@ impl Client {
     /// Creates a client, reading the files that the options name. It connects on the first call.
     pub fn open(options: ClientOptions) -> Result<Self, ClientError> {
         let anchors = Authority::from_pem_file("node", &options.ca).map_err(|error| {
-            ClientError::File { path: options.ca.clone(), what: with_causes(&error) }
+            ClientError::File { path: options.ca.clone(), problem: with_causes(&error) }
         })?;
         let config = tls_config(&options, &anchors)?;
 

@@ -40,8 +40,9 @@ pub use access::Right;
 pub use actor::{Actor, SpiffeError};
 pub use audit::{
     AUDIT_LABEL, AuditAction, AuditCode, AuditDetails, AuditOutcome, AuditPosition, AuditRecord,
-    CallerKind, ChainError, ChainFault, Commitment, Detail, DetailKind, ErasedParts,
-    ErasureVerifier, PersonalPart, Salt, address_bytes, verify_chain, verify_hashed_record,
+    CallerKind, ChainError, ChainFault, Commitment, CommitmentFields, Detail, DetailKind,
+    ErasedParts, ErasureVerifier, PersonalPart, Salt, address_bytes, verify_chain,
+    verify_hashed_record,
 };
 pub use claims::{LoginClaims, UserCertificate, display_name};
 pub use compliance::{

@@ -6,7 +6,7 @@ mod parts;
 mod pki;
 
 pub use parts::{join, parts};
-pub use pki::{CLUSTER, NOW, authority, issue, node_ca, sign, signer};
+pub use pki::{CLUSTER, IssuedCertificate, NOW, authority, issue, node_ca, sign, signer};
 
 /// The name of a fuzz target, and a function that returns whether the input was accepted. Malformed
 /// input is no failure: a bug shows as a panic, or as excessive use of memory or time.

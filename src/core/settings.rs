@@ -70,12 +70,12 @@ pub use crate::layer;
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// A configuration key is missing or has an invalid value.
-    #[error("{key}: {what}")]
+    #[error("{key}: {problem}")]
     Key {
         /// The missing or invalid configuration key, such as `tls.cert`.
         key: &'static str,
         /// A human-readable description of what is wrong with the setting.
-        what: String,
+        problem: String,
     },
     /// A server's configuration file has a key that is a replicated setting.
     #[error(
@@ -107,7 +107,7 @@ pub fn read_file<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
 
 /// Creates the error for a configuration key without a valid value.
 pub fn invalid_setting(key: &'static str, problem: impl Into<String>) -> ConfigError {
-    ConfigError::Key { key, what: problem.into() }
+    ConfigError::Key { key, problem: problem.into() }
 }
 
 /// Returns the value of a configuration key that has no default, or an error if it is missing.

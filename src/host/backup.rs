@@ -182,7 +182,7 @@ async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
 
     let missing =
         args.evidence.check_against(view, file.header.cluster(), || pinned_ca(context))?;
-    if let Err(error) = file.found.mark_verified().await {
+    if let Err(error) = file.opened.mark_verified().await {
         context.printer.progress(format!("`backup list` won't show it as verified: {error}"));
     }
 

@@ -71,7 +71,7 @@ impl RootKeyArgs {
 pub(crate) struct BackupFile {
     /// The path or URL, for messages.
     source: String,
-    pub(crate) found: OpenedBackup,
+    pub(crate) opened: OpenedBackup,
     pub(crate) header: BackupHeader,
     /// The printer of the progress.
     pub(crate) printer: Printer,
@@ -135,14 +135,14 @@ impl BackupFile {
 
     /// Opens a file or `s3://BUCKET/PREFIX/NAME`, and reads its header.
     pub(crate) async fn open(printer: Printer, source: &str) -> Result<Self, CliError> {
-        let found = open_backup(source).await?;
-        let header = BackupHeader::read(&mut &found.file);
+        let opened = open_backup(source).await?;
+        let header = BackupHeader::read(&mut &opened.file);
         let header = header.map_err(|error| CliError::failed(format!("{source}: {error}")))?;
-        let file = Self { source: source.to_owned(), found, header, printer };
+        let file = Self { source: source.to_owned(), opened, header, printer };
 
         // An attacker who can write to the location could give an old backup a recent name.
         let actual = file.name()?;
-        if file.found.name().parse::<BackupName>().is_ok_and(|stated| stated != actual) {
+        if file.opened.name().parse::<BackupName>().is_ok_and(|stated| stated != actual) {
             let message = format!("{source}: it is another backup than its name states: {actual}");
             return Err(CliError::failed(message));
         }
@@ -158,7 +158,7 @@ impl BackupFile {
 
     /// Verifies the backup's signature, and returns a reader of its snapshot from the beginning.
     pub(crate) fn content(&self, root: &RootKey) -> Result<impl Read, CliError> {
-        let mut file = &self.found.file;
+        let mut file = &self.opened.file;
         file.rewind().map_err(|error| self.failed(&error))?;
         let content = BackupHeader::read(&mut file).and_then(|_| self.header.open(root, file));
         content.map_err(|error| self.failed(&error))
@@ -173,7 +173,7 @@ impl BackupFile {
         let content = self.content(root)?;
         let size = self.header.manifest().size_bytes;
         let meter = ProgressMeter::start(self.printer, "loading the backup", Unit::Bytes);
-        PendingRestore::begin(StdFs.into(), target, (size, &mut meter.reading(content, size)))
+        PendingRestore::begin(StdFs.into(), target, size, &mut meter.reading(content, size))
             .map_err(|error| self.failed(&error))
     }
 
@@ -212,10 +212,10 @@ impl BackupFile {
 
         let devices = checked.faulty_devices(restoring.state_store());
         let devices = devices.map_err(|error| self.failed(&error))?.into_iter();
-        let devices = devices.map(|(host_name, id, keys)| InvalidKeysView {
-            host_name,
-            device_id: id.to_string(),
-            keys: keys as u64,
+        let devices = devices.map(|device| InvalidKeysView {
+            host_name: device.host_name,
+            device_id: device.id.to_string(),
+            keys: device.keys as u64,
         });
         let keys =
             KeysView { keys_opened: checked.opened, devices_with_invalid_keys: devices.collect() };

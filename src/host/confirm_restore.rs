@@ -45,8 +45,8 @@ pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> CommandResult {
     let client = context.connection.client()?;
     let mut review = Review::read(&client).await?;
     if review.changes.is_empty() {
-        let what = "no restore waits for a confirmation".to_owned();
-        printer.print(&ChangedView { what, changed: false })?;
+        let description = "no restore waits for a confirmation".to_owned();
+        printer.print(&ChangedView { what: description, changed: false })?;
         return Ok(Exit::Ok);
     }
 
@@ -77,10 +77,11 @@ pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> CommandResult {
     }
 
     let changed = client.confirm_restore(&root).await?;
-    let what = "the restored cluster can be unsealed (holdfast root-key unseal, with --auto \
+    let description =
+        "the restored cluster can be unsealed (holdfast root-key unseal, with --auto \
          unless the root key is split)"
-        .to_owned();
-    printer.print(&ChangedView { what, changed })?;
+            .to_owned();
+    printer.print(&ChangedView { what: description, changed })?;
     Ok(Exit::Ok)
 }
 

@@ -174,8 +174,8 @@ pub(crate) fn save(context: &Context) -> CommandResult {
     let path = user_file().ok_or_else(no_home)?;
 
     let changed = save_to(context, &path)?;
-    let what = format!("the connection is saved in {}", path.display());
-    context.printer.print(&ChangedView { what, changed })?;
+    let description = format!("the connection is saved in {}", path.display());
+    context.printer.print(&ChangedView { what: description, changed })?;
     Ok(Exit::Ok)
 }
 

@@ -155,7 +155,7 @@ fn new_node_id(config: &Config) -> Result<NodeId, CliError> {
     let expected = ExpectedIdentity { cluster: config.cluster_id, node };
     match DataDir::begin_restore(StdFs, path, expected) {
         Ok(_) => Ok(node),
-        Err(LayoutError::AnotherNode { found, .. }) if found != config.node_id => Ok(found),
+        Err(LayoutError::AnotherNode { actual, .. }) if actual != config.node_id => Ok(actual),
         Err(error) => Err(failed(error)),
     }
 }
@@ -212,12 +212,8 @@ pub(crate) fn complete(
     let backup_key = backup_key.map_err(failed)?;
     let mut content = file.content(root)?;
     let mut progress = snapshot_progress(file.printer);
-    let finished = restoring.finish(
-        &commands,
-        &backup_key,
-        (manifest.size_bytes, &mut content),
-        &mut progress,
-    );
+    let finished =
+        restoring.finish(&commands, &backup_key, manifest.size_bytes, &mut content, &mut progress);
     finished.map_err(|error| {
         CliError::failed(format!("nothing is restored; run it again: {}", with_causes(&error)))
     })?;
@@ -249,7 +245,7 @@ async fn newer_backups(
     restoring: &PendingRestore,
 ) -> Result<Vec<String>, CliError> {
     let chosen = backup.name()?;
-    let mut neighbours = backup.found.siblings().await.unwrap_or_else(|error| {
+    let mut neighbours = backup.opened.siblings().await.unwrap_or_else(|error| {
         context.printer.progress(format!(
             "WARNING: could not check for newer backups beside this one: {}",
             with_causes(&error)

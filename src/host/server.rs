@@ -75,7 +75,7 @@ impl std::str::FromStr for PeerAddressArg {
     fn from_str(text: &str) -> Result<Self, String> {
         let bad = || "must be NODE=PEER_HOST:PORT".to_owned();
         let (node, address) = text.split_once('=').ok_or_else(bad)?;
-        let address = address.parse::<Address>().map_err(|error| error.what.to_string())?;
+        let address = address.parse::<Address>().map_err(|error| error.problem.to_string())?;
         Ok(Self { node: node.parse()?, address: address.to_string() })
     }
 }

@@ -172,10 +172,7 @@ impl<'a> ObjectImporter<'a> {
     }
 
     fn error(&self, problem: String) -> ReadError {
-        ReadError::Format {
-            place: SourceLocation::of_record(&self.source, self.number),
-            what: problem,
-        }
+        ReadError::Format { place: SourceLocation::of_record(&self.source, self.number), problem }
     }
 
     /// Imports a part of the list that is being read, with the values that precede that list.

@@ -65,11 +65,11 @@ pub enum ReadError {
         error: io::Error,
     },
     /// The import file has an unsupported format or invalid content.
-    #[error("{place}: {what}")]
+    #[error("{place}: {problem}")]
     Format {
         place: SourceLocation,
         /// A description of what is wrong with the import file, and how to fix it.
-        what: String,
+        problem: String,
     },
     /// A temporary file cannot be written or read.
     #[error(transparent)]

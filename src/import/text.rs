@@ -44,7 +44,7 @@ impl Input<'_> {
     }
 
     pub(super) fn malformed(&self, line: u64, problem: String) -> ReadError {
-        ReadError::Format { place: self.location(line), what: problem }
+        ReadError::Format { place: self.location(line), problem }
     }
 
     pub(super) fn unreadable(&self, error: io::Error) -> ReadError {

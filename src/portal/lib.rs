@@ -171,12 +171,12 @@ fn staff() -> Router<Arc<Portal>> {
         .route("/keys/{id}/package", post(disclose::package))
         .route("/keys/{id}/approval", post(approvals::request))
         .route("/reports", get(reports::overview))
-        .route("/reports/{name}", get(reports::one))
+        .route("/reports/{name}", get(reports::show))
         .route("/audit", get(audit::requests))
         .route("/cluster", get(controls::cluster))
         .route("/policies", get(policy::show))
         .route("/approvals", get(approvals::list))
-        .route("/approvals/{number}", get(approvals::one).post(approvals::decide))
+        .route("/approvals/{number}", get(approvals::show).post(approvals::decide))
 }
 
 /// Returns the routes of the console.

@@ -331,7 +331,7 @@ impl From<Status> for Failure {
         if let Some(Detail::Field(error)) = detail.as_deref_mut()
             && let Some(text) = super::messages::for_browser(&refusal.reason)
         {
-            error.what = text.into();
+            error.problem = text.into();
         }
 
         Self { retry_after_s, detail, ..Self::new(code, &refusal.reason, refusal.message) }

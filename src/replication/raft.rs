@@ -35,6 +35,7 @@ pub use api::{
     ClusterView, Freshness, Hello, Identity, Member, MemberReport, MemberRole, MemberStatus,
     NodeMetrics, NodeOptions, PeerTls, RaftError, RaftTimeouts, Refusal, StorageSizes,
 };
+pub use applied::DenialCounts;
 pub use disk_copy::freeze::MAX_FREEZE_DURATION;
 pub use health::status::{encode_member, encode_report};
 pub use node::Node;

@@ -218,7 +218,7 @@ impl Exporter {
         let none = Default::default();
         let device_exemptions = self.exempt_devices.get(device.id).unwrap_or(&none);
         let judged =
-            DeviceEvaluation::of(store, device, policy, (exemption, device_exemptions), self.now)?;
+            DeviceEvaluation::of(store, device, policy, exemption, device_exemptions, self.now)?;
 
         let groups: Vec<_> = groups.iter().map(ToString::to_string).collect();
         let counted_apart = device.state().report_status();

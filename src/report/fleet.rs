@@ -538,7 +538,7 @@ impl Fleet {
                 let is_listed = if filter.stranded_only {
                     !self.stranded_volumes(&entry, store, now)?.is_empty()
                 } else {
-                    self.has_line(report, (entry.id, scope), store, now)?
+                    self.has_line(report, entry.id, scope, store, now)?
                 };
                 slots.extend(is_listed.then_some(slot));
             }
@@ -553,7 +553,8 @@ impl Fleet {
     pub fn has_line(
         &self,
         report: Report,
-        device: (DeviceId, &DeviceScope),
+        id: DeviceId,
+        scope: &DeviceScope,
         store: &impl Store,
         now: Timestamp,
     ) -> Result<bool, StoreError> {
@@ -562,7 +563,7 @@ impl Fleet {
         }
 
         let mut cells = Cells::default();
-        device_lines(report, self, device, store, now, &mut cells)?;
+        device_lines(report, self, id, scope, store, now, &mut cells)?;
         Ok(!cells.lines.is_empty())
     }
 }

@@ -91,7 +91,8 @@ pub fn trend(totals: &[DayTotal]) -> Vec<DailyCompliance> {
 pub fn device_lines(
     report: Report,
     fleet: &Fleet,
-    (id, scope): (DeviceId, &DeviceScope),
+    id: DeviceId,
+    scope: &DeviceScope,
     store: &impl Store,
     now: Timestamp,
     out: &mut impl LineSink,
@@ -153,7 +154,8 @@ pub fn device_lines(
 /// Appends a device's line of [`Report::Devices`], with its verdict under a policy draft.
 pub fn draft_line(
     fleet: &Fleet,
-    (id, scope): (DeviceId, &DeviceScope),
+    id: DeviceId,
+    scope: &DeviceScope,
     draft: &CompliancePolicy,
     now: Timestamp,
     out: &mut impl LineSink,
@@ -214,9 +216,9 @@ fn drives(
     let Some(device) = query::device(store, row.id)? else { return Ok(()) };
 
     let policy = fleet.policy_of(&row).cloned().unwrap_or_default();
-    let of_users = query::exemption_of(store, (device.id, device.main_users()), now)?;
+    let of_users = query::exemption_of(store, device.id, device.main_users(), now)?;
     let exemptions = query::device_exemptions(store, device.id)?;
-    let judged = DeviceEvaluation::of(store, &device, &policy, (of_users, &exemptions), now)?;
+    let judged = DeviceEvaluation::of(store, &device, &policy, of_users, &exemptions, now)?;
 
     for volume in device.reported().filter(|volume| volume.kind != VolumeKind::RemovableData) {
         let (Some((report, _)), Some(verdict)) =

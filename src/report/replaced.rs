@@ -70,7 +70,8 @@ impl Fleet {
 /// Appends a device's line of the report of replaced devices.
 pub fn replaced_line(
     fleet: &Fleet,
-    (id, scope): (DeviceId, &DeviceScope),
+    id: DeviceId,
+    scope: &DeviceScope,
     replacements: &Replacements,
     out: &mut impl LineSink,
 ) {

@@ -54,11 +54,11 @@ pub(crate) enum CheckpointFileError {
     #[error("{}: not a checkpoint file: {source}", path.display())]
     Content { path: PathBuf, source: EvidenceError },
     /// The checkpoint file contains another cluster's checkpoints.
-    #[error("{}: it has the checkpoints of another cluster, {found}", path.display())]
+    #[error("{}: it has the checkpoints of another cluster, {actual}", path.display())]
     WrongCluster {
         path: PathBuf,
         /// The cluster whose checkpoints the file contains.
-        found: ClusterId,
+        actual: ClusterId,
     },
     /// This server's clock is wrong. A checkpoint with a wrong time would invalidate the other
     /// checkpoints in its file too.
@@ -126,7 +126,8 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
         context: Arc<Context>,
         signer: watch::Receiver<Arc<NodeSigner>>,
         authorities: Arc<Authorities>,
-        (sink, newest): (Arc<S>, Option<Checkpoint>),
+        sink: Arc<S>,
+        newest: Option<Checkpoint>,
         records: u64,
     ) -> Self {
         let last = newest.as_ref().map_or(0, |newest| newest.fields.head.sequence);

@@ -59,13 +59,13 @@ impl PortalTls {
         let is_shared = portal.cert == config.tls.cert;
         let cert =
             if is_shared { config.tls.current_cert(&config.data_dir) } else { portal.cert.clone() };
-        let built = browser_port_config(&authorities.operator(), (&cert, &portal.key));
+        let built = browser_port_config(&authorities.operator(), &cert, &portal.key);
         let config = built.map_err(ServeError::Portal)?;
 
         let chain = read_pem_chain(&cert).map_err(|error| ServeError::Portal(error.into()))?;
         let leaf = chain.first().ok_or(ServeError::Portal(CertificateError::Missing.into()))?;
         let period = validity_period(leaf).ok().filter(|_| !is_shared);
-        let expiry = period.map(|(begin, end)| Expiry::of_leaf(begin, end));
+        let expiry = period.map(|period| Expiry::of_leaf(period.not_before, period.not_after));
         Ok(Some(Self { config, expiry, fingerprint: Fingerprint::of(leaf) }))
     }
 }

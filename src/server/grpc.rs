@@ -33,6 +33,7 @@ mod status;
 mod tests;
 
 pub use access::login::LoginServices;
+pub(crate) use access::login::OwnPortal;
 pub use access::renewal::RenewalApi;
 pub use cluster::fence::FenceApi;
 pub use cluster::peer::PeerApi;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use holdfast_client::with_causes;
 use holdfast_core::domain::{Expiry, Fingerprint, OperatorName, Timestamp};
-use holdfast_service::{Context, Usage};
+use holdfast_service::{Context, SeenCertificate, Usage};
 
 use super::tls_reload::TlsReloader;
 use super::validity::own_certificates;
@@ -58,7 +58,8 @@ pub(super) async fn keep(context: Arc<Context>, data_dir: PathBuf) {
         if let (Ok(name), Ok(first)) = (name.parse::<OperatorName>(), first.parse::<Fingerprint>())
         {
             let expiry = Expiry { not_after, due_from };
-            context.operator_certificates().record((name, first, usage), expiry);
+            let seen = SeenCertificate { name, fingerprint: first, usage };
+            context.operator_certificates().record(seen, expiry);
         }
     }
 
@@ -72,10 +73,11 @@ async fn store_changes(context: &Context, mut stored: Stored) {
     loop {
         let known = context.operator_certificates().all().into_iter();
         let known: Stored = known
-            .map(|((name, first, usage), expiry)| {
+            .map(|(SeenCertificate { name, fingerprint, usage }, expiry)| {
                 let not_after = expiry.not_after.as_millis();
                 let due_from = expiry.due_from.as_millis();
-                (name.to_string(), first.to_string(), usage == Usage::Browser, not_after, due_from)
+                let in_browser = usage == Usage::Browser;
+                (name.to_string(), fingerprint.to_string(), in_browser, not_after, due_from)
             })
             .collect();
 

@@ -88,20 +88,22 @@ async fn load_and_serve(
         Err(error) => return report_error(&error, EXIT_START_FAILED),
     };
 
-    let files = match unless_stopped(startup::load(args.sources.clone()), stop.clone()).await {
+    let loaded = unless_stopped(startup::load(args.sources.clone()), stop.clone()).await;
+    let (config, credentials) = match loaded {
         Some(Ok(files)) => files,
         Some(Err(LoadError::Invalid(error))) => return report_error(&*error, EXIT_USAGE),
         Some(Err(LoadError::Unavailable(error))) => return report_error(&error, EXIT_START_FAILED),
         None => return EXIT_STOPPED,
     };
 
-    if let Err(error) = set_up_process(&files.0) {
+    if let Err(error) = set_up_process(&config) {
         return report_error(&*error, EXIT_USAGE);
     }
 
     let clock = Arc::new(SystemClock);
     let ended = serve_node(
-        files,
+        config,
+        credentials,
         Some(args.sources),
         consensus,
         max_state_version,
@@ -138,7 +140,7 @@ fn set_up_process(config: &Config) -> Result<(), Box<dyn Error>> {
             "{error}; let the server lock all its memory (LimitMEMLOCK=infinity, ulimit -l \
              unlimited)"
         );
-        return Err(ConfigError::Key { key: "lock_memory", what: problem }.into());
+        return Err(ConfigError::Key { key: "lock_memory", problem }.into());
     }
 
     if hardening::tracing_allowed() {
@@ -222,18 +224,28 @@ fn reexec(ended: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
 ///
 /// The future is boxed so that the server is not compiled again in each crate that awaits it.
 pub fn serve_node(
-    loaded: (Config, Credentials),
+    config: Config,
+    credentials: Credentials,
     sources: Option<ConfigSources>,
     consensus: Handle,
     max_state_version: StateVersion,
     clock: SharedClock,
     stop: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, Result<Outcome, Box<dyn Error + Send + Sync>>> {
-    Box::pin(start_and_serve(loaded, sources, consensus, max_state_version, clock, stop))
+    Box::pin(start_and_serve(
+        config,
+        credentials,
+        sources,
+        consensus,
+        max_state_version,
+        clock,
+        stop,
+    ))
 }
 
 async fn start_and_serve(
-    (config, credentials): (Config, Credentials),
+    config: Config,
+    credentials: Credentials,
     sources: Option<ConfigSources>,
     consensus: Handle,
     max_state_version: StateVersion,

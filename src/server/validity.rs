@@ -10,7 +10,7 @@ use holdfast_core::domain::{Actor, DAY_MS, Expiry, Fingerprint, Timestamp};
 use holdfast_proto::peer::v1::KnownCertificate;
 use holdfast_proto::v1::{self, CertificateKind};
 use holdfast_replication::raft::MemberStatus;
-use holdfast_service::{Context, Usage};
+use holdfast_service::{Context, SeenCertificate, Usage};
 use holdfast_state::{Keyring, StoreError, query};
 use rustls_pki_types::CertificateDer;
 
@@ -168,9 +168,9 @@ pub(super) fn own_certificates(
     let cas = LongLivedCertificates::from_keyring(None, trusted, context.now()).cas;
 
     let users = context.operator_certificates().all().into_iter();
-    let users = users.map(|((name, first, usage), expiry)| KnownCertificate {
-        fingerprint: Bytes::copy_from_slice(first.as_bytes()),
-        ..known(user_kind(usage), Actor::Operator(name).to_string(), expiry)
+    let users = users.map(|(seen, expiry)| KnownCertificate {
+        fingerprint: Bytes::copy_from_slice(seen.fingerprint.as_bytes()),
+        ..known(user_kind(seen.usage), Actor::Operator(seen.name).to_string(), expiry)
     });
 
     [server].into_iter().chain(portal).chain(cas.into_iter().map(known_ca)).chain(users).collect()
@@ -180,10 +180,11 @@ pub(super) fn own_certificates(
 pub(super) fn learn_operators(context: &Context, members: &[MemberStatus]) {
     for (_, known) in reported(members) {
         if let Ok(Actor::Operator(name)) = known.name.parse::<Actor>()
-            && let Ok(first) = Fingerprint::from_slice(&known.fingerprint)
+            && let Ok(fingerprint) = Fingerprint::from_slice(&known.fingerprint)
             && let Some(usage) = usage_of(known.kind())
         {
-            context.operator_certificates().record((name, first, usage), expiry_of(known));
+            let seen = SeenCertificate { name, fingerprint, usage };
+            context.operator_certificates().record(seen, expiry_of(known));
         }
     }
 }

@@ -51,7 +51,7 @@ impl Credential {
         // A signing secret that was truncated, or pasted with its quotes, must not be sent either.
         if WebhookKey::may_be_in(secret) {
             let key = WebhookKey::parse(secret.as_bytes()).map_err(|error| {
-                invalid(&format!("looks like a signing secret, so it {}", error.what))
+                invalid(&format!("looks like a signing secret, so it {}", error.problem))
             })?;
             return Ok(Self::SigningKey(Box::new(key)));
         }

@@ -1,11 +1,11 @@
 //! Access: people, their credentials, roles and logins, and the deny-list.
 
-mod denials;
+pub(crate) mod denials;
 pub(crate) mod login_attempts;
 mod login_links;
 pub(crate) mod operator_certificates;
 mod people;
-mod renewal;
+pub(crate) mod renewal;
 mod scope;
 mod service_accounts;
 mod sessions;

@@ -283,7 +283,7 @@ impl ClusterService {
         node: NodeSpec,
         known: &[Member],
     ) -> Result<(Member, StateVersion), ServiceError> {
-        let fault = |reason: String| ServiceError::Member { node: node.id, why: reason };
+        let fault = |reason: String| ServiceError::Member { node: node.id, reason };
         self.context.consensus().resolve(node.id, &node.peer_address).await.map_err(fault)?;
 
         let hello = self.context.consensus().hello(node.id, &node.peer_address);
@@ -570,7 +570,7 @@ fn upgrade_blocker(view: &ClusterView, node: NodeId, to: StateVersion) -> Option
 
     let host = host_of(&status.member.client_address);
     let reason = format!("the upgrade cannot be finished, because {host} {cause}");
-    Some(ServiceError::Member { node, why: reason })
+    Some(ServiceError::Member { node, reason })
 }
 
 fn signer_error(error: &CryptoError) -> ServiceError {

@@ -182,7 +182,7 @@ impl Context {
         };
         let verdict = match record {
             Some(record) if is_applied => {
-                Some(query::verdict(view, &record, (&policy, &groups), now)?)
+                Some(query::verdict(view, &record, &policy, &groups, now)?)
             }
             _ => None,
         };

@@ -18,6 +18,7 @@ use holdfast_state::{
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
 
+use super::access::denials::DenialChanges;
 use super::audit::chain::ChainConflict;
 use super::proposing::rate_limit::RateLimiter;
 use super::{Counters, OperatorCertificates, Refusals, ServiceError, Usage};
@@ -79,7 +80,7 @@ pub struct Context {
     /// Newest keys of volumes that failed to decrypt when they were last tried.
     pub(super) undecryptable_keys: Mutex<BTreeSet<KeyRef>>,
     /// How many times the deny-list and the CAs have changed, as of this node's last poll.
-    pub(super) denials: watch::Sender<(u64, u64)>,
+    pub(super) denials: watch::Sender<DenialChanges>,
 }
 
 /// The freshness of the state that a read was served from: its applied log index and its age.
@@ -120,7 +121,7 @@ impl Context {
             exports: Arc::new(Semaphore::new(limits::MAX_CONCURRENT_EXPORTS)),
             backup_key_lock: Mutex::default(),
             undecryptable_keys: Mutex::default(),
-            denials: watch::Sender::new((0, 0)),
+            denials: watch::Sender::new(DenialChanges::default()),
         }
     }
 
@@ -186,7 +187,8 @@ impl Context {
         &self,
         caller: &Caller,
         operation: Operation,
-        (device, key): (Option<DeviceId>, Option<ProtectorId>),
+        device: Option<DeviceId>,
+        key: Option<ProtectorId>,
         stale: bool,
     ) -> Result<Permit, ServiceError> {
         // Before initialisation no caller has a role, and initialising is the only meaningful
@@ -213,7 +215,7 @@ impl Context {
             self.operator_certificates.observe(caller, Usage::Any);
         }
 
-        let permit = match authorize(caller, (operation, device), &roles) {
+        let permit = match authorize(caller, operation, device, &roles) {
             Ok(permit) => permit,
             Err(denied) => {
                 self.check_can_deny()?;

@@ -36,7 +36,7 @@ impl KnownDevice {
         groups: BTreeSet<GroupName>,
         now: Timestamp,
     ) -> Result<Self, StoreError> {
-        let judged = query::verdict(view, &device, (policy, &groups), now)?;
+        let judged = query::verdict(view, &device, policy, &groups, now)?;
         Ok(Self { device, groups, judged })
     }
 }
@@ -49,8 +49,16 @@ pub struct VisibleUnlock {
     pub shows_addresses: bool,
 }
 
-/// The optional filters of a device listing: group, search term and state.
-pub type DeviceFilter = (Option<GroupName>, Option<SearchTerm>, Option<DeviceState>);
+/// The optional filters of a device listing.
+#[derive(Debug, Default)]
+pub struct DeviceFilter {
+    /// Only the members of this group.
+    pub group: Option<GroupName>,
+    /// Only the devices that match this term.
+    pub search: Option<SearchTerm>,
+    /// Only the devices in this state.
+    pub state: Option<DeviceState>,
+}
 
 /// One page of a device listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -150,8 +158,9 @@ impl Context {
     pub async fn devices(
         &self,
         permit: &Permit,
-        (after, limit): (Option<DeviceId>, usize),
-        (group, search, state): DeviceFilter,
+        after: Option<DeviceId>,
+        limit: usize,
+        DeviceFilter { group, search, state }: DeviceFilter,
         stale: bool,
     ) -> Result<DevicePage, ServiceError> {
         let read = self.read_permitted(permit, stale).await?;
@@ -167,9 +176,9 @@ impl Context {
         let now = self.cluster_time();
         let scanned = self.scan(move |view| {
             let max_scanned = if is_unfiltered { limit } else { MAX_SCANNED_DEVICES.max(limit) };
-            let wanted = (search.as_ref(), state);
+            let search = search.as_ref();
             let (devices, last_scanned) =
-                query::devices_in(view, after, (limit, max_scanned), wanted, matches_groups)?;
+                query::devices_in(view, after, limit, max_scanned, search, state, matches_groups)?;
 
             let (_, policy) = query::compliance_policy(view)?;
             let judge =

@@ -109,11 +109,11 @@ pub enum ServiceError {
     GroupInUse,
     /// A node named in a cluster initialisation or membership request is unreachable or cannot
     /// join, or a member blocks the end of an upgrade.
-    #[error("node {node}: {why}")]
+    #[error("node {node}: {reason}")]
     Member {
         node: NodeId,
         /// A human-readable description of the cause.
-        why: String,
+        reason: String,
     },
     /// An integrity check failed: stored data is missing, or could not be decrypted or verified.
     #[error("an integrity check failed: {0}")]
@@ -205,16 +205,16 @@ holdfast_core::named_enum! {
 
 /// The error for a refused share of the root key: the kind of problem and a message for the user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what}")]
+#[error("{message}")]
 pub struct ShareError {
     pub kind: ShareErrorKind,
     /// The message that tells the submitting user why the key share was refused.
-    pub what: String,
+    pub message: String,
 }
 
 impl ShareError {
-    pub(super) fn new(kind: ShareErrorKind, what: impl Into<String>) -> Self {
-        Self { kind, what: what.into() }
+    pub(super) fn new(kind: ShareErrorKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into() }
     }
 }
 

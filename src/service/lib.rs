@@ -27,8 +27,10 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
+pub use access::denials::DenialChanges;
 pub use access::login_attempts::{FailureReservation, PausedPorts};
 pub use access::operator_certificates::{OperatorCertificates, SeenCertificate, Usage};
+pub use access::renewal::DueOperator;
 pub use audit::chain::{ChainMismatch, RecordPresence};
 pub use audit::refusals::{MAX_REFUSAL_KINDS, Refusals};
 pub use audit::{AuditService, Filter, Head, Listing, SignedCheckpoint, local_checkpoint};
@@ -54,7 +56,7 @@ pub use enrolment::{
     AgentCaView, EnrolmentService, ExpiredRenewal, IssuedCertificate, IssuedToken,
 };
 pub use error::{ServiceError, ShareError, ShareErrorKind};
-pub use escrow::import::{ImportMode, ImportOutcome, ImportReport, Resolution};
+pub use escrow::import::{ImportMode, ImportOutcome, ImportReport, Resolution, ResolvedDifference};
 pub use escrow::{EscrowService, SignedEscrowKey, SignedReceipt};
 pub use holdfast_state::Destination;
 pub use keyring::peer_unseal::{PeerUnsealOutcome, PeerUnsealing};
@@ -65,7 +67,7 @@ pub use keyring::sealing::{
     CommandOutcome, KeyDecryptor, SealChange, SealMark, Sealing, apply_seal, check_root_key_source,
     refresh_sealing, run_unseal_command,
 };
-pub use keyring::self_test::{KeyCheck, SELF_TEST_SAMPLE_SIZE};
+pub use keyring::self_test::{FaultyDevice, KeyCheck, SELF_TEST_SAMPLE_SIZE};
 pub use keyring::unseal_command::{UnsealCommand, UnsealCommandError};
 pub use keyring::unsealing::KEY_SHARE_TTL;
 pub use network_unlock::NetworkUnlockService;

@@ -52,7 +52,7 @@ impl NetworkUnlockService {
         let epoch = newest.ok_or(ServiceError::NotInitialised)?.epoch;
 
         let nonce = holdfast_core::runtime::random_uuid().into_bytes();
-        let public_key = self.exchange_key(epoch, (device, volume), &nonce)?.public_key();
+        let public_key = self.exchange_key(epoch, device, volume, &nonce)?.public_key();
         let key = BindingKey { id: public_key.thumbprint(), volume, epoch, nonce };
 
         let body = CommandBody::NetworkUnlock(NetworkUnlock::Create { device, key });
@@ -122,7 +122,7 @@ impl NetworkUnlockService {
         let ExchangeRequest { device, binding, point } = *request;
         let decide = |meta: &StateMeta| -> Result<UnlockDecision, ServiceError> {
             let store = self.context.consensus().state_store();
-            let decision = query::unlock_decision(store, meta, (device, binding), address)?;
+            let decision = query::unlock_decision(store, meta, device, binding, address)?;
             Ok(decision.ok_or(Rejection::UnknownBinding)?)
         };
 
@@ -135,7 +135,7 @@ impl NetworkUnlockService {
         loop {
             // The key is derived first, so that a server without it does not audit an answer.
             let key = match decision.result {
-                Ok(key) => Ok(self.exchange_key(key.epoch, (device, key.volume), &key.nonce)?),
+                Ok(key) => Ok(self.exchange_key(key.epoch, device, key.volume, &key.nonce)?),
                 Err(refusal) => Err(refusal),
             };
             if decision.is_audited || bug_injection::is(InjectedBug::UnlockUnaudited) {
@@ -155,12 +155,15 @@ impl NetworkUnlockService {
     fn exchange_key(
         &self,
         epoch: Epoch,
-        owner: (DeviceId, VolumeId),
+        device: DeviceId,
+        volume: VolumeId,
         nonce: &[u8; 16],
     ) -> Result<ExchangeKey, ServiceError> {
-        self.sealing.decryptor()?.exchange_key(epoch, owner, nonce).map_err(|error| match error {
-            CryptoError::UnknownEpoch(_) => crate::recovery::decryption_error(error),
-            _ => ServiceError::Unexpected("deriving an exchange key failed"),
+        self.sealing.decryptor()?.exchange_key(epoch, device, volume, nonce).map_err(|error| {
+            match error {
+                CryptoError::UnknownEpoch(_) => crate::recovery::decryption_error(error),
+                _ => ServiceError::Unexpected("deriving an exchange key failed"),
+            }
         })
     }
 }

@@ -104,7 +104,8 @@ impl KeyDisclosureService {
         &self,
         permit: &Permit,
         request_id: RequestId,
-        (protector, reason): (ProtectorId, Reason),
+        protector: ProtectorId,
+        reason: Reason,
     ) -> Result<Disclosure, ServiceError> {
         // An exclusion that has been acknowledged must be in the command.
         self.context.read(false).await?;
@@ -136,7 +137,8 @@ impl KeyDisclosureService {
     pub async fn key_history(
         &self,
         permit: &Permit,
-        (device, volume): (DeviceId, Option<VolumeId>),
+        device: DeviceId,
+        volume: Option<VolumeId>,
         after: Option<KeyRef>,
         limit: usize,
     ) -> Result<Vec<KeySummary>, ServiceError> {

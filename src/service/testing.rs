@@ -75,10 +75,11 @@ impl KeyDecryptor for Spy {
     fn exchange_key(
         &self,
         epoch: Epoch,
-        owner: (DeviceId, VolumeId),
+        device: DeviceId,
+        volume: VolumeId,
         nonce: &[u8; 16],
     ) -> Result<holdfast_core::crypto::tang::ExchangeKey, CryptoError> {
-        self.inner.exchange_key(epoch, owner, nonce)
+        self.inner.exchange_key(epoch, device, volume, nonce)
     }
 
     fn has_epoch(&self, epoch: Epoch) -> bool {
@@ -361,7 +362,7 @@ impl Bench {
     }
 
     pub fn permit(&self, caller: &Caller, operation: Operation) -> Result<Permit, ServiceError> {
-        self.context.permit(caller, operation, (named_device(caller, operation), None), false)
+        self.context.permit(caller, operation, named_device(caller, operation), None, false)
     }
 
     pub fn permit_stale(
@@ -369,7 +370,7 @@ impl Bench {
         caller: &Caller,
         operation: Operation,
     ) -> Result<Permit, ServiceError> {
-        self.context.permit(caller, operation, (named_device(caller, operation), None), true)
+        self.context.permit(caller, operation, named_device(caller, operation), None, true)
     }
 
     /// Encrypts `secret` as an agent would, and escrows it as version 1 of the volume's key.

@@ -177,11 +177,15 @@ impl<'a> Batch<'a> {
 
                 // The leader has decoded this entry, so skipping it would fork the state.
                 let index = position.index;
-                let (command, body_digest, reading) =
-                    codec::decode_entry(&bytes, self.meta.version).map_err(|error| {
-                        StoreError::UnsupportedEntry { index, why: error.to_string() }
-                    })?;
-                self.apply_command(position, &command, body_digest, reading)?
+                let decoded = codec::decode_entry(&bytes, self.meta.version).map_err(|error| {
+                    StoreError::UnsupportedEntry { index, reason: error.to_string() }
+                })?;
+                self.apply_command(
+                    position,
+                    &decoded.command,
+                    decoded.body_digest,
+                    decoded.reading,
+                )?
             }
         };
 

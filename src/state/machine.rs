@@ -225,7 +225,7 @@ fn load_requests(store: &impl Store, meta: &StateMeta) -> Result<RequestIndex, S
             let sequence = codec::sequence_from(key).map_err(corruption_error(Table::Requests))?;
             if sequence != next || sequence >= meta.requests.end {
                 let problem = format!("found request {sequence}, expected request {next}");
-                return Err(StoreError::Corrupt { table: Table::Requests, what: problem });
+                return Err(StoreError::Corrupt { table: Table::Requests, problem });
             }
 
             let request = codec::decode(key, value).map_err(corruption_error(Table::Requests))?;
@@ -235,7 +235,7 @@ fn load_requests(store: &impl Store, meta: &StateMeta) -> Result<RequestIndex, S
 
         if records.is_empty() {
             let problem = format!("request {next} is missing");
-            return Err(StoreError::Corrupt { table: Table::Requests, what: problem });
+            return Err(StoreError::Corrupt { table: Table::Requests, problem });
         }
     }
 

@@ -180,7 +180,7 @@ impl StateMeta {
         match store.get(Table::Meta, keys::STATE_META)? {
             Some(value) => Self::decode(&value).map_err(|error| StoreError::Corrupt {
                 table: Table::Meta,
-                what: format!("state metadata: {error}"),
+                problem: format!("state metadata: {error}"),
             }),
             None => Ok(Self::default()),
         }

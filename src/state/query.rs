@@ -99,7 +99,7 @@ pub(super) use devices::links::{
     is_cloned, merge_family, merge_targets_from, volume_holders, with_merged,
 };
 pub(super) use devices::merged::summaries_of_records;
-pub use devices::merged::{devices_named, key_history};
+pub use devices::merged::{NamedDevices, devices_named, key_history};
 pub use devices::named_groups::groups_of_rules;
 pub(super) use devices::named_groups::groups_without_self_service;
 pub use devices::names::{NamePurpose, ResolvedName, SimilarRecord, resolve_device};
@@ -216,7 +216,7 @@ pub(super) fn corruption_error(table: Table) -> impl Fn(CodecError) -> StoreErro
     move |error| {
         let problem = std::error::Error::source(&error)
             .map_or_else(|| error.to_string(), |source| format!("{error}: {source}"));
-        StoreError::Corrupt { table, what: problem }
+        StoreError::Corrupt { table, problem }
     }
 }
 

@@ -420,7 +420,7 @@ rejections! {
     DeviceIdTaken => "DEVICE_ID_TAKEN", Precondition("device_id");
     /// The disclosure approval cannot be used, or the approval request cannot be decided.
     #[error("{0}")]
-    ApprovalUnusable(why: Unusable) => why.reason(), why.kind();
+    ApprovalUnusable(cause: Unusable) => cause.reason(), cause.kind();
     /// The approval, or the deadline for deciding the request, has expired.
     #[error("the approval has expired; ask for another one")]
     ApprovalExpired(at: Timestamp) => "APPROVAL_EXPIRED", Precondition("approval_id"),

@@ -157,11 +157,11 @@ pub enum StoreError {
     /// be repeated.
     #[error("a device was deleted while it was being read")]
     Deleted,
-    #[error("record of table {table:?} is damaged: {what}")]
+    #[error("record of table {table:?} is damaged: {problem}")]
     Corrupt {
         table: Table,
         /// A description of how the table's record is corrupt.
-        what: String,
+        problem: String,
     },
     /// Log entries were submitted to the state machine out of order, which is a bug in the calling
     /// layer.
@@ -185,26 +185,26 @@ pub enum StoreError {
     },
     /// The log needs rules that this program no longer has.
     #[error(
-        "the log needs the rules of state version {found}, and this program has those from version \
-         {} on: start the program that wrote it, and upgrade one release at a time, each with \
-         `holdfast cluster finish-upgrade` (see \"If a server's program is too new\" in the \
+        "the log needs the rules of state version {version}, and this program has those from \
+         version {} on: start the program that wrote it, and upgrade one release at a time, each \
+         with `holdfast cluster finish-upgrade` (see \"If a server's program is too new\" in the \
          manual)",
         StateVersion::OLDEST
     )]
     OlderState {
         /// The state version at which the log's entries were written.
-        found: StateVersion,
+        version: StateVersion,
     },
     /// A committed log entry is invalid for this program, or above the active state version.
     #[error(
-        "this program can't apply log entry {index} ({why}). The data is intact: install the \
+        "this program can't apply log entry {index} ({reason}). The data is intact: install the \
          program of the server that was the leader, and start this server again"
     )]
     UnsupportedEntry {
         /// The index of the log entry, which was not applied.
         index: u64,
         /// What this program does not accept in the entry.
-        why: String,
+        reason: String,
     },
     /// An earlier batch failed, so the state machine's in-memory state cannot be trusted and it
     /// must be reopened.

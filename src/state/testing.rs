@@ -199,7 +199,7 @@ pub fn compliance(v: u8, encryption: EncryptionState) -> VolumeCompliance {
 }
 
 /// Returns the encrypted volume `v`, on which key `p` in this version was verified at `at_ms`.
-pub fn verified(v: u8, (p, key_version): (u8, u32), at_ms: u64) -> VolumeCompliance {
+pub fn verified(v: u8, p: u8, key_version: u32, at_ms: u64) -> VolumeCompliance {
     let key = VerifiedKey { protector: protector(p), version: version(key_version), at: at(at_ms) };
     VolumeCompliance {
         recovery_keys: [key.protector].into(),

@@ -176,7 +176,7 @@ impl<'a> Txn<'a> {
                 meta.sum.remove(old);
                 meta.records = meta.records.checked_sub(1).ok_or_else(|| {
                     let problem = "there are more records than it counts".to_owned();
-                    StoreError::Corrupt { table: Table::Meta, what: problem }
+                    StoreError::Corrupt { table: Table::Meta, problem }
                 })?;
             }
             if let Some(new) = &value {

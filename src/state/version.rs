@@ -97,7 +97,7 @@ impl StateVersion {
     /// # Errors
     /// Returns [`StoreError::OlderState`], which names the way to upgrade.
     pub fn check_not_obsolete(self) -> Result<(), StoreError> {
-        if self < Self::OLDEST { Err(StoreError::OlderState { found: self }) } else { Ok(()) }
+        if self < Self::OLDEST { Err(StoreError::OlderState { version: self }) } else { Ok(()) }
     }
 
     /// Returns the number that represents this state version in a protobuf field. The first version

@@ -95,7 +95,7 @@ impl Files {
         for record in chain {
             writer.write_record(&encode_record(record)).unwrap();
         }
-        String::from_utf8(writer.finish().unwrap().0).unwrap()
+        String::from_utf8(writer.finish().unwrap().out).unwrap()
     }
 
     fn verify(&self) -> Output {

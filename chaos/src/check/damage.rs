@@ -54,8 +54,13 @@ mod tests {
         builder.fault(1, "rot-wal", &[1], 10, 20);
         if let Some(bad) = bad {
             let checker = DAMAGE.to_owned();
-            let what = "it started".to_owned();
-            builder.events.push(Event::Finding(Finding { at: 15, checker, bad, what }));
+            let description = "it started".to_owned();
+            builder.events.push(Event::Finding(Finding {
+                at: 15,
+                checker,
+                bad,
+                what: description,
+            }));
         }
         builder
     }

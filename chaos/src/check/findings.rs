@@ -37,8 +37,13 @@ mod tests {
         let mut builder = HistoryBuilder::new();
         for (checker, bad) in findings {
             let checker = (*checker).to_owned();
-            let what = "in node 1's log".to_owned();
-            builder.events.push(Event::Finding(Finding { at: 1, checker, bad: *bad, what }));
+            let description = "in node 1's log".to_owned();
+            builder.events.push(Event::Finding(Finding {
+                at: 1,
+                checker,
+                bad: *bad,
+                what: description,
+            }));
         }
 
         check(&History::new(&builder.events))

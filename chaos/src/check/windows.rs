@@ -50,8 +50,8 @@ const INDETERMINATE: &str = "indeterminate";
 fn effect(fault: &FaultEvent) -> (&'static str, String) {
     match &fault.effect {
         Effect::Installed { seen } => (INSTALLED, seen.clone()),
-        Effect::Skipped { why } => (SKIPPED, why.clone()),
-        Effect::Indeterminate { why } => (INDETERMINATE, why.clone()),
+        Effect::Skipped { why: reason } => (SKIPPED, reason.clone()),
+        Effect::Indeterminate { why: reason } => (INDETERMINATE, reason.clone()),
     }
 }
 

@@ -306,14 +306,14 @@ impl World {
     }
 
     /// Records a finding made outside the operations.
-    pub(crate) fn finding(&self, checker: &str, bad: bool, what: String) {
+    pub(crate) fn finding(&self, checker: &str, bad: bool, description: String) {
         if bad {
-            tracing::error!("{checker}: {what}");
+            tracing::error!("{checker}: {description}");
         }
 
         self.record(|recorder| {
             let at: Micros = recorder.now();
-            Event::Finding(Finding { at, checker: checker.to_owned(), bad, what })
+            Event::Finding(Finding { at, checker: checker.to_owned(), bad, what: description })
         });
     }
 

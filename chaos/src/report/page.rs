@@ -125,11 +125,11 @@ fn checkers(verdict: &Verdict) -> String {
     for result in &verdict.results {
         let (class, word) = status(result);
         let mut notes = result.notes.clone();
-        if let Status::Undecided { why }
-        | Status::NotChecked { why }
-        | Status::NotApplicable { why } = &result.status
+        if let Status::Undecided { why: reason }
+        | Status::NotChecked { why: reason }
+        | Status::NotApplicable { why: reason } = &result.status
         {
-            notes.insert(0, why.clone());
+            notes.insert(0, reason.clone());
         }
 
         let violated =
@@ -350,11 +350,11 @@ fn not_tested(verdict: &Verdict) -> String {
     }
 
     for result in &verdict.results {
-        if let Status::Undecided { why }
-        | Status::NotChecked { why }
-        | Status::NotApplicable { why } = &result.status
+        if let Status::Undecided { why: reason }
+        | Status::NotChecked { why: reason }
+        | Status::NotApplicable { why: reason } = &result.status
         {
-            items.push(format!("checker {}: {why}", result.name));
+            items.push(format!("checker {}: {reason}", result.name));
         }
     }
 

@@ -130,10 +130,15 @@ impl Caller {
             Ok(reply) => Outcome::Ok { reply },
             Err(error) => {
                 if let Some(checker) = anomaly_checker(&error) {
-                    let what = format!("call {op}: {}", with_causes(&error));
+                    let description = format!("call {op}: {}", with_causes(&error));
                     let at = self.recorder.now();
                     let checker = checker.to_owned();
-                    self.recorder.record(&Event::Finding(Finding { at, checker, bad: true, what }));
+                    self.recorder.record(&Event::Finding(Finding {
+                        at,
+                        checker,
+                        bad: true,
+                        what: description,
+                    }));
                 }
                 outcome_of(&error)
             }

@@ -137,7 +137,7 @@ impl Machine {
         client.report_compliance(report.clone()).await?;
 
         let secret = PrivateKey::generate(CipherSuite::X25519, rng);
-        let blinding = ExchangeKey::derive(&secret, (escrow.device, escrow.volume), &[0; 16])?;
+        let blinding = ExchangeKey::derive(&secret, escrow.device, escrow.volume, &[0; 16])?;
         let point = blinding.public_key();
         Ok(Self {
             device,

@@ -142,7 +142,7 @@ pub fn certificate(
     let device = machine.device();
     let identity = Identity::load(&path, &path).map_err(|error| {
         let problem = with_causes(&error);
-        EnrolmentError::Servers(ClientError::File { path: path.clone(), what: problem })
+        EnrolmentError::Servers(ClientError::File { path: path.clone(), problem })
     })?;
     let leaf = identity.leaf();
 
@@ -246,7 +246,7 @@ pub(crate) async fn renew_expired(
     let key = next_key(&next_key_path(&config.state_dir))?;
 
     let client = anonymous_client(config)?;
-    let renewed = client.renew_expired_certificate(old.device, (&old.der, &old_key), &key).await?;
+    let renewed = client.renew_expired_certificate(old.device, &old.der, &old_key, &key).await?;
     install_renewed(config, old, &key, &renewed)?;
     Ok(renewed)
 }

@@ -19,8 +19,8 @@ pub enum ProviderError {
     #[error("{url}: {source}")]
     Fetch { url: String, source: FetchError },
     /// The OIDC provider's discovery document is invalid or names another issuer.
-    #[error("{url}: this is not a valid description of a provider: {what}")]
-    Metadata { url: String, what: String },
+    #[error("{url}: this is not a valid description of a provider: {problem}")]
+    Metadata { url: String, problem: String },
     /// The OIDC provider's key set (JWKS) is invalid.
     #[error("{url}: {source}")]
     Keys { url: String, source: KeySetError },
@@ -73,7 +73,7 @@ impl Metadata {
             Ok(metadata) => format!("its issuer is {:?}, not {issuer}", metadata.issuer),
             Err(error) => error.to_string(),
         };
-        Err(ProviderError::Metadata { url, what: problem })
+        Err(ProviderError::Metadata { url, problem })
     }
 
     /// Fetches the keys that access tokens are verified with. Taking the issuer name from this

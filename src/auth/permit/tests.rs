@@ -16,8 +16,7 @@ fn alice() -> Caller {
 /// Returns the names of the operations that a caller may perform.
 fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
     let roles = roles.iter().copied().collect();
-    let may =
-        |operation: &&Operation| authorize(caller, (**operation, Some(DEVICE)), &roles).is_ok();
+    let may = |operation: &&Operation| authorize(caller, **operation, Some(DEVICE), &roles).is_ok();
     Operation::ALL.iter().filter(may).map(|operation| operation.name()).collect()
 }
 
@@ -194,7 +193,7 @@ fn each_role_permits_exactly_its_operations() {
 #[test]
 fn operator_without_a_grant_may_only_initialise_the_cluster() {
     assert_eq!(allowed(&alice(), &[]), ["InitCluster"]);
-    let denied = authorize(&alice(), (Operation::GetStatus, None), &BTreeSet::new()).unwrap_err();
+    let denied = authorize(&alice(), Operation::GetStatus, None, &BTreeSet::new()).unwrap_err();
     assert_eq!(denied.reason, "ROLE_MISSING");
 }
 
@@ -213,8 +212,10 @@ fn data_migration_role_escrows_for_any_device_and_reads_nothing() {
     assert_eq!(allowed(&alice(), &[Role::DataMigration]), expected);
 
     let roles = BTreeSet::from([Role::DataMigration]);
-    let report = (Operation::ReportCompliance, Some(DEVICE));
-    assert_eq!(authorize(&alice(), report, &roles).unwrap_err().reason, "NOT_AN_AGENT");
+    assert_eq!(
+        authorize(&alice(), Operation::ReportCompliance, Some(DEVICE), &roles).unwrap_err().reason,
+        "NOT_AN_AGENT"
+    );
 }
 
 #[test]
@@ -234,10 +235,8 @@ fn an_agent_acts_for_its_own_device_only_whatever_is_granted() {
     assert_eq!(allowed(&agent, &[]), expected);
     assert_eq!(allowed(&agent, &Role::ALL), expected, "roles are for operators");
 
-    for request in
-        [(Operation::EscrowRecoveryKey, Some(OTHER)), (Operation::ReportCompliance, Some(OTHER))]
-    {
-        let denied = authorize(&agent, request, &BTreeSet::new()).unwrap_err();
+    for operation in [Operation::EscrowRecoveryKey, Operation::ReportCompliance] {
+        let denied = authorize(&agent, operation, Some(OTHER), &BTreeSet::new()).unwrap_err();
         assert_eq!(denied.reason, "FOREIGN_DEVICE");
     }
 }
@@ -251,7 +250,7 @@ fn a_node_may_only_read_the_status_on_the_client_port() {
 #[test]
 fn denial_names_the_caller_the_operation_and_the_reason() {
     let roles = BTreeSet::from([Role::ReportReader]);
-    let denied = authorize(&alice(), (Operation::DiscloseKey, None), &roles).unwrap_err();
+    let denied = authorize(&alice(), Operation::DiscloseKey, None, &roles).unwrap_err();
     assert_eq!(denied.reason, "ROLE_MISSING");
     assert_eq!(
         denied.to_string(),
@@ -260,26 +259,26 @@ fn denial_names_the_caller_the_operation_and_the_reason() {
     );
 
     let agent = caller(Actor::Agent(DEVICE));
-    let denied = authorize(&agent, (Operation::DiscloseKey, None), &roles).unwrap_err();
+    let denied = authorize(&agent, Operation::DiscloseKey, None, &roles).unwrap_err();
     assert_eq!(denied.reason, "NOT_AN_OPERATOR");
 
     let denied =
-        authorize(&alice(), (Operation::EscrowRecoveryKey, Some(DEVICE)), &roles).unwrap_err();
+        authorize(&alice(), Operation::EscrowRecoveryKey, Some(DEVICE), &roles).unwrap_err();
     assert_eq!(denied.reason, "ROLE_MISSING");
     assert!(
         denied.to_string().ends_with("this requires the role administrator or data-migration"),
         "{denied}"
     );
 
-    let report = (Operation::ReportCompliance, Some(DEVICE));
-    let denied = authorize(&alice(), report, &roles).unwrap_err();
+    let denied =
+        authorize(&alice(), Operation::ReportCompliance, Some(DEVICE), &roles).unwrap_err();
     assert_eq!(denied.reason, "NOT_AN_AGENT");
 }
 
 #[test]
 fn a_permit_names_what_it_permits() {
     let roles = BTreeSet::from([Role::Auditor]);
-    let permit = authorize(&alice(), (Operation::ListRecords, None), &roles).unwrap();
+    let permit = authorize(&alice(), Operation::ListRecords, None, &roles).unwrap();
     assert_eq!((permit.actor(), permit.operation()), (alice().actor(), Operation::ListRecords));
 }
 

@@ -112,10 +112,10 @@ async fn execute(context: &Context, command: CertCommand) -> CommandResult {
             let client = context.connection.client()?;
             let subject = subject.subject(&client).await?;
             let changed = client.deny(&subject, &reason).await?;
-            let what = format!("{subject} is denied");
+            let description = format!("{subject} is denied");
 
             let unknown = known::unknown_subject(&client, &subject).await;
-            known::print(context, ChangedView { what, changed }, unknown)?;
+            known::print(context, ChangedView { what: description, changed }, unknown)?;
 
             if matches!(
                 subject,
@@ -129,8 +129,8 @@ async fn execute(context: &Context, command: CertCommand) -> CommandResult {
             let subject = subject.subject(&client).await?;
             let changed = client.allow(&subject).await?;
 
-            let what = format!("{subject} is removed from the deny-list");
-            context.printer.print(&ChangedView { what, changed })?;
+            let description = format!("{subject} is removed from the deny-list");
+            context.printer.print(&ChangedView { what: description, changed })?;
         }
         CertCommand::Renew => renew::run(context).await?,
         CertCommand::RenewDevice { out } => return enrol::renew(context, &out).await,

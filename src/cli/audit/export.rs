@@ -182,8 +182,8 @@ async fn copy<'a>(
         ));
     };
 
-    let (_, records, end) = writer.finish().map_err(incomplete)?;
-    Ok(ExportedView::new(out, &head, records, end))
+    let finished = writer.finish().map_err(incomplete)?;
+    Ok(ExportedView::new(out, &head, finished.records, finished.end))
 }
 
 fn previous_hash(bytes: &[u8]) -> Result<[u8; 32], CliError> {

@@ -106,17 +106,17 @@ impl Change {
         let status = status_with_leader(client).await?;
         let before = Baseline::of(&status);
 
-        let (what, changed) = match self {
+        let (description, changed) = match self {
             Self::Add(node) => {
                 let id = node.node_id;
                 let entry = client.add_learner(node).await?.position;
-                let what = if member_state(&status, id) == MemberState::Voter {
+                let description = if member_state(&status, id) == MemberState::Voter {
                     format!("node {id} is a voting member")
                 } else {
                     let next = format!("promote it with `holdfast cluster promote {id}`");
                     format!("node {id} is a learner; {next}")
                 };
-                (what, before.is_before(entry))
+                (description, before.is_before(entry))
             }
             Self::Promote(id) => {
                 let entry =
@@ -125,8 +125,8 @@ impl Change {
             }
             Self::Remove(id) => {
                 let entry = client.remove_node(NodeId::new(id)).await?.position;
-                let what = format!("node {id} is removed; never use its id again");
-                (what, before.is_before(entry))
+                let description = format!("node {id} is removed; never use its id again");
+                (description, before.is_before(entry))
             }
             Self::Transfer(to) => {
                 let leader = client.transfer_leadership(to.map(NodeId::new)).await?;
@@ -134,7 +134,7 @@ impl Change {
             }
         };
 
-        Ok(ChangedView { what, changed })
+        Ok(ChangedView { what: description, changed })
     }
 }
 

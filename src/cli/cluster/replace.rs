@@ -28,7 +28,9 @@ pub(super) async fn run(
 
     // Validate first: a mistyped id must not leave the cluster with an extra member.
     let status = client.status_with_leader(true).await?;
-    let print = |what: String, changed: bool| context.printer.print(&ChangedView { what, changed });
+    let print = |description: String, changed: bool| {
+        context.printer.print(&ChangedView { what: description, changed })
+    };
     match (member_state(&status, old), member_state(&status, new)) {
         (MemberState::Absent, MemberState::Voter) => {
             print(

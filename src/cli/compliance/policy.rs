@@ -80,14 +80,14 @@ async fn execute(context: &Context, command: PolicyCommand) -> CommandResult {
             let changed = client.set_compliance_policy(replaces, &text).await?;
 
             let version = replaces + u64::from(changed);
-            let what = format!("version {version} of the policy is in force");
-            context.printer.print(&ChangedView { what, changed })?;
+            let description = format!("version {version} of the policy is in force");
+            context.printer.print(&ChangedView { what: description, changed })?;
         }
         PolicyCommand::Diff { one, other } => {
-            let one = named_text(&client, &one).await?;
+            let first = named_text(&client, &one).await?;
             let (from, to) = match other {
-                Some(other) => (one, named_text(&client, &other).await?),
-                None => (current_policy(&client).await?.policy, one),
+                Some(other) => (first, named_text(&client, &other).await?),
+                None => (current_policy(&client).await?.policy, first),
             };
             context.printer.print(&DiffView::between(&rules(&from)?, &rules(&to)?))?;
         }

@@ -146,20 +146,20 @@ pub(super) async fn run(context: &Context, command: ExemptionCommand) -> Command
         ExemptionCommand::Request { subject, reason } => {
             let Subject { subject, device, name } = subject.look_up(&client).await?;
             let changed = client.request_exemption(&subject, device, &reason).await?;
-            let what = format!("an exemption for {name} is requested or already active");
-            context.printer.print(&ChangedView { what, changed })?;
+            let description = format!("an exemption for {name} is requested or already active");
+            context.printer.print(&ChangedView { what: description, changed })?;
         }
         ExemptionCommand::Approve { subject, days, reason } => {
             let Subject { subject, device, name } = subject.look_up(&client).await?;
             client.decide_exemption(&subject, device, Some(days), &reason).await?;
-            let what = format!("{name} is exempt for {days} days");
-            context.printer.print(&ChangedView { what, changed: true })?;
+            let description = format!("{name} is exempt for {days} days");
+            context.printer.print(&ChangedView { what: description, changed: true })?;
         }
         ExemptionCommand::Deny { subject, reason } => {
             let Subject { subject, device, name } = subject.look_up(&client).await?;
             client.decide_exemption(&subject, device, None, &reason).await?;
-            let what = format!("exemption denied for {name}");
-            context.printer.print(&ChangedView { what, changed: true })?;
+            let description = format!("exemption denied for {name}");
+            context.printer.print(&ChangedView { what: description, changed: true })?;
         }
         ExemptionCommand::List => {
             let exemptions = client.exemptions().await?;

@@ -67,8 +67,8 @@ pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResu
             }
 
             let names: Vec<_> = groups.iter().map(GroupName::as_str).collect();
-            let what = format!("created: {}", names.join(", "));
-            context.printer.print(&ChangedView { what, changed })?;
+            let description = format!("created: {}", names.join(", "));
+            context.printer.print(&ChangedView { what: description, changed })?;
         }
         GroupCommand::Delete { group } => {
             let changed = client.delete_group(&group).await?;

@@ -33,8 +33,8 @@ pub(crate) async fn end(context: &Context, args: EndArgs) -> CommandResult {
     };
 
     client.end_inheritance(args.volume, device).await?;
-    let what = format!("the inheritance of restrictions through {} has ended", args.volume);
-    context.printer.print(&ChangedView { what, changed: true })?;
+    let description = format!("the inheritance of restrictions through {} has ended", args.volume);
+    context.printer.print(&ChangedView { what: description, changed: true })?;
     Ok(Exit::Ok)
 }
 
@@ -62,7 +62,7 @@ pub(crate) async fn end_claim(context: &Context, args: EndClaimArgs) -> CommandR
 
     let changed = client.end_claim(claimant, device).await?;
     let owner = device.map_or_else(|| "another device".to_owned(), |id| format!("device {id}"));
-    let what = format!("device {claimant} holds no key of {owner}");
-    context.printer.print(&ChangedView { what, changed })?;
+    let description = format!("device {claimant} holds no key of {owner}");
+    context.printer.print(&ChangedView { what: description, changed })?;
     Ok(Exit::Ok)
 }

@@ -80,8 +80,8 @@ pub(crate) async fn unmerge(context: &Context, UnmergeArgs { old }: UnmergeArgs)
     let (id, _) = old.resolve(&client, v1::NamePurpose::Unmerge).await?;
     client.unmerge_device(id).await?;
 
-    let what = format!("the merge of device {id} is undone");
-    context.printer.print(&ChangedView { what, changed: true })?;
+    let description = format!("the merge of device {id} is undone");
+    context.printer.print(&ChangedView { what: description, changed: true })?;
     Ok(Exit::Ok)
 }
 

@@ -105,9 +105,9 @@ async fn execute(context: &Context, command: RootKeyCommand) -> CommandResult {
         RootKeyCommand::Rekey(args) => rekey::run(context, args).await,
         RootKeyCommand::Seal { reason } => {
             let changed = context.connection.client()?.seal_cluster(&reason).await?;
-            let what =
+            let description =
                 "the cluster is sealed: no key can be decrypted until `holdfast root-key unseal`";
-            context.printer.print(&ChangedView { what: what.to_owned(), changed })?;
+            context.printer.print(&ChangedView { what: description.to_owned(), changed })?;
             Ok(Exit::Ok)
         }
     }

@@ -148,8 +148,8 @@ pub(super) async fn mass_recovery(
             }
 
             client.end_mass_recovery(number).await?;
-            let what = format!("mass recovery {number} has ended: quotas apply again");
-            context.printer.print(&ChangedView { what, changed: true })
+            let description = format!("mass recovery {number} has ended: quotas apply again");
+            context.printer.print(&ChangedView { what: description, changed: true })
         }
     }
 }

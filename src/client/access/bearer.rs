@@ -16,7 +16,7 @@ const MAX_FILE_BYTES: u64 = 3 * MAX_ACCESS_TOKEN_BYTES as u64;
 /// Reads an access token from a file and returns it as a `Bearer` metadata value. Only the file's
 /// owner may have access, because anyone who holds the token can act as its subject.
 pub(crate) fn read(path: &Path) -> Result<MetadataValue<Ascii>, ClientError> {
-    let failed = |problem: String| ClientError::File { path: path.to_owned(), what: problem };
+    let failed = |problem: String| ClientError::File { path: path.to_owned(), problem };
     let text =
         read_private_text(path, MAX_FILE_BYTES).map_err(|error| failed(error.to_string()))?;
 

@@ -8,8 +8,9 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, AuditDetails, AuditPosition, AuditRecord, ChainError, Commitment, Detail, ErasedParts,
-    ErasureVerifier, FieldError, KeyVersion, Reason, Text, Timestamp, User, verify_hashed_record,
+    Actor, AuditDetails, AuditPosition, AuditRecord, ChainError, Commitment, CommitmentFields,
+    Detail, ErasedParts, ErasureVerifier, FieldError, KeyVersion, Reason, Text, Timestamp, User,
+    verify_hashed_record,
 };
 use holdfast_proto::v1;
 
@@ -192,7 +193,7 @@ fn parse_commitment(
 }
 
 fn encode_commitment(commitment: &Commitment) -> v1::Commitment {
-    let (salt, digest, erased_by) = commitment.fields();
+    let CommitmentFields { salt, digest, erased_by } = commitment.fields();
     let [salt, digest] = [salt, digest].map(Bytes::copy_from_slice);
     v1::Commitment { salt, digest, erased_by }
 }

@@ -9,7 +9,7 @@ use crate::reason::ErrorReason;
 
 /// The last error from one server during a call, with the retry delay that the server requested.
 pub(super) struct ServerError {
-    pub(super) what: String,
+    pub(super) problem: String,
     /// The retry delay that the server requested, if any.
     pub(super) retry_after: Option<Duration>,
 }
@@ -28,7 +28,7 @@ pub(super) enum Failure {
     SkipServer(ClientError, Option<Duration>),
     /// A transient failure: the call is retried, on another server or on the same one.
     Retry {
-        what: String,
+        problem: String,
         outcome_unknown: bool,
         after: Option<Duration>,
         connection: ConnectionState,
@@ -143,7 +143,7 @@ impl RetryState {
                 self.unreachable.remove(&index);
 
                 self.last_errors
-                    .insert(index, ServerError { what: error.to_string(), retry_after: after });
+                    .insert(index, ServerError { problem: error.to_string(), retry_after: after });
 
                 if self.skipped.len() == self.servers {
                     return Err(error);
@@ -161,7 +161,7 @@ impl RetryState {
             {
                 after
             }
-            Failure::Retry { what: problem, outcome_unknown, after, connection } => {
+            Failure::Retry { problem, outcome_unknown, after, connection } => {
                 self.skipped.remove(&index);
                 self.untrusted.remove(&index);
                 drop(self.persistent_error.take_if(|(server, _)| *server == index));
@@ -176,8 +176,7 @@ impl RetryState {
                 // An attempt that the call's own deadline cut short is less informative than this
                 // server's previous error.
                 if !(hit_deadline && self.last_errors.contains_key(&index)) {
-                    self.last_errors
-                        .insert(index, ServerError { what: problem, retry_after: after });
+                    self.last_errors.insert(index, ServerError { problem, retry_after: after });
                 }
                 after
             }
@@ -219,8 +218,7 @@ mod tests {
             let connection =
                 if sent { ConnectionState::Dropped } else { ConnectionState::Unreachable };
             let problem = "connection reset".to_owned();
-            let lost =
-                Failure::Retry { what: problem, outcome_unknown: sent, after: None, connection };
+            let lost = Failure::Retry { problem, outcome_unknown: sent, after: None, connection };
             retry_state.record_failure(0, lost, false).unwrap();
 
             let refusal = Refusal::from_status(&Status::failed_precondition("changed meanwhile"));

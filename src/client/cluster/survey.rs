@@ -227,9 +227,7 @@ fn within_one_attempt(timeouts: CallTimeouts) -> CallTimeouts {
 
 fn describe_failure(status: &Status) -> String {
     match local_failure(status) {
-        Some(LocalFailure::Transport { what: problem, .. } | LocalFailure::Untrusted(problem)) => {
-            problem
-        }
+        Some(LocalFailure::Transport { problem, .. } | LocalFailure::Untrusted(problem)) => problem,
         Some(LocalFailure::IdentityRefused(problem)) => {
             format!("this client's certificate is refused: {problem}")
         }

@@ -49,7 +49,7 @@ impl SetupFile {
     /// # Errors
     /// Fails if the file is unreadable, accessible to other users, too large or invalid.
     pub fn read_private(path: &Path) -> Result<Self, ClientError> {
-        let invalid = |problem: String| ClientError::File { path: path.to_owned(), what: problem };
+        let invalid = |problem: String| ClientError::File { path: path.to_owned(), problem };
         let text = read_private_text(path, Self::MAX_BYTES);
         let text = text.map_err(|error| invalid(error.to_string()))?;
         text.parse().map_err(|error: FieldError| invalid(error.to_string()))

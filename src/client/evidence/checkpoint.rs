@@ -93,9 +93,9 @@ impl Checkpoint {
     /// Parses an unverified audit checkpoint from one line of JSON, given without its newline.
     pub fn from_line(line: &[u8]) -> Result<Self, EvidenceError> {
         let line: CheckpointLine = serde_json::from_slice(line)
-            .map_err(|error| EvidenceError::Malformed { what: WHAT, fault: error.to_string() })?;
+            .map_err(|error| EvidenceError::Malformed { kind: WHAT, fault: error.to_string() })?;
         if line.format != FORMAT {
-            return Err(EvidenceError::Format { expected: FORMAT, found: line.format });
+            return Err(EvidenceError::Format { expected: FORMAT, stated: line.format });
         }
 
         Ok(Self {
@@ -144,7 +144,7 @@ impl Checkpoint {
         }
 
         if checkpoints.is_empty() {
-            return Err(EvidenceError::Malformed { what: WHAT, fault: "it is empty".to_owned() });
+            return Err(EvidenceError::Malformed { kind: WHAT, fault: "it is empty".to_owned() });
         }
 
         Ok(checkpoints)

@@ -97,7 +97,7 @@ impl DeviceEvidence {
 
     /// Reads an evidence file without verifying it.
     pub fn read(reader: impl Read) -> Result<Self, EvidenceError> {
-        let malformed = |fault: String| EvidenceError::Malformed { what: WHAT, fault };
+        let malformed = |fault: String| EvidenceError::Malformed { kind: WHAT, fault };
         let file = String::from_utf8(read_bounded(reader, WHAT, MAX_FILE_BYTES)?);
         let file = file.map_err(|error| malformed(error.to_string()))?;
 
@@ -105,7 +105,7 @@ impl DeviceEvidence {
         let line: SignatureLine = serde_json::from_str(line)
             .map_err(|error| malformed(format!("its last line is not a signature: {error}")))?;
         if line.format != FORMAT {
-            return Err(EvidenceError::Format { expected: FORMAT, found: line.format });
+            return Err(EvidenceError::Format { expected: FORMAT, stated: line.format });
         }
 
         Ok(Self {

@@ -13,24 +13,24 @@ pub enum EvidenceError {
     #[error("it can't be written: {0}")]
     Write(#[source] std::io::Error),
     /// The evidence file, or one of its lines, exceeds the size limit.
-    #[error("it is too large for a {what}: it has more than {most} bytes")]
+    #[error("it is too large for a {kind}: it has more than {max_bytes} bytes")]
     TooLarge {
         /// The expected kind of evidence, such as "receipt", for the error message.
-        what: &'static str,
+        kind: &'static str,
         /// The size limit that the evidence file or line exceeded, in bytes.
-        most: u64,
+        max_bytes: u64,
     },
     /// The evidence file is empty or cannot be decoded as the expected kind of file.
-    #[error("it is not a well-formed {what}: {fault}")]
+    #[error("it is not a well-formed {kind}: {fault}")]
     Malformed {
         /// The expected kind of evidence, such as "receipt", for the error message.
-        what: &'static str,
+        kind: &'static str,
         /// The parser's description of what is malformed in the evidence file, and where.
         fault: String,
     },
     /// The evidence file declares another format, or an unknown version of the format.
-    #[error("its format is {found:?}, not {expected:?}")]
-    Format { expected: &'static str, found: String },
+    #[error("its format is {stated:?}, not {expected:?}")]
+    Format { expected: &'static str, stated: String },
     /// A field of the evidence file has an invalid value.
     #[error(transparent)]
     Field(#[from] FieldError),
@@ -42,10 +42,10 @@ pub enum EvidenceError {
         expected: ClusterId,
     },
     /// A field of the evidence file differs from its expected value.
-    #[error("its {what} is {stated}, not {expected}")]
+    #[error("its {field} is {stated}, not {expected}")]
     Mismatch {
         /// The name of the evidence field that differs from its expected value.
-        what: &'static str,
+        field: &'static str,
         /// The mismatching value, as found in the evidence file.
         stated: String,
         expected: String,
@@ -95,7 +95,7 @@ pub enum EvidenceError {
     /// The export ends before a record that, by the export's own date, already existed when it was
     /// written.
     #[error(
-        "it ends at record {last}, but {source_of} shows that record {known} exists, and its \
+        "it ends at record {last}, but {anchor} shows that record {known} exists, and its \
          header states that it was exported later, at {}: its end was cut off",
         format_time(*exported)
     )]
@@ -106,7 +106,7 @@ pub enum EvidenceError {
         known: u64,
         /// A description of the anchor (a trusted record hash) that proves that the missing record
         /// exists.
-        source_of: String,
+        anchor: String,
         /// The export time stated in the audit export's header.
         exported: Timestamp,
     },
@@ -114,7 +114,7 @@ pub enum EvidenceError {
     /// that record. An attacker who truncates the file can make it look the same, so the export is
     /// not proven complete.
     #[error(
-        "it ends at record {last}, but {source_of} shows that record {known} exists: either it \
+        "it ends at record {last}, but {anchor} shows that record {known} exists: either it \
          was exported before that record, or its end was cut off, and the file does not show \
          which{}. Take a checkpoint first and then export, or verify it against a checkpoint from \
          before the export",
@@ -127,14 +127,14 @@ pub enum EvidenceError {
         known: u64,
         /// A description of the anchor (a trusted record hash) that proves that the missing record
         /// exists.
-        source_of: String,
+        anchor: String,
         /// Sequence number of the last exported record whose hash matches an anchor; 0 for none.
         good: u64,
     },
     /// The audit export cannot be verified: it covers only a range of records, and an anchor refers
     /// to a later record.
     #[error(
-        "it is an export of records {first} to {last} only, and {source_of} is for record \
+        "it is an export of records {first} to {last} only, and {anchor} is for record \
          {known}: verifying it requires a checkpoint of a record in that range"
     )]
     PartialExport {
@@ -145,12 +145,12 @@ pub enum EvidenceError {
         /// Sequence number of the anchor's record, which lies after the exported range.
         known: u64,
         /// A description of the anchor (a trusted record hash) that lies after the exported range.
-        source_of: String,
+        anchor: String,
     },
     /// An exported audit record's hash differs from the trusted hash in an anchor: the log was
     /// rewritten at or before that record.
     #[error(
-        "record {known} has another hash than {source_of} shows: the audit log was rewritten at \
+        "record {known} has another hash than {anchor} shows: the audit log was rewritten at \
          this record or before{}",
         after(*good)
     )]
@@ -158,20 +158,20 @@ pub enum EvidenceError {
         /// Sequence number of the audit record whose hash differs from the anchor's.
         known: u64,
         /// A description of the anchor (a trusted record hash) that the audit export contradicts.
-        source_of: String,
+        anchor: String,
         /// Sequence number of the last exported record whose hash matches an anchor; 0 for none.
         good: u64,
     },
     /// The audit export cannot be verified, because its anchors refer to records before its first.
     #[error(
-        "it cannot be verified: {source_of} is about record {known}, which comes before record \
+        "it cannot be verified: {anchor} is about record {known}, which comes before record \
          {first}, the first of the file"
     )]
     NotCovered {
         /// Sequence number of the anchor's record, which lies before the exported range.
         known: u64,
         /// A description of the anchor (a trusted record hash) that lies before the exported range.
-        source_of: String,
+        anchor: String,
         /// Sequence number of the first record in the audit export.
         first: u64,
     },

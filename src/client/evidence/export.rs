@@ -7,7 +7,7 @@ use std::io::Write;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    AuditDetails, AuditPosition, AuditRecord, ClusterId, Commitment, FieldError,
+    AuditDetails, AuditPosition, AuditRecord, ClusterId, Commitment, CommitmentFields, FieldError,
 };
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
@@ -60,7 +60,7 @@ impl ExportHead {
 
     pub(super) fn check(&self) -> Result<(), EvidenceError> {
         if self.format != FORMAT {
-            return Err(EvidenceError::Format { expected: FORMAT, found: self.format.clone() });
+            return Err(EvidenceError::Format { expected: FORMAT, stated: self.format.clone() });
         }
 
         if self.first == 0 || self.last < self.first || self.head_sequence < self.last {
@@ -85,7 +85,7 @@ impl ExportHead {
     /// and, if that is the log's head, with the head's hash.
     pub(super) fn check_end(&self, end: AuditPosition) -> Result<(), EvidenceError> {
         let differs = |field, stated: String, expected: String| {
-            Err(EvidenceError::Mismatch { what: field, stated, expected })
+            Err(EvidenceError::Mismatch { field, stated, expected })
         };
 
         if end.sequence != self.last {
@@ -157,8 +157,8 @@ struct CommitmentLine {
 
 impl CommitmentLine {
     fn of(commitment: &Commitment) -> Self {
-        let (salt, digest, erasure) = commitment.fields();
-        let erased_by = commitment.is_erased().then_some(erasure);
+        let CommitmentFields { salt, digest, erased_by } = commitment.fields();
+        let erased_by = commitment.is_erased().then_some(erased_by);
         Self { salt: hex::encode(salt), digest: hex::encode(digest), erased_by }
     }
 
@@ -302,6 +302,17 @@ pub(super) enum ExportLine {
     End(ExportEnd),
 }
 
+/// The result of [`ExportWriter::finish`].
+#[derive(Debug)]
+pub struct FinishedExport<W> {
+    /// The underlying writer.
+    pub out: W,
+    /// The number of records in the export.
+    pub records: u64,
+    /// The final chain position.
+    pub end: AuditPosition,
+}
+
 /// A writer of an audit export that verifies the hash chain record by record.
 #[derive(Debug)]
 pub struct ExportWriter<W> {
@@ -351,19 +362,18 @@ impl<W: Write> ExportWriter<W> {
         self.line(&ExportLine::Record(Box::new(RecordLine::of(&record))))
     }
 
-    /// Completes the audit export by writing its end line. Returns the underlying writer, the
-    /// record count and the final chain position.
+    /// Completes the audit export by writing its end line.
     ///
     /// # Errors
     /// Fails if records are missing, the last record's hash is not the head's, or writing fails.
-    pub fn finish(mut self) -> Result<(W, u64, AuditPosition), EvidenceError> {
+    pub fn finish(mut self) -> Result<FinishedExport<W>, EvidenceError> {
         let end = self.chain.head();
         self.head.check_end(end)?;
 
         let line = ExportEnd { count: self.records, last: end.sequence, hash: end.hash };
         self.line(&ExportLine::End(line))?;
         self.out.flush().map_err(EvidenceError::Write)?;
-        Ok((self.out, self.records, end))
+        Ok(FinishedExport { out: self.out, records: self.records, end })
     }
 
     fn line(&mut self, line: &ExportLine) -> Result<(), EvidenceError> {

@@ -72,7 +72,7 @@ impl<R: BufRead> Lines<R> {
         }
 
         if !complete && length > max_bytes {
-            let error = EvidenceError::TooLarge { what: "line of such a file", most: max_bytes };
+            let error = EvidenceError::TooLarge { kind: "line of such a file", max_bytes };
             return Err(error.at_line(self.number));
         }
 

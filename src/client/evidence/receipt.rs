@@ -121,7 +121,7 @@ impl ReceiptExpectations {
         let max_bytes = u64::try_from(limits::MAX_MESSAGE_BYTES).unwrap_or(u64::MAX);
         let bytes = read_bounded(reader, WHAT, max_bytes)?;
         let request = v1::EscrowRecoveryKeyRequest::decode(bytes.as_slice())
-            .map_err(|error| EvidenceError::Malformed { what: WHAT, fault: error.to_string() })?;
+            .map_err(|error| EvidenceError::Malformed { kind: WHAT, fault: error.to_string() })?;
 
         // The request does not name its cluster.
         let cluster = ClusterId::from_bytes([0; 16]);
@@ -147,7 +147,7 @@ impl ReceiptExpectations {
         ) -> Result<(), EvidenceError> {
             match expected {
                 Some(expected) if expected != stated => Err(EvidenceError::Mismatch {
-                    what: field,
+                    field,
                     stated: show(stated),
                     expected: show(expected),
                 }),
@@ -187,9 +187,9 @@ impl SavedReceipt {
     pub fn read(reader: impl Read) -> Result<Self, EvidenceError> {
         let text = read_statement(reader, WHAT)?;
         let file: ReceiptFile = serde_json::from_str(&text)
-            .map_err(|error| EvidenceError::Malformed { what: WHAT, fault: error.to_string() })?;
+            .map_err(|error| EvidenceError::Malformed { kind: WHAT, fault: error.to_string() })?;
         if file.format != FORMAT {
-            return Err(EvidenceError::Format { expected: FORMAT, found: file.format });
+            return Err(EvidenceError::Format { expected: FORMAT, stated: file.format });
         }
 
         let cluster = file.cluster_id.parse()?;

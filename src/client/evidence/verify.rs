@@ -112,7 +112,7 @@ impl<R: BufRead> Scanner<R> {
     fn open(reader: R) -> Result<Self, EvidenceError> {
         let mut lines = Lines::new(reader);
         let Some(line) = lines.next_line()? else {
-            return Err(EvidenceError::Malformed { what: WHAT, fault: "it is empty".to_owned() });
+            return Err(EvidenceError::Malformed { kind: WHAT, fault: "it is empty".to_owned() });
         };
 
         let head = line.complete_text().and_then(parse).and_then(|parsed| match parsed {
@@ -148,7 +148,7 @@ impl<R: BufRead> Scanner<R> {
             ExportLine::Record(line) => {
                 let record = line.record().map_err(|error| {
                     let fault = format!("record {}: {error}", line.sequence);
-                    EvidenceError::Malformed { what: WHAT, fault }
+                    EvidenceError::Malformed { kind: WHAT, fault }
                 })?;
                 self.chain
                     .verify_record(&record, line.hash)
@@ -166,7 +166,7 @@ impl<R: BufRead> Scanner<R> {
         self.head.check_end(actual)?;
 
         let differs = |field, stated: String, expected: String| {
-            Err(EvidenceError::Mismatch { what: field, stated, expected })
+            Err(EvidenceError::Mismatch { field, stated, expected })
         };
         if end.count != self.records {
             return differs("number of records", self.records.to_string(), end.count.to_string());
@@ -182,7 +182,7 @@ impl<R: BufRead> Scanner<R> {
 /// Parses a line of an audit export. The line must be exactly what the exporter writes, so that no
 /// byte can be changed undetected.
 fn parse(line: &[u8]) -> Result<ExportLine, EvidenceError> {
-    let malformed = |fault: String| EvidenceError::Malformed { what: WHAT, fault };
+    let malformed = |fault: String| EvidenceError::Malformed { kind: WHAT, fault };
     let parsed: ExportLine =
         serde_json::from_slice(line).map_err(|error| malformed(error.to_string()))?;
     if serde_json::to_vec(&parsed).is_ok_and(|written| written == line) {
@@ -279,7 +279,7 @@ impl<'a> Anchors<'a> {
             if anchor.position.hash != position.hash {
                 return Err(EvidenceError::Rewritten {
                     known: position.sequence,
-                    source_of: anchor.source.clone(),
+                    anchor: anchor.source.clone(),
                     good: self.good,
                 });
             }
@@ -296,10 +296,10 @@ impl<'a> Anchors<'a> {
         self.check_end(end, head)?;
 
         let Some((known, anchors)) = self.anchors.last_key_value() else { return Ok(()) };
-        let source_of = anchors.first().map(|anchor| anchor.source.clone()).unwrap_or_default();
+        let anchor = anchors.first().map(|anchor| anchor.source.clone()).unwrap_or_default();
         let known = *known;
         if self.agreed == 0 {
-            return Err(EvidenceError::NotCovered { known, source_of, first: head.first });
+            return Err(EvidenceError::NotCovered { known, anchor, first: head.first });
         }
 
         Ok(())
@@ -320,24 +320,22 @@ impl<'a> Anchors<'a> {
 
         let Some(first) = later.clone().next() else { return Ok(()) };
         let known = first.position.sequence;
-        let source_of = first.source.clone();
+        let anchor = first.source.clone();
 
         // The header declares a partial export. That does not prove that the file was not truncated
         // further.
         if head.last < head.head_sequence {
-            return Err(EvidenceError::PartialExport { first: head.first, last, known, source_of });
+            return Err(EvidenceError::PartialExport { first: head.first, last, known, anchor });
         }
 
         match later.find(|anchor| predates_export(anchor)) {
             Some(proof) => Err(EvidenceError::Truncated {
                 last,
                 known: proof.position.sequence,
-                source_of: proof.source.clone(),
+                anchor: proof.source.clone(),
                 exported: Timestamp::from_millis(head.exported_at_ms),
             }),
-            None => {
-                Err(EvidenceError::PossiblyTruncated { last, known, source_of, good: self.good })
-            }
+            None => Err(EvidenceError::PossiblyTruncated { last, known, anchor, good: self.good }),
         }
     }
 }

@@ -292,7 +292,8 @@ impl BackupEnvelope {
     pub fn open(
         &self,
         root: &RootKey,
-        (cluster, node): (ClusterId, NodeId),
+        cluster: ClusterId,
+        node: NodeId,
         manifest: &[u8],
     ) -> Result<ChunkCipher, CryptoError> {
         let DerivedKeys { authority, decryption_key, .. } = DerivedKeys::new(root, cluster)?;
@@ -426,7 +427,7 @@ mod tests {
         let genuine = key_of(1);
         let opens = |key: &BackupKey, node| {
             let (envelope, _) = key.begin_backup(b"manifest", &mut rng()).unwrap();
-            envelope.open(&root, (CLUSTER, node), b"manifest").map(drop)
+            envelope.open(&root, CLUSTER, node, b"manifest").map(drop)
         };
 
         opens(&genuine, NODE).unwrap();
@@ -449,7 +450,7 @@ mod tests {
         let file_key = forged.file_key;
         let spliced = BackupEnvelope { encapsulated_key, file_key, ..signed };
 
-        let result = spliced.open(&root, (CLUSTER, NODE), b"manifest");
+        let result = spliced.open(&root, CLUSTER, NODE, b"manifest");
         assert!(matches!(result, Err(CryptoError::BadSignature)));
     }
 }

@@ -147,9 +147,8 @@ pub fn not_after(der: &[u8]) -> Result<Timestamp, CertificateError> {
 }
 
 /// Returns the start and the end of a certificate's validity period, without verifying it.
-pub fn validity_period(der: &[u8]) -> Result<(Timestamp, Timestamp), CertificateError> {
-    let Validity { not_before, not_after } = validity(&parse(der)?);
-    Ok((not_before, not_after))
+pub fn validity_period(der: &[u8]) -> Result<Validity, CertificateError> {
+    Ok(validity(&parse(der)?))
 }
 
 /// Returns a CA certificate's expiry time, after checking that it is a CA certificate for
@@ -210,7 +209,7 @@ impl Authority {
     /// Creates a set of trust anchors from the CA certificates in a PEM file.
     pub fn from_pem_file(name: &'static str, path: &Path) -> Result<Self, CertificateError> {
         let file_error =
-            |problem: String| CertificateError::File { path: path.to_owned(), what: problem };
+            |problem: String| CertificateError::File { path: path.to_owned(), problem };
         let certificates = read_pem_certificates(path)?;
         Self::from_der(name, certificates).map_err(|error| file_error(error.to_string()))
     }
@@ -379,8 +378,7 @@ fn read_pem(
     path: &Path,
     allowed_labels: &[&str],
 ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
-    let file_error =
-        |problem: String| CertificateError::File { path: path.to_owned(), what: problem };
+    let file_error = |problem: String| CertificateError::File { path: path.to_owned(), problem };
 
     // The buffer is zeroised afterwards, because it may contain a private key.
     let bytes = File::open(path).and_then(|file| read_secret(file, MAX_PEM_BYTES));
@@ -407,9 +405,12 @@ fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
 }
 
 /// The validity period of a certificate.
-struct Validity {
-    not_before: Timestamp,
-    not_after: Timestamp,
+#[derive(Debug, Clone, Copy)]
+pub struct Validity {
+    /// The start of the period.
+    pub not_before: Timestamp,
+    /// The end of the period.
+    pub not_after: Timestamp,
 }
 
 fn validity(certificate: &X509Certificate<'_>) -> Validity {

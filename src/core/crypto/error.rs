@@ -8,10 +8,10 @@ use crate::domain::{Epoch, FieldError};
 #[derive(Debug, thiserror::Error)]
 pub enum CryptoError {
     /// The recovery key or key package to be encrypted is empty or too long.
-    #[error("{what} of {bytes} bytes can't be encrypted; {allowed} are allowed")]
+    #[error("{secret} of {bytes} bytes can't be encrypted; {allowed} are allowed")]
     PlaintextLength {
         /// Names the secret that has the invalid length: "a recovery key" or "a key package".
-        what: &'static str,
+        secret: &'static str,
         /// Length of the rejected plaintext, in bytes.
         bytes: usize,
         /// The allowed plaintext lengths in bytes, as text for the error message.
@@ -72,12 +72,12 @@ pub enum CryptoError {
     #[error("the signer's certificate is not acceptable")]
     Signer(#[from] CertificateError),
     /// The signer's certificate is valid but names an identity that may not sign this statement.
-    #[error("signed by {found}, expected {expected}")]
+    #[error("signed by {actual}, expected {expected}")]
     WrongSigner {
         /// The identity that may sign this statement.
         expected: String,
         /// The identity (URI) in the certificate of the actual signer.
-        found: String,
+        actual: String,
     },
     /// The signature does not match the statement.
     #[error("the signature is wrong")]
@@ -100,8 +100,8 @@ pub enum CryptoError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
     /// A certificate file is unreadable or does not contain valid certificates.
-    #[error("{}: {what}", path.display())]
-    File { path: PathBuf, what: String },
+    #[error("{}: {problem}", path.display())]
+    File { path: PathBuf, problem: String },
     #[error("no certificate was presented")]
     Missing,
     /// The bytes are not a valid X.509 certificate.

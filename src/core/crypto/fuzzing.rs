@@ -204,7 +204,7 @@ pub(crate) fn tang_request(bytes: &[u8]) -> bool {
     assert_eq!(reparsed, Ok(request));
 
     let Ok(epoch) = PrivateKey::from_slice(CipherSuite::X25519, &PRIVATE_KEY) else { return false };
-    let Ok(key) = ExchangeKey::derive(&epoch, (request.device, binding().volume), &[4; 16]) else {
+    let Ok(key) = ExchangeKey::derive(&epoch, request.device, binding().volume, &[4; 16]) else {
         return false;
     };
 
@@ -292,8 +292,8 @@ fn credential_seeds() -> Vec<crate::fuzzing::Seed> {
     seeds.push(("enrolment_token", "token".to_owned(), token.expose_text().as_bytes().to_vec()));
 
     let root = RootKey::from_bytes([0x24; 32]);
-    for (name, splitting) in [("share", (5, 3)), ("share-alone", (2, 2))] {
-        let shares = Share::split(&root, CLUSTER, splitting, &mut rng()).unwrap();
+    for (name, count, threshold) in [("share", 5, 3), ("share-alone", 2, 2)] {
+        let shares = Share::split(&root, CLUSTER, count, threshold, &mut rng()).unwrap();
         let text = shares[0].expose_text();
         seeds.push(("share", name.to_owned(), text.as_bytes().to_vec()));
 

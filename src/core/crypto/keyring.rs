@@ -283,11 +283,12 @@ impl UnlockedKeyring {
     pub fn exchange_key(
         &self,
         epoch: Epoch,
-        owner: (DeviceId, VolumeId),
+        device: DeviceId,
+        volume: VolumeId,
         nonce: &[u8; 16],
     ) -> Result<ExchangeKey, CryptoError> {
         let key = self.epochs.get(&epoch).ok_or(CryptoError::UnknownEpoch(epoch))?;
-        ExchangeKey::derive(key, owner, nonce)
+        ExchangeKey::derive(key, device, volume, nonce)
     }
 
     /// Returns true if the keyring has the private key of `epoch`.

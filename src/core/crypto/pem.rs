@@ -45,12 +45,12 @@ pub enum PemFault {
     #[error("line {0} ends a block that has not begun: a part of the file is missing")]
     NoBegin(usize),
     /// A PEM block has a label that is not allowed in this file.
-    #[error("the block that begins in line {line} is a {found}, where {wanted} is expected")]
+    #[error("the block that begins in line {line} is a {label}, where {wanted} is expected")]
     Kind {
         /// Number of the line on which the unexpected PEM block begins, starting at 1.
         line: usize,
         /// The label of the unexpected PEM block.
-        found: String,
+        label: String,
         /// The PEM labels that are allowed in this file, joined by "or".
         wanted: String,
     },
@@ -175,9 +175,9 @@ fn blocks<'a>(text: &'a str, allowed_labels: &[&str]) -> Result<Vec<(usize, &'a 
         match (marker(line), open) {
             (Some(Marker::Begin(name)), None) => {
                 if !allowed_labels.contains(&name) {
-                    let found = name.to_owned();
+                    let label = name.to_owned();
                     let wanted = allowed_labels.join(" or ");
-                    return Err(PemFault::Kind { line: number, found, wanted });
+                    return Err(PemFault::Kind { line: number, label, wanted });
                 }
 
                 open = Some(OpenBlock { line: number, offset, label: name });
@@ -278,7 +278,7 @@ mod tests {
 
         let kind = PemFault::Kind {
             line: 1,
-            found: PRIVATE_KEY.to_owned(),
+            label: PRIVATE_KEY.to_owned(),
             wanted: CERTIFICATE.to_owned(),
         };
         assert_eq!(certificates(&pair), Err(kind), "a CA's private key is not for everybody");

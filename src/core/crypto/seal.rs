@@ -168,13 +168,17 @@ pub fn open(
 }
 
 fn check_plaintext(part: Part, secret: &[u8]) -> Result<(), CryptoError> {
-    let (what, max, allowed) = match part {
+    let (description, max, allowed) = match part {
         Part::Key => ("a recovery key", KEY_PLAINTEXT_BYTES, "1 to 128"),
         Part::Package => ("a key package", MAX_PACKAGE_BYTES, "1 to 65520"),
     };
 
     if secret.is_empty() || secret.len() > max {
-        return Err(CryptoError::PlaintextLength { what, bytes: secret.len(), allowed });
+        return Err(CryptoError::PlaintextLength {
+            secret: description,
+            bytes: secret.len(),
+            allowed,
+        });
     }
     if part == Part::Key && secret.last() == Some(&0) {
         return Err(CryptoError::TrailingZeroByte);

@@ -75,7 +75,8 @@ impl Share {
     pub fn split(
         root: &RootKey,
         cluster: ClusterId,
-        (shares, threshold): (u8, u8),
+        shares: u8,
+        threshold: u8,
         mut rng: &mut (impl CryptoRng + ?Sized),
     ) -> Result<Vec<Self>, CryptoError> {
         let mut id = [0; 8];

@@ -289,7 +289,7 @@ fn expect_uri(leaf: &Leaf, expected: &str) -> Result<(), CryptoError> {
     if leaf.uri == expected {
         return Ok(());
     }
-    Err(CryptoError::WrongSigner { expected: expected.to_owned(), found: leaf.uri.clone() })
+    Err(CryptoError::WrongSigner { expected: expected.to_owned(), actual: leaf.uri.clone() })
 }
 
 pub(super) fn verify(leaf: &Leaf, statement: &[u8], signature: &[u8]) -> Result<(), CryptoError> {

@@ -135,7 +135,8 @@ impl ExchangeKey {
     /// key survives a new root key, a rotation and a restore.
     pub fn derive(
         epoch: &PrivateKey,
-        (device, volume): (DeviceId, VolumeId),
+        device: DeviceId,
+        volume: VolumeId,
         nonce: &[u8; 16],
     ) -> Result<Self, CryptoError> {
         let mut scalar = Zeroizing::new([0; COORDINATE_BYTES]);

@@ -285,7 +285,7 @@ impl TryCryptoRng for CountingRng {}
 #[test]
 fn documented_shares_match_the_code_and_reconstruct_the_root_key() {
     let root = RootKey::from_bytes([0x4b; 32]);
-    let shares = Share::split(&root, CLUSTER, (5, 3), &mut CountingRng(0)).unwrap();
+    let shares = Share::split(&root, CLUSTER, 5, 3, &mut CountingRng(0)).unwrap();
     let shown = [&shares[0], &shares[1], &shares[4]];
 
     let mut block = String::new();

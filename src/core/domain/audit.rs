@@ -25,7 +25,7 @@ pub use action::{AuditAction, AuditOutcome};
 pub use catalogue::{AuditCode, Detail, DetailKind};
 pub use chain::{ChainError, ChainFault, ErasureVerifier, verify_chain, verify_hashed_record};
 pub use details::AuditDetails;
-pub use personal::{CallerKind, Commitment, ErasedParts, PersonalPart, Salt};
+pub use personal::{CallerKind, Commitment, CommitmentFields, ErasedParts, PersonalPart, Salt};
 
 /// Prefix of an audit record's canonical bytes: the name and version of the layout.
 pub const AUDIT_LABEL: &[u8; 18] = b"holdfast audit v1\0";

@@ -143,7 +143,7 @@ impl NetworkUnlockScope {
         for group in &groups {
             group
                 .parse::<GroupName>()
-                .map_err(|error| FieldError::new(Self::GROUPS, error.what))?;
+                .map_err(|error| FieldError::new(Self::GROUPS, error.problem))?;
         }
         for network in &networks {
             network.parse::<IpNetwork>()?;

@@ -389,7 +389,7 @@ encrypt_operating_system = "forbidden"
             ("nonsense", "line 1"),
         ] {
             let error = CompliancePolicy::parse(text).unwrap_err();
-            assert!(error.what.contains(expected), "{text}: {error}");
+            assert!(error.problem.contains(expected), "{text}: {error}");
         }
 
         let built_in = CompliancePolicy::built_in();

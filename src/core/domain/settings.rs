@@ -137,7 +137,7 @@ fn canonical(kind: SettingKind, value: &str) -> Result<String, String> {
         SettingKind::Choice(_) => Err(format!("must be {kind}")),
         SettingKind::Domains => match value.parse::<UserDomains>() {
             Ok(domains) => Ok(domains.to_string()),
-            Err(error) => Err(error.what.to_string()),
+            Err(error) => Err(error.problem.to_string()),
         },
     }
 }

@@ -39,7 +39,7 @@ fn ca_params(name: &str, number: u8) -> CertificateParams {
 }
 
 /// Returns the CA with this name, whose key is derived from this number.
-pub fn authority((name, number): (&'static str, u8)) -> Authority {
+pub fn authority(name: &'static str, number: u8) -> Authority {
     let key = IssuerKey::from_pkcs8(&known_pkcs8(number)).expect("a private key");
     let certificate = ca_params(name, number).self_signed(&key).expect("a CA");
     Authority::from_der(name, vec![certificate.into()]).expect("a CA")
@@ -48,10 +48,10 @@ pub fn authority((name, number): (&'static str, u8)) -> Authority {
 /// Returns the node CA.
 pub fn node_ca() -> &'static Authority {
     static CA: OnceLock<Authority> = OnceLock::new();
-    CA.get_or_init(|| authority(("node", 1)))
+    CA.get_or_init(|| authority("node", 1))
 }
 
-pub use issuing::{issue, sign, signer};
+pub use issuing::{IssuedCertificate, issue, sign, signer};
 
 mod issuing {
     use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, Other, ServerAuth};
@@ -64,9 +64,17 @@ mod issuing {
     use crate::crypto::testing::KnownKey;
     use crate::domain::{Actor, NodeId};
 
-    /// Issues a certificate (DER) for `uri` from the CA of `actor`, and returns it with its private
-    /// key (PKCS #8, DER).
-    pub fn issue(actor: &Actor, uri: &str) -> (Vec<u8>, Vec<u8>) {
+    /// A certificate with its private key.
+    #[derive(Debug)]
+    pub struct IssuedCertificate {
+        /// The certificate (DER).
+        pub certificate: Vec<u8>,
+        /// The private key (PKCS #8, DER).
+        pub key: Vec<u8>,
+    }
+
+    /// Issues a certificate for `uri` from the CA of `actor`.
+    pub fn issue(actor: &Actor, uri: &str) -> IssuedCertificate {
         let (ca_name, ca_number) = match actor {
             Actor::Node(_) => ("node", 1),
             Actor::Agent(_) => ("agent", 2),
@@ -89,7 +97,10 @@ mod issuing {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
 
         let certificate = params.signed_by(&key, &issuer).unwrap();
-        (certificate.der().to_vec(), known_pkcs8(leaf_number).expose_secret().to_vec())
+        IssuedCertificate {
+            certificate: certificate.der().to_vec(),
+            key: known_pkcs8(leaf_number).expose_secret().to_vec(),
+        }
     }
 
     /// Signs `statement` deterministically with the key of the certificates that the node CA
@@ -101,7 +112,7 @@ mod issuing {
     /// Returns the signer of node 1.
     pub fn signer() -> NodeSigner {
         let actor = Actor::Node(NodeId::new(1));
-        let (certificate, key) = issue(&actor, &actor.spiffe_uri(CLUSTER));
+        let IssuedCertificate { certificate, key } = issue(&actor, &actor.spiffe_uri(CLUSTER));
         NodeSigner::new(CLUSTER, NodeId::new(1), vec![certificate.into()], &key).unwrap()
     }
 }

@@ -152,7 +152,7 @@ mod tests {
             ("portal", "'abc'"),
         ] {
             let error = read(&format!("{key} = {value}")).unwrap_err();
-            assert!(error.field == key && !error.what.contains("hunter2"), "{error}");
+            assert!(error.field == key && !error.problem.contains("hunter2"), "{error}");
         }
     }
 }

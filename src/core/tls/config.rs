@@ -101,7 +101,8 @@ pub fn anonymous_port_config(identity: &Identity) -> Result<Arc<ServerConfig>, T
 /// because browsers and proxies are outside our control.
 pub fn browser_port_config(
     operator: &Authority,
-    (certificate, private_key): (&Path, &Path),
+    certificate: &Path,
+    private_key: &Path,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let chain = read_pem_chain(certificate)?;
     let key = read_any_private_key(&read_key_file(private_key)?);

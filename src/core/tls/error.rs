@@ -57,8 +57,8 @@ pub enum TlsError {
     #[error("the certificate and its private key can't be used")]
     Crypto(#[from] CryptoError),
     /// The certificate names an identity other than the expected one.
-    #[error("the certificate is that of {found}, expected {expected}")]
-    WrongName { expected: String, found: String },
+    #[error("the certificate is that of {actual}, expected {expected}")]
+    WrongName { expected: String, actual: String },
     /// The agent CA and the operator CA share a key, so devices could not be distinguished from
     /// users.
     #[error("the agent CA and the operator CA must be different")]

@@ -108,7 +108,7 @@ impl Identity {
             return Ok(());
         }
 
-        Err(TlsError::WrongName { expected, found: self.leaf.uri.clone() })
+        Err(TlsError::WrongName { expected, actual: self.leaf.uri.clone() })
     }
 
     /// Returns a signer of receipts, checkpoints and backups that uses this identity's private key.

@@ -231,7 +231,7 @@ async fn accept_loop(
         // Closing immediately makes a client try another node; a full backlog would give it no
         // signal.
         let is_proxy = options.proxies.contains(&remote.ip());
-        let slot = match slots.take(origin(remote), is_proxy) {
+        let (lease, eviction) = match slots.take(origin(remote), is_proxy) {
             Ok(slot) => slot,
             Err(limit) => {
                 options.counters.refuse(limit);
@@ -250,9 +250,9 @@ async fn accept_loop(
             ready: ready.clone(),
         };
         if is_proxy && options.proxy_protocol {
-            handshakes.spawn(handshake.run_proxied(stream, remote, slot));
+            handshakes.spawn(handshake.run_proxied(stream, remote, lease, eviction));
         } else {
-            handshakes.spawn(handshake.run(stream, remote, slot));
+            handshakes.spawn(handshake.run(stream, remote, lease, eviction));
         }
 
         // Work on open connections goes first. A burst of agents, which connect for each call, then
@@ -340,7 +340,8 @@ impl Handshake {
         self,
         mut stream: TcpStream,
         proxy: SocketAddr,
-        (lease, mut eviction): (Lease, Eviction),
+        lease: Lease,
+        mut eviction: Eviction,
     ) {
         let remote = match self.step(read_source(&mut stream), &mut eviction).await {
             Some(Ok(source)) => source.unwrap_or(proxy),
@@ -353,7 +354,7 @@ impl Handshake {
 
         drop(lease);
         match self.slots.take(origin(remote), false) {
-            Ok(slot) => self.run(stream, remote, slot).await,
+            Ok((lease, eviction)) => self.run(stream, remote, lease, eviction).await,
             Err(limit) => self.counters.refuse(limit),
         }
     }
@@ -362,7 +363,8 @@ impl Handshake {
         self,
         stream: TcpStream,
         remote: SocketAddr,
-        (lease, mut eviction): (Lease, Eviction),
+        lease: Lease,
+        mut eviction: Eviction,
     ) {
         // If setting the option fails, the socket is already dead, and the handshake will report
         // that.

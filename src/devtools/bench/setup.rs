@@ -263,7 +263,7 @@ fn device_of(files: &IdentityFiles) -> Result<DeviceId, CliError> {
     let identity = Identity::load(&files.cert, &files.key).map_err(|error| {
         CliError::from(ClientError::File {
             path: files.cert.clone(),
-            what: holdfast_client::with_causes(&error),
+            problem: holdfast_client::with_causes(&error),
         })
     })?;
 

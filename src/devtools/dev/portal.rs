@@ -150,8 +150,10 @@ impl DevPortal {
             |error: &dyn std::error::Error| CliError::failed(format!("the provider: {error}"));
         let operators =
             Authority::from_pem_file("operator", &operators).map_err(|error| failed(&error))?;
-        let files = (&*self.file("portal.pem"), &*self.file("portal.key"));
-        let config = browser_port_config(&operators, files).map_err(|error| failed(&error))?;
+        let certificate = self.file("portal.pem");
+        let key = self.file("portal.key");
+        let config =
+            browser_port_config(&operators, &certificate, &key).map_err(|error| failed(&error))?;
 
         let (sender, config) = watch::channel(config);
         let (running, ended) = watch::channel(false);

@@ -153,7 +153,11 @@ fn unhealthy(status: &v1::GetStatusResponse, running: &[u64]) -> Option<String> 
 }
 
 /// Polls a condition until it holds. The closure's error explains why it does not hold yet.
-pub async fn wait_for<T, F, Fut>(what: &str, limit: Duration, mut poll: F) -> Result<T, LocalError>
+pub async fn wait_for<T, F, Fut>(
+    condition: &str,
+    limit: Duration,
+    mut poll: F,
+) -> Result<T, LocalError>
 where
     F: FnMut() -> Fut,
     Fut: Future<Output = Result<T, String>>,
@@ -166,7 +170,7 @@ where
         };
 
         if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
-            return Err(timeout(what.to_owned(), limit, last));
+            return Err(timeout(condition.to_owned(), limit, last));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -72,7 +72,8 @@ async fn serve(
     let clock = Arc::clone(clock);
 
     match serve_node(
-        (config, credentials),
+        config,
+        credentials,
         None,
         consensus,
         StateVersion::NEWEST,

@@ -498,7 +498,7 @@ fn backup_with_bindings() -> Rig {
 
     for d in 1..=3 {
         rig.escrow(escrow_of(d, d, d, 0, d));
-        let report = report_of(d, vec![verified(d, (d, 1), rig.now)]);
+        let report = report_of(d, vec![verified(d, d, 1, rig.now)]);
         rig.accept(agent(d), CommandBody::ReportCompliance(report));
         rig.accept(operator(ROOT), add_to_group(d, "vip"));
         bind(&mut rig, d, d);

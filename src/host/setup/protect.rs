@@ -80,10 +80,10 @@ pub(crate) async fn protect(args: &ProtectArgs, printer: Printer) -> CommandResu
         ));
     }
 
-    let what = "the root key is encrypted with this host's TPM. Wait until `holdfast cluster \
-         status --safe-to-stop` succeeds before you continue with the next host. After a rekey, \
-         wait only until `holdfast root-key status` shows all servers unsealed";
-    printer.print(&ChangedView { what: what.to_owned(), changed: true })?;
+    let description = "the root key is encrypted with this host's TPM. Wait until `holdfast \
+         cluster status --safe-to-stop` succeeds before you continue with the next host. After a \
+         rekey, wait only until `holdfast root-key status` shows all servers unsealed";
+    printer.print(&ChangedView { what: description.to_owned(), changed: true })?;
     Ok(if leftovers.is_empty() { Exit::Ok } else { Exit::Partial })
 }
 

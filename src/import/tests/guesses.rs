@@ -96,8 +96,8 @@ fn serial_numbers_keep_machines_of_one_name_apart() {
 
     // A record without a serial number belongs to the only machine of its name.
     let header = "Computer,Serial No.,Key";
-    let one = imported(&[&format!("{header}\nPC-1,A1,{KEY}\nPC-1,Default string,{OTHER}\n")]);
-    assert_eq!((serial(&one, OTHER).as_str(), one.computers), ("A1", 1));
+    let single = imported(&[&format!("{header}\nPC-1,A1,{KEY}\nPC-1,Default string,{OTHER}\n")]);
+    assert_eq!((serial(&single, OTHER).as_str(), single.computers), ("A1", 1));
 }
 
 #[test]

@@ -64,7 +64,7 @@ fn lines(
             next = rest.try_next().await.map_err(io::Error::other)?;
         }
 
-        let (end, ..) = writer.finish().map_err(io::Error::other)?;
+        let end = writer.finish().map_err(io::Error::other)?.out;
         yield end;
     }
 }

@@ -346,7 +346,7 @@ pub(crate) async fn devices(
 }
 
 /// Shows one report with all its columns.
-pub(crate) async fn one(
+pub(crate) async fn show(
     State(portal): State<Arc<Portal>>,
     person: PortalUser,
     Path(name): Path<String>,

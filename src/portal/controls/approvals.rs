@@ -24,9 +24,9 @@ struct ApprovalPage {
     frame: Frame,
     approval: ApprovalView,
     /// Whether the user who views the page is the one who requested the approval.
-    own: bool,
+    is_own: bool,
     /// The form with which the key is disclosed once the request is approved.
-    asked: DiscloseForm,
+    form: DiscloseForm,
 }
 
 impl ApprovalPage {
@@ -61,7 +61,7 @@ pub(crate) async fn list(State(portal): State<Arc<Portal>>, person: PortalUser) 
     Ok(Redirect::to("/inbox").into_response())
 }
 
-pub(crate) async fn one(
+pub(crate) async fn show(
     State(portal): State<Arc<Portal>>,
     person: PortalUser,
     Path(number): Path<String>,
@@ -81,15 +81,15 @@ pub(crate) async fn one(
     };
     let stored = stored.ok_or_else(unknown)?;
 
-    let own = stored.requester == person.caller.actor().to_string();
+    let is_own = stored.requester == person.caller.actor().to_string();
     let mut frame = portal.frame(&person)?;
     "/inbox".clone_into(&mut frame.path);
     portal.add_names(&mut frame, [(&stored.decided_by, stored.decided_at_ms)])?;
     let approval = ApprovalView::new(stored, frame.now_ms);
     portal.add_names(&mut frame, approval.device_lost.iter().map(|mark| (&mark.by, mark.at_ms)))?;
 
-    let asked = DiscloseForm::from_approval(&approval);
-    Ok(response::page(&ApprovalPage { frame, approval, own, asked }))
+    let form = DiscloseForm::from_approval(&approval);
+    Ok(response::page(&ApprovalPage { frame, approval, is_own, form }))
 }
 
 /// The form with which a second user approves or denies a request to disclose a key.

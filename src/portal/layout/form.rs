@@ -265,11 +265,11 @@ impl Form {
                 && !input.is(Control::Hidden)
         };
         let Some(input) = self.inputs.iter_mut().find(is_blamed) else {
-            return format!("{name}: {}", error.what);
+            return format!("{name}: {}", error.problem);
         };
 
         input.invalid = true;
-        format!("{}: {}", input.field.label, error.what)
+        format!("{}: {}", input.field.label, error.problem)
     }
 }
 

@@ -145,7 +145,7 @@ struct DisclosedPage<'a> {
     /// All disclosed keys in boot order, including the requested one.
     keys: Vec<DisclosedKeyView<'a>>,
     omitted_volumes: Vec<String>,
-    asked: DiscloseForm,
+    form: DiscloseForm,
 }
 
 impl DisclosedPage<'_> {
@@ -175,8 +175,8 @@ impl DisclosedPage<'_> {
 struct ApprovalRequiredPage<'a> {
     frame: Frame,
     id: &'a str,
-    asked: &'a DiscloseForm,
-    why: &'a str,
+    form: &'a DiscloseForm,
+    reason: &'a str,
 }
 
 pub(crate) async fn key(
@@ -207,7 +207,7 @@ pub(crate) async fn key(
 
             // The approval request needs its own request id.
             let form = DiscloseForm { request_id: DiscloseForm::default().request_id, ..form };
-            let page = ApprovalRequiredPage { frame, id: &id, asked: &form, why: reason };
+            let page = ApprovalRequiredPage { frame, id: &id, form: &form, reason };
             return Ok(response::page(&page));
         }
         // Keep the user's input, so that only the invalid field has to be corrected.
@@ -227,7 +227,7 @@ pub(crate) async fn key(
         requested,
         repeated: disclosed.repeated,
         omitted_volumes: disclosed.omitted_volumes,
-        asked: form,
+        form,
     }))
 }
 

@@ -171,7 +171,7 @@ struct KeyPage {
     key: KeyView,
     /// The volume's newest key, if the page shows an older one; otherwise `None`.
     newest: Option<KeyView>,
-    asked: DiscloseForm,
+    form: DiscloseForm,
     reasons: &'static [ReasonCode],
     /// The error or warning to show with the disclosure form; empty if there is none.
     fault: String,
@@ -253,7 +253,7 @@ impl Portal {
         let mut frame = self.frame(person)?;
         self.add_names(&mut frame, key.device_lost.iter().map(|mark| (&mark.by, mark.at_ms)))?;
         self.add_names(&mut frame, [(&key.imported_by, 0)])?;
-        Ok(response::page(&KeyPage { frame, key, newest, asked: form, reasons: &REASONS, fault }))
+        Ok(response::page(&KeyPage { frame, key, newest, form, reasons: &REASONS, fault }))
     }
 
     /// Finds the key that a URL path segment names.

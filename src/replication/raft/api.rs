@@ -279,9 +279,9 @@ pub enum RaftError {
     /// A membership change is not possible. Contains a human-readable reason.
     #[error("the membership can't be changed: {0}")]
     Membership(String),
-    /// The learner cannot be promoted yet. `why` describes how far it is behind.
-    #[error("node {node} {why}; promote it when it has caught up")]
-    NotCaughtUp { node: NodeId, why: String },
+    /// The learner cannot be promoted yet. `reason` describes how far it is behind.
+    #[error("node {node} {reason}; promote it when it has caught up")]
+    NotCaughtUp { node: NodeId, reason: String },
     /// The node id cannot be reused, because it belonged to a member that was removed.
     #[error(
         "node id {0} belonged to a server that was removed from this cluster, and is never given \

@@ -35,6 +35,15 @@ impl DigestRing {
     }
 }
 
+/// The counters of the applied deny-list.
+#[derive(Debug, Clone, Copy)]
+pub struct DenialCounts {
+    /// The number of entries.
+    pub entries: u64,
+    /// The number of changes to the deny-list.
+    pub changes: u64,
+}
+
 /// The data shared between the apply task and the readers of the applied state.
 pub(crate) struct AppliedState {
     pub(crate) state_store: Arc<StateStore>,
@@ -82,9 +91,9 @@ impl AppliedState {
     }
 
     /// Returns the number of deny-list entries and the number of changes to the deny-list.
-    pub(crate) fn denials(&self) -> (u64, u64) {
+    pub(crate) fn denials(&self) -> DenialCounts {
         let meta = self.meta.read();
-        (meta.denials, meta.denial_changes)
+        DenialCounts { entries: meta.denials, changes: meta.denial_changes }
     }
 
     /// Returns true if the node is on the deny-list. A read error is logged, unless the store has

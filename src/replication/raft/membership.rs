@@ -131,7 +131,7 @@ impl LeaderLink {
                         RaftError::RemovedId(member.id)
                     }
                     (tonic::Code::OutOfRange, Change::Promote(node)) => {
-                        RaftError::NotCaughtUp { node: *node, why: status.message().to_owned() }
+                        RaftError::NotCaughtUp { node: *node, reason: status.message().to_owned() }
                     }
                     _ => RaftError::OutcomeUnknown,
                 }),
@@ -248,7 +248,7 @@ impl LeaderLink {
 
         while let Some(reason) = self.promotion_blocker(id, required).await? {
             if Instant::now() >= deadline {
-                return Err(RaftError::NotCaughtUp { node: id, why: reason });
+                return Err(RaftError::NotCaughtUp { node: id, reason });
             }
             metrics_watch.changed_within(CATCH_UP_POLL_INTERVAL).await?;
             tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::api::{Identity, NodeOptions, RaftError, Refusal};
-use super::applied::AppliedState;
+use super::applied::{AppliedState, DenialCounts};
 use super::disk_copy::freezer::Freezer;
 use super::health::probe::SelfCheck;
 use super::reads::barrier::ReadBarrier;
@@ -217,7 +217,7 @@ impl Node {
 
     /// Returns the number of entries in the locally applied deny-list and the number of changes to
     /// it. Does not read the state store.
-    pub fn denials(&self) -> (u64, u64) {
+    pub fn denials(&self) -> DenialCounts {
         self.0.applied.denials()
     }
 

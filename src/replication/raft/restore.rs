@@ -165,7 +165,8 @@ impl PendingRestore {
     pub fn begin(
         fs: Fs,
         target: RestoreTarget,
-        (size, content): (u64, &mut dyn Read),
+        size: u64,
+        content: &mut dyn Read,
     ) -> Result<Self, RestoreError> {
         // This refusal comes first, because 0.2.0 could not use a directory that this program
         // began.
@@ -215,7 +216,8 @@ impl PendingRestore {
         self,
         commands: &[Command],
         backup_key: &BackupKey,
-        (size, content): (u64, &mut dyn Read),
+        size: u64,
+        content: &mut dyn Read,
         progress: &mut (dyn FnMut(SnapshotProgress) + Send),
     ) -> Result<StateMeta, RestoreError> {
         let store = Arc::clone(&self.state_store);

@@ -25,6 +25,15 @@ use super::api::RaftError;
 use super::scratch::dry_run;
 use super::transport::link::LeaderLink;
 
+/// The simulated state of a node's clock.
+#[derive(Debug, Clone, Copy)]
+pub struct ClockOff {
+    /// True if the clock is known to be far ahead.
+    pub ahead: bool,
+    /// True if the clock is known to be far behind.
+    pub behind: bool,
+}
+
 /// The simulated outcome of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Log {
@@ -62,7 +71,7 @@ pub struct TestHooks {
     /// Overrides how much older the applied state is than that acknowledgement.
     pub apply_lag: Mutex<Option<Duration>>,
     /// Overrides whether the clock is known to be far ahead, and far behind.
-    pub clock_off: Mutex<Option<(bool, bool)>>,
+    pub clock_off: Mutex<Option<ClockOff>>,
     /// All commands that were proposed since the test hooks were enabled.
     pub proposed: Mutex<Vec<Command>>,
     /// Commands of other clients that are committed between the next proposal and its commit.

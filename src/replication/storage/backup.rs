@@ -259,8 +259,8 @@ impl BackupHeader {
             return Err(BackupError::OtherRootKey { needed: self.root_key, given });
         }
 
-        let signer = (self.cluster, NodeId::new(self.manifest.node_id));
-        let cipher = self.envelope.open(root, signer, &self.encoded);
+        let signer = NodeId::new(self.manifest.node_id);
+        let cipher = self.envelope.open(root, self.cluster, signer, &self.encoded);
         let cipher = cipher.map_err(|_| BackupError::NotAuthentic)?;
 
         let chunks = ChunkReader { input: rest, cipher, chunk: Cursor::default(), ended: false };

@@ -374,7 +374,7 @@ fn read_identity(
     if identity.node != expected.node {
         return Err(LayoutError::AnotherNode {
             path: path.to_owned(),
-            found: identity.node,
+            actual: identity.node,
             expected: expected.node,
         });
     }

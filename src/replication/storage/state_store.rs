@@ -494,6 +494,6 @@ fn read_state_meta(engine: &dyn Engine) -> Result<Option<StateMeta>, StoreError>
 fn decode_state_meta(value: &[u8]) -> Result<StateMeta, StoreError> {
     StateMeta::decode(value).map_err(|error| StoreError::Corrupt {
         table: Table::Meta,
-        what: format!("state metadata: {error}"),
+        problem: format!("state metadata: {error}"),
     })
 }

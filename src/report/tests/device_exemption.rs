@@ -25,7 +25,7 @@ fn status(rig: &Rig) -> ComplianceStatus {
     let now = at(rig.now);
     let known = query::device(store, device(1)).unwrap().unwrap();
     let (_, policy) = query::compliance_policy(store).unwrap();
-    let judged = query::verdict(store, &known, (&policy, &Default::default()), now).unwrap();
+    let judged = query::verdict(store, &known, &policy, &Default::default(), now).unwrap();
 
     let reported = Fleet::read(store, now).unwrap().mark(device(1)).unwrap().status;
     assert_eq!(reported, judged.verdict.status);

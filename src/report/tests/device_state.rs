@@ -43,7 +43,7 @@ fn only_active_devices_are_in_the_compliance_figures() {
     assert!(fleet.silent_devices(1, at(rig.now + DAY_MS - 1), 9).is_empty());
 
     let listed = |state| {
-        let page = query::devices_in(rig.store(), None, (9, 9), (None, state), |_| true);
+        let page = query::devices_in(rig.store(), None, 9, 9, None, state, |_| true);
         page.unwrap().0.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>()
     };
     assert_eq!(listed(None), [device(1), device(2), device(3)]);

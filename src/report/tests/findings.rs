@@ -26,12 +26,7 @@ impl Site {
     fn system(&self, d: u8) -> VolumeCompliance {
         let kind = VolumeKind::OperatingSystem;
         let unlocks = [UnlockMethod::Password].into();
-        VolumeCompliance {
-            kind,
-            unlocks,
-            mount_point: name("/"),
-            ..verified(d, (d, 1), self.0.now)
-        }
+        VolumeCompliance { kind, unlocks, mount_point: name("/"), ..verified(d, d, 1, self.0.now) }
     }
 
     fn report(&mut self, d: u8, volumes: Vec<VolumeCompliance>) -> ComplianceStatus {
@@ -60,7 +55,7 @@ impl Site {
         let known = query::device(store, device(d)).unwrap().unwrap();
         let (_, policy) = query::compliance_policy(store).unwrap();
         let groups = query::groups_of(store, device(d)).unwrap();
-        let status = query::verdict(store, &known, (&policy, &groups), now).unwrap().verdict.status;
+        let status = query::verdict(store, &known, &policy, &groups, now).unwrap().verdict.status;
 
         assert_eq!(Fleet::read(store, now).unwrap().mark(device(d)).unwrap().status, status);
         status
@@ -119,7 +114,7 @@ fn site_with_data_volume() -> (Site, impl Fn(u8, u64) -> VolumeCompliance) {
         unlocks: [UnlockMethod::Password].into(),
         mount_point: name("/home"),
         volume_key_hash,
-        ..verified(9, (10 + d, 1), now)
+        ..verified(9, 10 + d, 1, now)
     };
     (site, home)
 }
@@ -191,7 +186,7 @@ fn volume_with_a_dead_key_counts_after_it_is_closed_until_it_is_replaced_or_dism
     let mut site = Site::new();
     site.0.escrow(escrow_of(1, 5, 5, 0, 5));
     site.0.escrow(escrow_of(1, 6, 6, 0, 6));
-    let [sound, successor] = [5, 6].map(|v| verified(v, (v, 1), site.0.now));
+    let [sound, successor] = [5, 6].map(|v| verified(v, v, 1, site.0.now));
     let dead = VolumeCompliance { recovery_keys: [].into(), verified_key: None, ..sound.clone() };
     let report = |site: &mut Site, home: Option<&VolumeCompliance>| {
         site.report(1, [site.system(1)].into_iter().chain(home.cloned()).collect())

@@ -26,7 +26,7 @@ impl Site {
         let mut site = Self { rig, fleet };
         for d in [1, 2] {
             site.rig.escrow(escrow_of(d, d, d, 0, d));
-            site.report(d, vec![verified(d, (d, 1), site.rig.now)]);
+            site.report(d, vec![verified(d, d, 1, site.rig.now)]);
         }
 
         site
@@ -45,8 +45,8 @@ impl Site {
 
     /// Lets device 2 report its own volume, and the locked volume `v` with key `p` in its header.
     fn report_locked(&mut self, v: u8, p: u8) {
-        let locked = VolumeCompliance { verified_key: None, ..verified(v, (p, 1), 0) };
-        self.report(2, vec![verified(2, (2, 1), self.rig.now), locked]);
+        let locked = VolumeCompliance { verified_key: None, ..verified(v, p, 1, 0) };
+        self.report(2, vec![verified(2, 2, 1, self.rig.now), locked]);
     }
 
     /// Returns the status of a device, on which the query and the report table must agree.
@@ -54,8 +54,7 @@ impl Site {
         let store = self.rig.store();
         let known = query::device(store, device(d)).unwrap().unwrap();
         let (_, policy) = query::compliance_policy(store).unwrap();
-        let judged =
-            query::verdict(store, &known, (&policy, &Default::default()), at(self.rig.now));
+        let judged = query::verdict(store, &known, &policy, &Default::default(), at(self.rig.now));
 
         assert_eq!(self.fleet.mark(device(d)).unwrap().status, judged.unwrap().verdict.status);
         self.fleet.mark(device(d)).unwrap().status
@@ -69,7 +68,7 @@ fn verification_is_evidence_for_45_days() {
 
     for (days, status) in [(44, Compliant), (45, Unknown)] {
         site.rig.now = verified_at + days * DAY_MS;
-        site.report(1, vec![verified(1, (1, 1), verified_at)]);
+        site.report(1, vec![verified(1, 1, 1, verified_at)]);
         assert_eq!([site.status(1), site.status(2)], [status, Unknown], "device 2 is silent");
     }
 }
@@ -78,26 +77,26 @@ fn verification_is_evidence_for_45_days() {
 fn key_of_another_system_counts_while_that_system_verifies_it() {
     let mut site = Site::new();
     site.report_locked(1, 1);
-    site.report(1, vec![verified(1, (1, 1), site.rig.now)]);
+    site.report(1, vec![verified(1, 1, 1, site.rig.now)]);
     assert_eq!([site.status(1), site.status(2)], [Compliant, Compliant]);
 
     // The other system replaces its key while device 2 is switched off.
     site.rig.escrow(escrow_of(1, 1, 3, 1, 3));
-    site.report(1, vec![verified(1, (3, 2), site.rig.now)]);
+    site.report(1, vec![verified(1, 3, 2, site.rig.now)]);
     assert_eq!(site.status(2), Compliant);
 
     site.report_locked(1, 1);
     assert_eq!(site.status(2), Unknown, "a copy of the disk has the replaced key");
 
     site.report_locked(1, 3);
-    site.report(1, vec![verified(1, (3, 2), site.rig.now)]);
+    site.report(1, vec![verified(1, 3, 2, site.rig.now)]);
     assert_eq!(site.status(2), Compliant);
 
     site.rig.now += MAX_UNVERIFIED_DAYS * DAY_MS;
     site.report_locked(1, 3);
     assert_eq!(site.status(2), Unknown);
 
-    site.report(1, vec![verified(1, (3, 2), site.rig.now)]);
+    site.report(1, vec![verified(1, 3, 2, site.rig.now)]);
     assert_eq!(site.status(2), Compliant, "without another report of device 2");
 }
 
@@ -107,7 +106,7 @@ fn claim_of_a_key_is_no_evidence() {
     site.report_locked(9, 9);
     assert_eq!(site.status(2), NoRecoveryKey, "the servers do not have the key");
 
-    site.report(2, vec![verified(9, (1, 1), site.rig.now)]);
+    site.report(2, vec![verified(9, 1, 1, site.rig.now)]);
     assert_eq!(site.status(2), NoRecoveryKey, "the key belongs to another volume");
 }
 
@@ -126,7 +125,7 @@ fn claim_of_another_device_does_not_change_the_evidence_for_a_loss() {
     let mut rig = Rig::ready();
     let now = rig.now;
     let system =
-        |p| VolumeCompliance { kind: VolumeKind::OperatingSystem, ..verified(1, (p, 1), now) };
+        |p| VolumeCompliance { kind: VolumeKind::OperatingSystem, ..verified(1, p, 1, now) };
     for d in [1, 2] {
         rig.escrow(escrow_of(d, 1, d, 0, d));
         rig.accept(agent(d), CommandBody::ReportCompliance(report_of(d, vec![system(d)])));

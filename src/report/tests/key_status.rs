@@ -33,7 +33,7 @@ fn has_lost_key(rig: &Rig) -> bool {
     let device = query::device(rig.store(), device(1)).unwrap().unwrap();
     let policy = CompliancePolicy::built_in();
     let groups = Default::default();
-    let judged = query::verdict(rig.store(), &device, (&policy, &groups), at(rig.now)).unwrap();
+    let judged = query::verdict(rig.store(), &device, &policy, &groups, at(rig.now)).unwrap();
     judged.verdict.status == ComplianceStatus::NoRecoveryKey && judged.verdict.codes.contains(17)
 }
 
@@ -45,7 +45,7 @@ fn lines(rig: &Rig, report: Report) -> Vec<Vec<Cell>> {
     let selection = Selection { limit: 100, ..Selection::default() };
 
     for id in fleet.select(report, &selection, all, rig.store(), now).unwrap().devices {
-        device_lines(report, &fleet, (id, all), rig.store(), now, &mut out).unwrap();
+        device_lines(report, &fleet, id, all, rig.store(), now, &mut out).unwrap();
     }
     out.lines
 }

@@ -43,7 +43,7 @@ fn system_volume(rig: &Rig) -> VolumeCompliance {
     VolumeCompliance {
         kind: VolumeKind::OperatingSystem,
         unlocks: [UnlockMethod::Password].into(),
-        ..verified(1, (1, 1), rig.now)
+        ..verified(1, 1, 1, rig.now)
     }
 }
 
@@ -102,8 +102,7 @@ fn reason(rig: &Rig) -> Option<String> {
     let fleet = Fleet::read(rig.store(), now).unwrap();
 
     let mut cells = Cells::default();
-    device_lines(Report::KeyHealth, &fleet, (device(1), all), rig.store(), now, &mut cells)
-        .unwrap();
+    device_lines(Report::KeyHealth, &fleet, device(1), all, rig.store(), now, &mut cells).unwrap();
     let reason = cells.lines.first().and_then(|line| {
         let Cell::Text(problem) = &line[5] else { return None };
         problem.strip_prefix("will not boot unattended: ").map(str::to_owned)

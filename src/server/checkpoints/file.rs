@@ -80,8 +80,8 @@ impl CheckpointFile {
         let checkpoint = Checkpoint::from_line(line).map_err(|source| self.content(source))?;
         if checkpoint.cluster != self.cluster {
             let path = self.path.clone();
-            let found = checkpoint.cluster;
-            return Err(CheckpointFileError::WrongCluster { path, found });
+            let actual = checkpoint.cluster;
+            return Err(CheckpointFileError::WrongCluster { path, actual });
         }
 
         Ok(checkpoint)

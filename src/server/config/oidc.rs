@@ -31,7 +31,7 @@ pub(super) fn oidc(
         return Ok(None);
     }
 
-    let invalid = |key| move |error: FieldError| invalid_setting(key, error.what);
+    let invalid = |key| move |error: FieldError| invalid_setting(key, error.problem);
     let claim = |key| name(key, reader.settings.get_or_default(key).to_owned());
     let issuer = required("oidc.issuer", reader.text("oidc.issuer"))?;
     let algorithms = reader.settings.list("oidc.algorithms").into_iter().map(str::parse);

@@ -27,7 +27,7 @@ impl PortalConfig {
     /// Validates the settings.
     pub fn read(reader: SettingsReader<'_>) -> Result<Self, ConfigError> {
         let url = |key| reader.text(key).map(|url| public_url(key, &url)).transpose();
-        let invalid = |key| move |error: FieldError| invalid_setting(key, error.what);
+        let invalid = |key| move |error: FieldError| invalid_setting(key, error.problem);
 
         let mut branding = Branding::default();
         if let Some(color) = reader.settings.get("portal.color") {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use holdfast_core::crypto::validity_period;
+use holdfast_core::crypto::{Validity, validity_period};
 use holdfast_core::domain::{Expiry, FieldError, Fingerprint, Settings, Timestamp};
 use holdfast_core::settings::{ConfigError, invalid_setting};
 use holdfast_core::tls::browser_signing_key;
@@ -32,7 +32,7 @@ impl PortalCertificate {
         let Some(chain) = Self::chain(reader)? else { return Ok(None) };
 
         let leaf = chain.first().ok_or_else(malformed)?;
-        let (not_before, not_after) = validity_period(leaf).map_err(|_| malformed())?;
+        let Validity { not_before, not_after } = validity_period(leaf).map_err(|_| malformed())?;
         let fingerprint = Fingerprint::of(leaf);
 
         let key = reader.secret(PRIVATE_KEY)?.and_then(|pem| browser_signing_key(pem.as_bytes()));

@@ -17,7 +17,7 @@ pub(super) fn account_claims(
 ) -> Result<BTreeMap<String, String>, ConfigError> {
     for group in reader.settings.list("self_service.without") {
         let parsed = group.parse::<GroupName>();
-        parsed.map_err(|error| invalid_setting("self_service.without", error.what))?;
+        parsed.map_err(|error| invalid_setting("self_service.without", error.problem))?;
     }
 
     let key = "self_service.claims";

@@ -51,7 +51,7 @@ pub fn check_change(
 /// Converts the error of a setting to that of a request's field.
 pub(crate) fn field_error(error: ConfigError) -> FieldError {
     match error {
-        ConfigError::Key { key, what } => FieldError::new(key, what),
+        ConfigError::Key { key, problem } => FieldError::new(key, problem),
         other => FieldError::new("changes", other.to_string()),
     }
 }

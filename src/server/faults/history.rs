@@ -36,6 +36,13 @@ impl Episode {
 /// The faults of one mail, each with the affected servers.
 pub(super) type Due = BTreeMap<FaultKey, BTreeSet<u64>>;
 
+/// The faults whose start is due to be mailed, and those whose end is.
+#[derive(Clone)]
+pub(super) struct DueMails {
+    pub(super) starts: Due,
+    pub(super) ends: Due,
+}
+
 /// The faults that this server has seen recently, and those whose end has not been mailed.
 #[derive(Default)]
 pub(crate) struct FaultHistory(BTreeMap<FaultKey, Episode>);
@@ -58,7 +65,7 @@ fn faults_of(list: &FaultList) -> Due {
 impl FaultHistory {
     /// Records the present faults. `open` are those whose start any server has mailed. Returns the
     /// faults whose start is due, and those whose end is due.
-    pub(super) fn observe(&mut self, list: &FaultList, open: &BTreeSet<FaultKey>) -> [Due; 2] {
+    pub(super) fn observe(&mut self, list: &FaultList, open: &BTreeSet<FaultKey>) -> DueMails {
         let mut present = faults_of(list);
         for key in present.keys().chain(open) {
             self.0.entry(*key).or_insert_with(|| Episode::new(key.1));
@@ -95,7 +102,8 @@ impl FaultHistory {
         present.retain(|(kind, _), _| kinds.contains(kind));
 
         let ended = self.0.iter().filter(|(_, episode)| episode.has_ended());
-        [present, ended.map(|(key, episode)| (*key, episode.nodes.clone())).collect()]
+        let ends = ended.map(|(key, episode)| (*key, episode.nodes.clone())).collect();
+        DueMails { starts: present, ends }
     }
 
     /// Extends the durations in `list` to the time for which this server has seen each fault.

@@ -13,7 +13,7 @@ use holdfast_replication::raft::{ClusterView, RaftError, encode_member};
 use holdfast_service::{Context, ServiceError};
 use tokio::sync::{Notify, watch};
 
-use super::history::Due;
+use super::history::DueMails;
 use super::list::FaultList;
 use super::local::LocalFaults;
 use crate::mailer::{FaultMail, FaultOutbox};
@@ -52,7 +52,7 @@ pub(crate) struct Monitor {
     local: Arc<LocalFaults>,
     trusted: Arc<Authorities>,
     /// The starts and the ends that are due; `None` if another server sends the mail.
-    due: watch::Sender<Option<[Due; 2]>>,
+    due: watch::Sender<Option<DueMails>>,
     /// Starts a check early, so that the other servers learn of a mail before this one can fail.
     mailed: Notify,
 }
@@ -119,7 +119,7 @@ impl Monitor {
     async fn send_due(
         &self,
         outbox: &mut FaultOutbox,
-        due: Option<[Due; 2]>,
+        due: Option<DueMails>,
     ) -> Result<(), ServiceError> {
         let LocalFaults { context, running, .. } = &*self.local;
         let mailer = running.mailer.lock().clone();
@@ -130,7 +130,8 @@ impl Monitor {
 
         outbox.prepare(&mailer, context, due.is_some()).await?;
         let announcements = context.consensus().announcements();
-        for (mut faults, is_start) in due.into_iter().flatten().zip([true, false]) {
+        let mails = due.map(|due| [(due.starts, true), (due.ends, false)]);
+        for (mut faults, is_start) in mails.into_iter().flatten() {
             // The check may have ended while the previous mail was being sent.
             let open = announcements.open();
             faults.retain(|key, _| open.contains(key) != is_start);

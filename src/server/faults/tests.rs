@@ -171,7 +171,7 @@ impl Sender {
         let mut mails = Vec::new();
         for second in (0..seconds).step_by(10) {
             let due = self.history.observe(list, &self.mailed.open());
-            for (faults, is_start) in due.iter().zip([true, false]) {
+            for (faults, is_start) in [(due.starts, true), (due.ends, false)] {
                 faults.keys().for_each(|key| self.mailed.record(*key, is_start));
                 mails.extend(faults.keys().map(|key| (second, *key, is_start)));
             }

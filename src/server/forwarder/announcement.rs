@@ -31,7 +31,8 @@ impl Forwarder {
     /// to the destination of this forwarder, which has been stopped.
     pub(crate) fn announce(
         self: Arc<Self>,
-        (group, sequences): (SettingGroup, RangeInclusive<u64>),
+        group: SettingGroup,
+        sequences: RangeInclusive<u64>,
         tls: Arc<TlsReloader>,
         tasks: &mut JoinSet<()>,
     ) {

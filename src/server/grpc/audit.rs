@@ -88,7 +88,7 @@ impl ApiRequest for v1::ListRecordsRequest {
             return Err(FieldError::new("last_sequence", "is less than first_sequence").into());
         }
 
-        let [since, until] = decode::time_range(self.since_ms, self.until_ms)?;
+        let decode::TimeRange { since, until } = decode::time_range(self.since_ms, self.until_ms)?;
         let is_name = !self.actor.is_empty() && !self.actor.contains('/');
         let actor_name =
             if is_name { Some(Text::name("actor", self.actor.as_str())?) } else { None };

@@ -100,8 +100,9 @@ impl RequestAuthorizer {
 
         let request: Q = rpc::decode(bytes)?;
         tracing::Span::current().record("action", operation.name());
-        let target = (request.device().map_err(ServiceError::Field)?, request.key());
-        let permit = self.context.permit(&caller, operation, target, request.stale())?;
+        let device = request.device().map_err(ServiceError::Field)?;
+        let permit =
+            self.context.permit(&caller, operation, device, request.key(), request.stale())?;
         Ok((permit, request.parse()?))
     }
 }
@@ -119,7 +120,7 @@ pub(super) fn is_valid<M: ApiRequest>(bytes: &[u8]) -> bool {
     match message.device().map_err(ServiceError::from).and_then(|_| message.parse()) {
         Ok(_) => true,
         Err(ServiceError::Field(error)) => {
-            assert!(!error.field.is_empty() && !error.what.is_empty(), "{error}");
+            assert!(!error.field.is_empty() && !error.problem.is_empty(), "{error}");
             false
         }
         // The request has more users or volumes than a device may have.

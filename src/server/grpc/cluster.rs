@@ -69,11 +69,11 @@ impl Api {
         let long_lived = LongLivedCertificates::load(&self.context, &self.authorities)?;
         let mut certificates = long_lived.status(members, now);
         validity::learn_operators(&self.context, members);
-        for (name, usage, expiry) in self.context.due_operators_for(&permit)? {
+        for due in self.context.due_operators_for(&permit)? {
             certificates.push(validity::encode(
-                validity::user_kind(usage),
-                Actor::Operator(name).to_string(),
-                expiry,
+                validity::user_kind(due.usage),
+                Actor::Operator(due.name).to_string(),
+                due.expiry,
                 now,
             ));
         }
@@ -213,7 +213,7 @@ parser!(v1::AdmitNodeRequest, ChangeRequest, |request| {
     }
 
     let certificate = Fingerprint::from_slice(&request.certificate_sha256)
-        .map_err(|error| FieldError::new("certificate_sha256", error.what))?;
+        .map_err(|error| FieldError::new("certificate_sha256", error.problem))?;
     Ok((id, CommandBody::AdmitNode { node, host: Text::name("host", request.host)?, certificate }))
 });
 

@@ -157,7 +157,7 @@ parser!(v1::SetDisclosurePolicyRequest, ChangeRequest, |request| {
     };
     let policy = DisclosurePolicy::new(parts).map_err(|error| {
         let field = format!("policy.{}", error.field);
-        FieldError::new(field, error.what)
+        FieldError::new(field, error.problem)
     })?;
 
     let set = SetDisclosurePolicy { revision: request.revision, policy };

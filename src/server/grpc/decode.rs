@@ -18,7 +18,7 @@ pub(super) use super::enums::decode::*;
 /// Returns a function that replaces the field name of an error with `path`.
 pub(super) fn at(path: impl Into<String>) -> impl FnOnce(FieldError) -> FieldError {
     let path = path.into();
-    move |error| FieldError::new(path, error.what)
+    move |error| FieldError::new(path, error.problem)
 }
 
 /// Parses an identifier from a request field. An error names the field `path`.
@@ -47,16 +47,21 @@ pub(super) fn request_id(text: &str) -> Result<RequestId, FieldError> {
     Ok(id)
 }
 
+/// The bounds of a time range. `None` means unbounded.
+pub(super) struct TimeRange {
+    pub(super) since: Option<Timestamp>,
+    pub(super) until: Option<Timestamp>,
+}
+
 /// Parses the bounds of a time range, in Unix milliseconds. 0 means unbounded (`None`). Fails if
 /// the end is not after the start.
-pub(super) fn time_range(
-    since_ms: u64,
-    until_ms: u64,
-) -> Result<[Option<Timestamp>; 2], FieldError> {
+pub(super) fn time_range(since_ms: u64, until_ms: u64) -> Result<TimeRange, FieldError> {
     if until_ms != 0 && until_ms <= since_ms {
         return Err(FieldError::new("until_ms", "is not after the start of the period"));
     }
-    Ok([since_ms, until_ms].map(|ms| (ms != 0).then_some(Timestamp::from_millis(ms))))
+
+    let bound = |ms: u64| (ms != 0).then_some(Timestamp::from_millis(ms));
+    Ok(TimeRange { since: bound(since_ms), until: bound(until_ms) })
 }
 
 /// Returns the value of a required message field, or an error that names `path` if it is missing.
@@ -123,7 +128,7 @@ pub(super) fn user(path: &str, user: v1::User) -> Result<User, FieldError> {
     let parsed = split.map_or_else(|| User::new(user.domain, user.name), Ok);
     parsed.map_err(|error| {
         let inner = error.field.strip_prefix("user.").unwrap_or(&error.field);
-        FieldError::new(format!("{path}.{inner}"), error.what.clone())
+        FieldError::new(format!("{path}.{inner}"), error.problem.clone())
     })
 }
 

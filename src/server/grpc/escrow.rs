@@ -13,7 +13,9 @@ use holdfast_state::{CommandBody, Escrow, ImportedKey};
 use super::api::{Api, handlers};
 use super::authorizer::{ApiRequest, ChangeRequest, parser};
 use super::{decode, encode};
-use holdfast_service::{ImportMode, ImportOutcome, Resolution, ServiceError, SignedReceipt};
+use holdfast_service::{
+    ImportMode, ImportOutcome, Resolution, ResolvedDifference, ServiceError, SignedReceipt,
+};
 
 handlers! {
     GetEscrowKey(GetEscrowKeyRequest) => escrow_key;
@@ -77,7 +79,8 @@ impl Api {
             ImportOutcome::NotCompared => v1::ImportOutcome::NotCompared.into(),
         });
 
-        let differences = report.differences.into_iter().map(|(index, difference, resolution)| {
+        let differences = report.differences.into_iter().map(|resolved| {
+            let ResolvedDifference { index, difference, resolution } = resolved;
             let (resolution, change_id) = match resolution {
                 Resolution::Filled => (v1::ImportResolution::Filled, 0),
                 Resolution::Kept => (v1::ImportResolution::Kept, 0),
@@ -181,8 +184,8 @@ fn imported(index: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldErro
         })
     };
 
-    read().map_err(|FieldError { field, what }| {
-        FieldError::new(format!("keys[{index}].{field}"), what)
+    read().map_err(|FieldError { field, problem }| {
+        FieldError::new(format!("keys[{index}].{field}"), problem)
     })
 }
 

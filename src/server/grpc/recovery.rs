@@ -27,6 +27,13 @@ handlers! {
     DiscloseOwnKey(DiscloseOwnKeyRequest) => disclose_own;
 }
 
+/// A parsed request for a page of a device's keys.
+pub(in crate::grpc) struct KeyListRequest {
+    device: DeviceId,
+    volume: Option<VolumeId>,
+    page: Page<KeyRef>,
+}
+
 impl Api {
     async fn find(
         &self,
@@ -58,10 +65,9 @@ impl Api {
     async fn keys(
         &self,
         permit: Permit,
-        (device, volume, page): (DeviceId, Option<VolumeId>, Page<KeyRef>),
+        KeyListRequest { device, volume, page }: KeyListRequest,
     ) -> Result<v1::ListKeysResponse, ServiceError> {
-        let history =
-            self.recovery.key_history(&permit, (device, volume), page.after, page.limit());
+        let history = self.recovery.key_history(&permit, device, volume, page.after, page.limit());
         let history = history.await?;
 
         let cursor = |key: &KeySummary| KeyRef { protector: key.protector, version: key.version };
@@ -91,7 +97,8 @@ impl Api {
         permit: Permit,
         (id, request): (RequestId, (ProtectorId, Reason)),
     ) -> Result<v1::DiscloseOwnKeyResponse, ServiceError> {
-        let disclosure = self.recovery.disclose_own(&permit, id, request).await?;
+        let (protector, reason) = request;
+        let disclosure = self.recovery.disclose_own(&permit, id, protector, reason).await?;
         let encoded = encode(&disclosure, own_key)?;
         Ok(v1::DiscloseOwnKeyResponse {
             recovery_key: encoded.recovery_key,
@@ -130,10 +137,11 @@ parser!(v1::FindKeysRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::FindKeys(query)))
 });
 
-parser!(v1::ListKeysRequest, (DeviceId, Option<VolumeId>, Page<KeyRef>), |request| {
+parser!(v1::ListKeysRequest, KeyListRequest, |request| {
     let device = decode::id("device_id", &request.device_id)?;
     let volume = decode::optional_id("volume_id", &request.volume_id)?;
-    Ok((device, volume, Page::read(request.page_size, &request.page_token)?))
+    let page = Page::read(request.page_size, &request.page_token)?;
+    Ok(KeyListRequest { device, volume, page })
 });
 
 impl ApiRequest for v1::DiscloseKeyRequest {

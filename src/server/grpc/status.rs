@@ -155,10 +155,10 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
     match error {
         ServiceError::Unauthenticated(error) => map_identity_error(error),
         ServiceError::Field(error) => {
-            StatusBuilder::field("INVALID_FIELD", &error.field, &error.what)
+            StatusBuilder::field("INVALID_FIELD", &error.field, &error.problem)
         }
         ServiceError::Share(share_error) => {
-            StatusBuilder::field(share_error.kind.as_str(), "share", &share_error.what)
+            StatusBuilder::field(share_error.kind.as_str(), "share", &share_error.message)
         }
         ServiceError::Denied(denied) => {
             let status = StatusBuilder::new(Code::PermissionDenied, denied.reason, &denied.message);
@@ -231,7 +231,7 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
         }
         ServiceError::GroupInUse => StatusBuilder::precondition("GROUP_IN_USE", "group", error),
         ServiceError::NoSuchDevice => StatusBuilder::new(Code::NotFound, "UNKNOWN_DEVICE", error),
-        ServiceError::Member { node, why: _ } => {
+        ServiceError::Member { node, reason: _ } => {
             StatusBuilder::precondition("NODE_NOT_READY", &format!("node/{node}"), error)
                 .with("node_id", node)
         }
@@ -346,7 +346,7 @@ fn map_raft_error(error: &RaftError) -> StatusBuilder {
         RaftError::Membership(_) => {
             StatusBuilder::precondition("MEMBERSHIP_CHANGE_REFUSED", "cluster", error)
         }
-        RaftError::NotCaughtUp { node, why: _ } => {
+        RaftError::NotCaughtUp { node, reason: _ } => {
             StatusBuilder::precondition("LEARNER_NOT_CAUGHT_UP", &format!("node/{node}"), error)
                 .with("node_id", node)
         }

@@ -56,7 +56,7 @@ pub(super) async fn store(
         "holdfast-{cluster}-audit-{:012}-{:012}-{hash}.jsonl",
         first.sequence, end.sequence
     );
-    let content = writer.finish()?.0;
+    let content = writer.finish()?.out;
     let stored = location.open().await?.put_and_read_back(&name, content).await?;
 
     let source = "the audit log".to_owned();

@@ -71,7 +71,7 @@ impl Server {
         let records = self.config.audit.checkpoint_records;
 
         move |sink, newest| {
-            CheckpointWriter::new(context, signer, authorities, (sink, newest), records)
+            CheckpointWriter::new(context, signer, authorities, sink, newest, records)
         }
     }
 }

@@ -17,8 +17,8 @@ use tonic_health::server::HealthReporter;
 use super::{KEEPALIVE_INTERVAL, MAX_TOKEN_HEADER_BYTES, Server, SharedApi, TlsReloader};
 use crate::error::ServeError;
 use crate::grpc::{
-    CallGuardLayer, CallerLimits, EnrolmentLayer, LoginServices, ObserveLayer,
-    Services, routes as api_routes,
+    CallGuardLayer, CallerLimits, EnrolmentLayer, LoginServices, ObserveLayer, OwnPortal, Services,
+    routes as api_routes,
 };
 use crate::running::RunningServices;
 
@@ -167,8 +167,9 @@ impl Server {
         let address = portal.and_then(|listener| listener.local_addr().ok());
         let host = host_of(&self.config.client_address);
         let url = address.map(|address| format!("https://{}", host_and_port(host, address.port())));
+        let portal = url.zip(renewal.portal_fingerprint());
         LoginServices {
-            portal: url.zip(renewal.portal_fingerprint()),
+            portal: portal.map(|(url, fingerprint)| OwnPortal { url, fingerprint }),
             directory: running.directory.clone(),
         }
     }

@@ -191,7 +191,7 @@ impl<'a> SettingsApplier<'a> {
                 let old = self.running.forwarders.lock().remove(&group);
                 if let Some(old) = old.filter(|_| input.settings != unit.input.settings) {
                     let tls = Arc::clone(&self.renewal);
-                    old.announce((group, sequences.clone()), tls, &mut unit.announcements);
+                    old.announce(group, sequences.clone(), tls, &mut unit.announcements);
                 }
 
                 unit.input = input;

@@ -162,8 +162,8 @@ impl Spool {
             .map_err(|source| CheckpointFileError::Content { path: path.to_owned(), source })?;
         if checkpoint.cluster != self.cluster {
             let path = path.to_owned();
-            let found = checkpoint.cluster;
-            return Err(CheckpointFileError::WrongCluster { path, found });
+            let actual = checkpoint.cluster;
+            return Err(CheckpointFileError::WrongCluster { path, actual });
         }
 
         Ok(checkpoint)

@@ -4,6 +4,7 @@ use holdfast_client::evidence::{Checkpoint, EvidenceError};
 use holdfast_core::crypto::testing::now;
 use holdfast_core::domain::{AuditPosition, Role, Timestamp};
 use holdfast_core::faults::FaultKind;
+use holdfast_replication::raft::staged::ClockOff;
 use holdfast_state::{Command, CommandBody, StateMeta};
 
 use super::*;
@@ -206,7 +207,9 @@ async fn server_with_a_matching_checkpoint_appends_to_its_file() {
 #[tokio::test]
 async fn wrong_clock_suspends_checkpoints_until_it_is_corrected() {
     let running = started().await;
-    for (number, name, wrong) in [(60, "bob", (true, false)), (61, "carol", (false, true))] {
+    let ahead = ClockOff { ahead: true, behind: false };
+    let behind = ClockOff { ahead: false, behind: true };
+    for (number, name, wrong) in [(60, "bob", ahead), (61, "carol", behind)] {
         let before = wait_until_current(&running).await;
 
         *running.bench.staged().clock_off.lock() = Some(wrong);

@@ -47,7 +47,7 @@ async fn bound() -> (Bench, Point) {
         kind: VolumeKind::OperatingSystem,
         recovery_keys: [PROTECTOR].into(),
         verified_key: Some(VerifiedKey { protector: PROTECTOR, version, at }),
-        ..holdfast_state::testing::verified(0, (0, 1), 0)
+        ..holdfast_state::testing::verified(0, 0, 1, 0)
     };
     let report = ReportCompliance { volumes: vec![volume], ..empty_report() };
     let permit = bench.permit(&agent(), Operation::ReportCompliance).unwrap();
@@ -58,7 +58,7 @@ async fn bound() -> (Bench, Point) {
         .unwrap();
 
     let permit =
-        bench.context.permit(&agent(), Operation::CreateBinding, (Some(DEVICE), None), false);
+        bench.context.permit(&agent(), Operation::CreateBinding, Some(DEVICE), None, false);
     let service = NetworkUnlockService::new(bench.context.clone(), bench.sealing.clone());
     let key = service.create_binding(&permit.unwrap(), DEVICE, VOLUME).await.unwrap();
     (bench, key)

@@ -14,6 +14,15 @@ use crate::{Changed, Context, ServiceError};
 /// The operation name in audit records of a rejected token, whose call was never examined.
 const TOKEN_OPERATION: &str = "AccessToken";
 
+/// How many times the deny-list and the CAs have changed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DenialChanges {
+    /// The number of changes of the deny-list.
+    pub deny_list: u64,
+    /// The number of times that the CAs have been replaced.
+    pub authorities: u64,
+}
+
 impl Context {
     /// Refuses a caller whose identity or certificate is on the deny-list. The refusal is counted
     /// and audited later.
@@ -32,7 +41,7 @@ impl Context {
     /// Refuses a caller that is on the deny-list, but unlike [`Context::refuse_denied`] does not
     /// count the refusal. For code that checks the same call twice.
     pub fn check_denied(&self, caller: &Caller) -> Result<(), ServiceError> {
-        if let (0, _) = self.consensus().denials() {
+        if self.consensus().denials().entries == 0 {
             return Ok(());
         }
 
@@ -101,7 +110,8 @@ impl Context {
     /// authenticates, or to this node if it authenticates no user.
     pub fn count_rejected_token(
         &self,
-        (subject, address): (Option<OidcSubject>, Option<IpAddr>),
+        subject: Option<OidcSubject>,
+        address: Option<IpAddr>,
         error: &TokenError,
     ) {
         match subject.map(Actor::Oidc) {
@@ -128,13 +138,14 @@ impl Context {
     /// Notifies subscribers if the deny-list or the CAs have changed since the last call.
     /// `replaced` is the number of times that the CAs have been replaced.
     pub fn refresh_denials(&self, replaced: u64) {
-        let changes = (self.consensus().denials().1, replaced);
+        let deny_list = self.consensus().denials().changes;
+        let changes = DenialChanges { deny_list, authorities: replaced };
         self.denials.send_if_modified(|known| std::mem::replace(known, changes) != changes);
     }
 
     /// Subscribes to the changes of the deny-list or the CAs that [`Context::refresh_denials`]
     /// detects.
-    pub fn denial_changes(&self) -> watch::Receiver<(u64, u64)> {
+    pub fn denial_changes(&self) -> watch::Receiver<DenialChanges> {
         self.denials.subscribe()
     }
 }

@@ -16,8 +16,16 @@ pub enum Usage {
     Browser,
 }
 
-/// A user, the fingerprint of a certificate before its renewals, and where it was seen.
-pub type SeenCertificate = (OperatorName, Fingerprint, Usage);
+/// A user's certificate, and where it was seen.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SeenCertificate {
+    /// The user.
+    pub name: OperatorName,
+    /// The fingerprint of the certificate before its renewals.
+    pub fingerprint: Fingerprint,
+    /// Where the certificate was seen.
+    pub usage: Usage,
+}
 
 /// The expiry of the users' certificates, as far as this node knows. The CA is offline, so the
 /// servers learn of a certificate only when it is used.
@@ -32,7 +40,7 @@ impl OperatorCertificates {
         let fingerprint = caller.certificate()?.fingerprint;
 
         let expiry = Expiry::of_leaf(caller.not_before(), caller.not_after());
-        self.record((name.clone(), fingerprint, usage), expiry);
+        self.record(SeenCertificate { name: name.clone(), fingerprint, usage }, expiry);
         Some(expiry)
     }
 

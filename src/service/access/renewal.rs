@@ -9,10 +9,21 @@ use holdfast_core::domain::{
 };
 use holdfast_state::{CommandBody, StoreError, query};
 
-use crate::{Context, ServiceError, Usage};
+use crate::{Context, SeenCertificate, ServiceError, Usage};
 
 /// The operation name in the audit record of a server's refused request.
 const NODE_OPERATION: &str = "GetRenewalKey";
+
+/// A user whose certificate is due for renewal.
+#[derive(Debug)]
+pub struct DueOperator {
+    /// The user.
+    pub name: OperatorName,
+    /// Where the certificate was seen.
+    pub usage: Usage,
+    /// The expiry of the certificate.
+    pub expiry: Expiry,
+}
 
 impl Context {
     /// Returns the renewal key for another server's certificate, which may have expired.
@@ -70,12 +81,13 @@ impl Context {
     /// a browser is. Denied certificates do not count. An expired certificate in a browser does not
     /// count either if the user has a later one, so that a user who has stopped using a browser is
     /// not listed permanently.
-    pub fn due_operators(&self) -> Result<Vec<(OperatorName, Usage, Expiry)>, ServiceError> {
+    pub fn due_operators(&self) -> Result<Vec<DueOperator>, ServiceError> {
         let store = self.consensus().state_store();
         let now = self.now();
 
         let mut by_user = BTreeMap::<_, (Expiry, Option<Expiry>)>::new();
-        for ((name, fingerprint, usage), expiry) in self.operator_certificates().all() {
+        for (seen, expiry) in self.operator_certificates().all() {
+            let SeenCertificate { name, fingerprint, usage } = seen;
             let actor = Actor::Operator(name.clone());
             if query::denial_of(store, &actor, Some(fingerprint.into()))?.is_none() {
                 let (latest, in_browser) = by_user.entry(name).or_insert((expiry, None));
@@ -95,7 +107,7 @@ impl Context {
             };
 
             if expiry.is_due(now) && !query::roles_of(store, &name)?.is_empty() {
-                due.push((name, usage, expiry));
+                due.push(DueOperator { name, usage, expiry });
             }
         }
 
@@ -104,10 +116,7 @@ impl Context {
 
     /// Returns [`Context::due_operators`] if the holder of `permit` may list the users, and nothing
     /// otherwise.
-    pub fn due_operators_for(
-        &self,
-        permit: &Permit,
-    ) -> Result<Vec<(OperatorName, Usage, Expiry)>, ServiceError> {
+    pub fn due_operators_for(&self, permit: &Permit) -> Result<Vec<DueOperator>, ServiceError> {
         let roles = self.roles(permit.caller())?;
         let may_list = Right::ReadGrants.roles().iter().any(|role| roles.contains(role));
         if may_list { self.due_operators() } else { Ok(Vec::new()) }
@@ -121,7 +130,7 @@ impl Context {
         }
 
         for seen in self.operator_certificates().all().into_keys() {
-            if query::roles_of(self.consensus().state_store(), &seen.0)?.is_empty() {
+            if query::roles_of(self.consensus().state_store(), &seen.name)?.is_empty() {
                 self.operator_certificates().remove(&seen);
             }
         }

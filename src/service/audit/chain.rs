@@ -102,7 +102,7 @@ impl Context {
             None if sequence < start.sequence => return Ok(Some(RecordPresence::Archived)),
             None => {
                 let problem = format!("record {sequence} is missing");
-                return Err(StoreError::Corrupt { table: Table::Audit, what: problem });
+                return Err(StoreError::Corrupt { table: Table::Audit, problem });
             }
         };
 

@@ -170,7 +170,7 @@ impl Fence {
             other => other.into(),
         })?;
         let roles = self.context.roles(&signer)?;
-        authorize(&signer, (Operation::FenceServer, None), &roles).map_err(not_accepted)?;
+        authorize(&signer, Operation::FenceServer, None, &roles).map_err(not_accepted)?;
         Ok(signer.actor().clone())
     }
 }

@@ -331,7 +331,8 @@ impl ReportService {
     pub async fn run(
         self: &Arc<Self>,
         permit: &Permit,
-        (report, selection): (Report, Selection),
+        report: Report,
+        selection: Selection,
         stale: bool,
     ) -> Result<ReportStream, ServiceError> {
         let read = self.context.read_permitted(permit, stale).await?;
@@ -436,11 +437,11 @@ impl ReportStream {
         let now = self.heading.time;
         let draft = self.draft.clone();
         let replacements = self.replacements.clone();
-        self.next_batch(move |fleet, device, view, lines: &mut L| {
+        self.next_batch(move |fleet, device, scope, view, lines: &mut L| {
             match (&replacements, &draft) {
-                (Some(replacements), _) => replaced_line(fleet, device, replacements, lines),
-                (None, Some(draft)) => draft_line(fleet, device, draft, now, lines),
-                (None, None) => device_lines(report, fleet, device, view, now, lines)?,
+                (Some(replacements), _) => replaced_line(fleet, device, scope, replacements, lines),
+                (None, Some(draft)) => draft_line(fleet, device, scope, draft, now, lines),
+                (None, None) => device_lines(report, fleet, device, scope, view, now, lines)?,
             }
             Ok(())
         })
@@ -451,8 +452,8 @@ impl ReportStream {
     pub async fn next_ids(&mut self) -> Result<Option<Vec<DeviceId>>, ServiceError> {
         let report = self.report;
         let now = self.heading.time;
-        self.next_batch(move |fleet, device, view, ids: &mut Vec<DeviceId>| {
-            ids.extend(fleet.has_line(report, device, view, now)?.then_some(device.0));
+        self.next_batch(move |fleet, device, scope, view, ids: &mut Vec<DeviceId>| {
+            ids.extend(fleet.has_line(report, device, scope, view, now)?.then_some(device));
             Ok(())
         })
         .await
@@ -462,7 +463,7 @@ impl ReportStream {
     async fn next_batch<T, F>(&mut self, add: F) -> Result<Option<T>, ServiceError>
     where
         T: Default + Send + 'static,
-        F: Fn(&Fleet, (DeviceId, &DeviceScope), &StateStore, &mut T) -> Result<(), StoreError>
+        F: Fn(&Fleet, DeviceId, &DeviceScope, &StateStore, &mut T) -> Result<(), StoreError>
             + Send
             + 'static,
     {
@@ -481,7 +482,7 @@ impl ReportStream {
 
             let mut output = T::default();
             for device in devices {
-                add(fleet, (device, &scope), view, &mut output)?;
+                add(fleet, device, &scope, view, &mut output)?;
             }
             Ok(Some(output))
         });

@@ -78,7 +78,7 @@ impl Context {
 
     /// Returns the devices with this host name or id, and the records that were merged into them,
     /// from the local state. The caller must have been authorised to read about all devices.
-    pub async fn devices_named(&self, name: &str) -> Result<[BTreeSet<DeviceId>; 2], ServiceError> {
+    pub async fn devices_named(&self, name: &str) -> Result<query::NamedDevices, ServiceError> {
         // A text that cannot be searched for, such as an empty filter, is no device's name.
         let Ok(name) = SearchTerm::new("computer", name) else { return Ok(Default::default()) };
         self.scan(move |view| query::devices_named(view, &name)).await

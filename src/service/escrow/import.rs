@@ -70,13 +70,24 @@ pub enum ImportOutcome {
     NotCompared,
 }
 
+/// A value that a stored key did not have, and what became of it.
+#[derive(Debug)]
+pub struct ResolvedDifference {
+    /// The key's position in the call.
+    pub index: usize,
+    /// The value that differs.
+    pub difference: ImportDifference,
+    /// How the call dealt with the difference.
+    pub resolution: Resolution,
+}
+
 /// The result of an import call.
 #[derive(Debug)]
 pub struct ImportReport {
     /// One outcome for each key.
     pub outcomes: Vec<ImportOutcome>,
-    /// The values that stored keys did not have, each with its key's position in the call.
-    pub differences: Vec<(usize, ImportDifference, Resolution)>,
+    /// The values that stored keys did not have.
+    pub differences: Vec<ResolvedDifference>,
     /// Whether the caller may read the stored values in `differences`.
     pub shows_stored: bool,
 }
@@ -155,11 +166,9 @@ impl EscrowService {
 
         let mut differences = Vec::new();
         for Amendment { index, resolved, .. } in amendments {
-            differences.extend(
-                resolved
-                    .into_iter()
-                    .map(|(difference, resolution)| (index, difference, resolution)),
-            );
+            for (difference, resolution) in resolved {
+                differences.push(ResolvedDifference { index, difference, resolution });
+            }
         }
         Ok(ImportReport { outcomes, differences, shows_stored })
     }

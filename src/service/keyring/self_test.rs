@@ -44,6 +44,17 @@ pub struct KeyCheck {
     invalid: BTreeMap<DeviceId, Vec<KeyRef>>,
 }
 
+/// A device for which keys were received that do not decrypt.
+#[derive(Debug)]
+pub struct FaultyDevice {
+    /// The host name; empty if the device's record is gone.
+    pub host_name: String,
+    /// The device's id.
+    pub id: DeviceId,
+    /// The number of keys that do not decrypt.
+    pub keys: usize,
+}
+
 impl KeyCheck {
     fn test(&mut self, keys: &[SealedKey], decryptor: &dyn KeyDecryptor, cluster: ClusterId) {
         for key in keys {
@@ -76,15 +87,11 @@ impl KeyCheck {
         id_prefixes(&self.altered)
     }
 
-    /// Returns the host name, the id and the number of keys of each device for which keys were
-    /// received that do not decrypt. The host name is empty if the device's record is gone.
-    pub fn faulty_devices(
-        &self,
-        store: &impl Store,
-    ) -> Result<Vec<(String, DeviceId, usize)>, StoreError> {
+    /// Returns the devices for which keys were received that do not decrypt.
+    pub fn faulty_devices(&self, store: &impl Store) -> Result<Vec<FaultyDevice>, StoreError> {
         let named = self.invalid.iter().map(|(id, keys)| {
             let name = query::device(store, *id)?.map(|device| device.host_name.to_string());
-            Ok((name.unwrap_or_default(), *id, keys.len()))
+            Ok(FaultyDevice { host_name: name.unwrap_or_default(), id: *id, keys: keys.len() })
         });
         named.collect()
     }
@@ -136,7 +143,10 @@ impl Context {
                 tested,
                 failed: id_prefixes(&failed),
                 damaged: newest.damaged(),
-                devices: devices.iter().map(|(name, id, _)| format!("{name} ({id})")).collect(),
+                devices: devices
+                    .iter()
+                    .map(|device| format!("{} ({})", device.host_name, device.id))
+                    .collect(),
                 replaced_failed: id_prefixes(&check(&sample.replaced).failed()),
                 escrow_key_opens: public.is_some_and(|public| decryptor.opens_to(&public)),
             };

@@ -10,8 +10,8 @@ use holdfast_core::domain::{
 use holdfast_replication::raft::QUORUM_FRESHNESS_WINDOW;
 use holdfast_state::{Command, CommandBody, FindQuery, Rejection, Unseal, UnsealedBy, query};
 
-use crate::ServiceError;
 use crate::testing::*;
+use crate::{DeviceFilter, ServiceError};
 
 fn berlin() -> GroupName {
     "berlin".parse().unwrap()
@@ -187,8 +187,8 @@ async fn node_that_is_catching_up_does_not_deny_a_device_outside_the_callers_gro
     let bench = Bench::ready().await;
     bench.grant_for(70, "mona", Role::DataMigration, DeviceScope::of([berlin()]).unwrap()).await;
     let mona = caller(operator("mona"));
-    let target = (Some(DEVICE), None);
-    let permit = || bench.context.permit(&mona, Operation::EscrowRecoveryKey, target, false);
+    let permit =
+        || bench.context.permit(&mona, Operation::EscrowRecoveryKey, Some(DEVICE), None, false);
 
     assert!(matches!(permit(), Err(ServiceError::Denied(_))));
 
@@ -234,7 +234,7 @@ async fn lagging_node_rechecks_permits_after_catching_up() {
         });
 
         // An explicitly stale read is served from the local state.
-        bench.context.devices(&devices, (None, 9), (None, None, None), true).await.unwrap();
+        bench.context.devices(&devices, None, 9, DeviceFilter::default(), true).await.unwrap();
 
         for refused in [
             bench
@@ -247,7 +247,11 @@ async fn lagging_node_rechecks_permits_after_catching_up() {
                 .read_linearizable(&denials, |view| query::denials(view, None, 9))
                 .await
                 .map(drop),
-            bench.context.devices(&devices, (None, 9), (None, None, None), false).await.map(drop),
+            bench
+                .context
+                .devices(&devices, None, 9, DeviceFilter::default(), false)
+                .await
+                .map(drop),
         ] {
             let Err(ServiceError::Denied(denied)) = refused else { panic!("{refused:?}") };
             assert_eq!(denied.reason, reason);
@@ -275,8 +279,7 @@ async fn refused_disclosure_is_audited_with_the_keys_device() {
     bench.escrow(luks2_key().as_bytes()).await;
     let mallory = caller(operator("mallory"));
     let disclose = |key| {
-        let permit =
-            bench.context.permit(&mallory, Operation::DiscloseKey, (None, Some(key)), false);
+        let permit = bench.context.permit(&mallory, Operation::DiscloseKey, None, Some(key), false);
         assert!(matches!(permit, Err(ServiceError::Denied(_))));
     };
 

@@ -132,7 +132,7 @@ async fn invalid_signer_certificate_is_refused_with_a_reason_and_not_proposed() 
             panic!("{expected}")
         };
         assert_eq!(error.field, "signer_chain");
-        assert!(error.what.contains(expected), "{expected}: {error}");
+        assert!(error.problem.contains(expected), "{expected}: {error}");
     }
 
     assert_eq!(bench.staged().proposed.lock().len(), proposed);

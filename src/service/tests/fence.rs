@@ -113,7 +113,7 @@ async fn only_the_servers_current_root_key_counts() {
     assert_refused!(site, with_new_key.clone(), RootKey);
 
     let shares =
-        Some(Share::split(&root, CLUSTER, (3, 2), &mut system_rng()).unwrap()[0].label().set);
+        Some(Share::split(&root, CLUSTER, 3, 2, &mut system_rng()).unwrap()[0].label().set);
     let permit = site.bench.permit(&alice(), Operation::RekeyRootKey).unwrap();
     let new = NewRootKey { current: site.bench.root_key(), root, shares };
     site.bench.root_key.rekey(&permit, new).await.unwrap();

@@ -23,7 +23,7 @@ struct GeneratedRootKey {
 
 fn new_root() -> GeneratedRootKey {
     let root = Arc::new(RootKey::generate(&mut system_rng()));
-    let shares = Share::split(&root, CLUSTER, (3, 2), &mut system_rng()).unwrap();
+    let shares = Share::split(&root, CLUSTER, 3, 2, &mut system_rng()).unwrap();
     GeneratedRootKey { root, shares }
 }
 

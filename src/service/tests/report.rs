@@ -83,7 +83,7 @@ impl ReportFixture {
     async fn lines(&self, report: Report, selection: Selection) -> Vec<Vec<Cell>> {
         let permit = self.bench.permit(&alice(), Operation::RunReport).unwrap();
         let selection = Selection { limit: selection.limit.max(1), ..selection };
-        let mut running = self.reports.run(&permit, (report, selection), false).await.unwrap();
+        let mut running = self.reports.run(&permit, report, selection, false).await.unwrap();
 
         let mut rows = Vec::new();
         while let Some(lines) = running.next_lines::<Cells>().await.unwrap() {
@@ -342,7 +342,7 @@ async fn group_scoped_caller_sees_no_other_devices() {
 
     let rita = caller(Actor::Operator("rita".parse().unwrap()));
     let permit = fixture.bench.permit(&rita, Operation::RunReport).unwrap();
-    let run = |report, filter| fixture.reports.run(&permit, (report, all(filter)), false);
+    let run = |report, filter| fixture.reports.run(&permit, report, all(filter), false);
 
     let mut summary = run(Report::EnterpriseCompliance, Filter::default()).await.unwrap();
     assert_eq!(summary.next_lines::<Cells>().await.unwrap().unwrap().lines[0][0], Cell::Number(1));

@@ -324,7 +324,7 @@ async fn a_rotation_that_would_use_up_the_numbers_of_epochs_is_refused() {
 
     let Err(ServiceError::Field(error)) = above(100_002).await else { panic!("it is too far") };
     assert_eq!(
-        (error.field.as_ref(), error.what.as_ref()),
+        (error.field.as_ref(), error.problem.as_ref()),
         ("above_epoch", "must be 100001 or less")
     );
     assert_eq!(above(100_001).await.unwrap().epoch, Epoch::new(100_002));

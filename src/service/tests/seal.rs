@@ -24,7 +24,7 @@ struct SplitKeyCluster {
 }
 
 fn texts(root: &RootKey, cluster: ClusterId) -> Vec<String> {
-    let shares = Share::split(root, cluster, (5, 3), &mut system_rng()).unwrap();
+    let shares = Share::split(root, cluster, 5, 3, &mut system_rng()).unwrap();
     shares.iter().map(|share| share.expose_text().to_string()).collect()
 }
 
@@ -91,7 +91,7 @@ impl SplitKeyCluster {
 
 fn share_error_message(result: Result<UnsealProgress, ServiceError>) -> String {
     match result.unwrap_err() {
-        ServiceError::Share(share_error) => share_error.what,
+        ServiceError::Share(share_error) => share_error.message,
         other => panic!("{other}"),
     }
 }

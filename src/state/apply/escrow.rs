@@ -58,8 +58,8 @@ impl Batch<'_> {
             }
 
             let table = Table::Keys;
-            let what = format!("key {} of a request is missing", escrow.protector.prefix());
-            return Err(RuleError::Fault(StoreError::Corrupt { table, what }));
+            let problem = format!("key {} of a request is missing", escrow.protector.prefix());
+            return Err(RuleError::Fault(StoreError::Corrupt { table, problem }));
         }
 
         for sealed in [Some(&escrow.key), escrow.package.as_ref()].into_iter().flatten() {

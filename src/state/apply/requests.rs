@@ -91,6 +91,6 @@ impl Batch<'_> {
 }
 
 fn missing_request_error(sequence: u64) -> StoreError {
-    let what = format!("request {sequence} is missing");
-    StoreError::Corrupt { table: Table::Requests, what }
+    let problem = format!("request {sequence} is missing");
+    StoreError::Corrupt { table: Table::Requests, problem }
 }

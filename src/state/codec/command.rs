@@ -43,7 +43,7 @@ pub fn encode_command(command: &Command) -> Bytes {
 
 /// Decodes the command of a log entry. Its byte fields share the entry's memory.
 pub fn decode_command(bytes: &Bytes) -> Result<Command, CodecError> {
-    decode_parts(bytes).map(|(command, ..)| command)
+    decode_parts(bytes).map(|entry| entry.command)
 }
 
 /// Adds the leader's clocks to an encoded command. A protobuf decoder merges concatenated messages,
@@ -84,8 +84,14 @@ pub fn command_time(bytes: &Bytes) -> Option<Timestamp> {
     from_bytes::<CommandHeader>(bytes).ok().map(|header| Timestamp::from_millis(header.time_ms))
 }
 
-/// A command, the SHA-256 of its body as encoded in the log entry, and the leader's clocks.
-pub(crate) type DecodedEntry = (Command, [u8; 32], Option<ClockReading>);
+/// The content of a log entry.
+pub(crate) struct DecodedEntry {
+    pub(crate) command: Command,
+    /// The SHA-256 of the command's body as encoded in the log entry.
+    pub(crate) body_digest: [u8; 32],
+    /// The leader's clocks.
+    pub(crate) reading: Option<ClockReading>,
+}
 
 /// Checks that a state of the version `active` can apply a log entry. The leader proposes only
 /// entries that pass, and the state machine stops at none of them. Returns the version to which
@@ -97,7 +103,7 @@ pub fn check_entry(
     bytes: &Bytes,
     active: StateVersion,
 ) -> Result<Option<StateVersion>, CodecError> {
-    let (command, ..) = decode_entry(bytes, active)?;
+    let command = decode_entry(bytes, active)?.command;
 
     if let CommandBody::SetCompliancePolicy(set) = &command.body {
         CompliancePolicy::parse(set.text.as_str())?;
@@ -124,7 +130,7 @@ pub(crate) fn decode_entry(
 fn decode_parts(bytes: &Bytes) -> Result<DecodedEntry, CodecError> {
     let command: pb::Command = from_bytes(bytes)?;
     let reading = Codec::from_stored(command.leader_clock, "leader_clock")?;
-    let digest = sha256(&command.body);
+    let body_digest = sha256(&command.body);
     let command = Command {
         actor: Codec::from_stored(command.actor, "actor")?,
         request_id: Codec::from_stored(command.request_id, "request_id")?,
@@ -142,11 +148,11 @@ fn decode_parts(bytes: &Bytes) -> Result<DecodedEntry, CodecError> {
         && disclose.with_package
     {
         let key_only = CommandBody::Disclose(Disclose { with_package: false, ..disclose.clone() });
-        let digest = sha256(&to_bytes::<pb::CommandBody>(&key_only.to_stored()));
-        return Ok((command, digest, reading));
+        let body_digest = sha256(&to_bytes::<pb::CommandBody>(&key_only.to_stored()));
+        return Ok(DecodedEntry { command, body_digest, reading });
     }
 
-    Ok((command, digest, reading))
+    Ok(DecodedEntry { command, body_digest, reading })
 }
 
 choice! { CommandBody = command_body::Body in CommandBody.body {

@@ -1,7 +1,7 @@
 //! Encoding of erasures, and of the personal parts of audit records.
 
 use bytes::Bytes;
-use holdfast_core::domain::{Commitment, ErasedParts, Reason, Salt};
+use holdfast_core::domain::{Commitment, CommitmentFields, ErasedParts, Reason, Salt};
 use holdfast_proto::store::v1 as pb;
 
 use super::fields::*;
@@ -31,7 +31,7 @@ by_hand! {
     }
     Commitment = Option<pb::Commitment> {
         to |commitment| {
-            let (salt, digest, erased_by) = commitment.fields();
+            let CommitmentFields { salt, digest, erased_by } = commitment.fields();
             let [salt, digest] = [salt, digest].map(Bytes::copy_from_slice);
             Some(pb::Commitment { salt, digest, erased_by })
         },

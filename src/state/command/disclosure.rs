@@ -111,6 +111,6 @@ impl Appointment {
         if !self.link.contains(&self.administrator) {
             return Err(FieldError::new("link", "must include the new administrator"));
         }
-        Person::check(&self.link).map_err(|error| FieldError::new("link", error.what))
+        Person::check(&self.link).map_err(|error| FieldError::new("link", error.problem))
     }
 }

@@ -53,7 +53,7 @@ fn first_record_since(
             None if is_archived(store, middle)? => low = middle.saturating_add(1),
             None => {
                 let problem = format!("record {middle} is missing");
-                return Err(StoreError::Corrupt { table: Table::Audit, what: problem });
+                return Err(StoreError::Corrupt { table: Table::Audit, problem });
             }
         }
     }
@@ -99,7 +99,7 @@ pub fn audit_records(
             codec::decode(key, value).map_err(corruption_error(Table::Audit))?;
         if record.sequence != expected {
             let problem = format!("record {expected} is missing");
-            return Err(StoreError::Corrupt { table: Table::Audit, what: problem });
+            return Err(StoreError::Corrupt { table: Table::Audit, problem });
         }
         decoded.push(record);
     }

@@ -125,7 +125,8 @@ pub(crate) fn exemptions_from(
 /// users, or none if it has no users.
 pub fn exemption_of(
     store: &impl Store,
-    (device, users): (DeviceId, &[User]),
+    device: DeviceId,
+    users: &[User],
     now: Timestamp,
 ) -> Result<Exemption, StoreError> {
     let mut weakest = None;
@@ -144,18 +145,13 @@ pub fn exemption_of(
 pub fn verdict(
     store: &impl Store,
     device: &Device,
-    (policy, groups): (&CompliancePolicy, &BTreeSet<GroupName>),
+    policy: &CompliancePolicy,
+    groups: &BTreeSet<GroupName>,
     now: Timestamp,
 ) -> Result<DeviceEvaluation, StoreError> {
-    let exemption = exemption_of(store, (device.id, device.main_users()), now)?;
+    let exemption = exemption_of(store, device.id, device.main_users(), now)?;
     let own_exemptions = super::device_exemptions(store, device.id)?;
-    DeviceEvaluation::of(
-        store,
-        device,
-        &policy.for_groups(groups),
-        (exemption, &own_exemptions),
-        now,
-    )
+    DeviceEvaluation::of(store, device, &policy.for_groups(groups), exemption, &own_exemptions, now)
 }
 
 /// The result of evaluating a device against the compliance policy.
@@ -175,7 +171,8 @@ impl DeviceEvaluation {
         store: &impl Store,
         device: &Device,
         policy: &DevicePolicy,
-        (user_exemption, own_exemptions): (Exemption, &DeviceExemptions),
+        user_exemption: Exemption,
+        own_exemptions: &DeviceExemptions,
         now: Timestamp,
     ) -> Result<Self, StoreError> {
         let ids = || device.reported().map(|volume| volume.id);

@@ -20,7 +20,7 @@ pub(crate) fn keyring_from(source: &impl Source) -> Result<Option<Keyring>, Stor
 
     let missing = || StoreError::Corrupt {
         table: Table::Keyring,
-        what: "the signer or the first epoch is missing".to_owned(),
+        problem: "the signer or the first epoch is missing".to_owned(),
     };
     let signer = read_record(source, Table::Keyring, keys::SIGNER)?.ok_or_else(missing)?;
 

@@ -34,7 +34,8 @@ pub struct UnlockDecision {
 pub fn unlock_decision(
     store: &impl Store,
     meta: &StateMeta,
-    (device, binding): (DeviceId, BindingId),
+    device: DeviceId,
+    binding: BindingId,
     address: IpAddr,
 ) -> Result<Option<UnlockDecision>, StoreError> {
     let device_bindings = bindings_from(store, device)?;

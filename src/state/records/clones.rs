@@ -40,7 +40,8 @@ impl Device {
 pub(crate) fn record_run_key(
     keys: &mut Vec<RunKey>,
     previous: Option<RunKey>,
-    (run, report): (Option<u64>, &VolumeCompliance),
+    run: Option<u64>,
+    report: &VolumeCompliance,
     has_clones: bool,
     now: Timestamp,
 ) {

@@ -136,7 +136,7 @@ pub(crate) struct ReportInput<'a> {
     /// The verified time, in milliseconds.
     pub(crate) verified_ms: u64,
     /// The setting `self_service.users`.
-    pub(crate) who: SelfServiceUsers,
+    pub(crate) selection: SelfServiceUsers,
     pub(crate) removals: &'a RemovedUsers,
     /// The setting `user.domains`.
     pub(crate) domains: &'a UserDomains,
@@ -189,7 +189,10 @@ impl DeviceUsers {
     pub(crate) fn update(&mut self, input: &ReportInput<'_>) -> UsersUpdate {
         let is_first_report = self.counted_until_day.is_none();
         let entitled = |users: &Self| -> Vec<User> {
-            users.with_self_service(input.who, input.now).map(|entry| entry.user.clone()).collect()
+            users
+                .with_self_service(input.selection, input.now)
+                .map(|entry| entry.user.clone())
+                .collect()
         };
 
         let entitled_before = entitled(self);

@@ -44,7 +44,7 @@ fn refused(rig: &mut Rig, actor: Actor, body: CommandBody) -> Rejection {
 
 fn exemption(rig: &Rig, users: &[&str]) -> Exemption {
     let users: Vec<_> = users.iter().map(|user_name| user(user_name)).collect();
-    query::exemption_of(rig.store(), (device(1), &users), at(rig.now)).unwrap()
+    query::exemption_of(rig.store(), device(1), &users, at(rig.now)).unwrap()
 }
 
 fn total(day: u32, index: u64) -> CommandBody {
@@ -85,7 +85,7 @@ fn device_is_exempt_only_while_all_its_users_are() {
     assert_eq!(exemption(&rig, &["eve"]), Exemption::Temporary);
 
     let elsewhere = |rig: &Rig| {
-        query::exemption_of(rig.store(), (device(2), &[user("eve")]), at(rig.now)).unwrap()
+        query::exemption_of(rig.store(), device(2), &[user("eve")], at(rig.now)).unwrap()
     };
     assert_eq!(elsewhere(&rig), Exemption::None, "a machine can name anybody as its user");
 
@@ -252,7 +252,7 @@ fn only_volumes_of_the_last_report_count() {
         let known = query::device(rig.store(), device(1)).unwrap().unwrap();
         let (_, policy) = query::compliance_policy(rig.store()).unwrap();
         let groups = Default::default();
-        query::verdict(rig.store(), &known, (&policy, &groups), at(rig.now)).unwrap()
+        query::verdict(rig.store(), &known, &policy, &groups, at(rig.now)).unwrap()
     };
     let report = |volumes| CommandBody::ReportCompliance(report_of(1, volumes));
 
@@ -269,6 +269,6 @@ fn only_volumes_of_the_last_report_count() {
     rig.accept(agent(1), CommandBody::Escrow(escrow_of(1, 2, 1, 0, 0x11)));
     assert_eq!(judged(&rig).verdict.status, ComplianceStatus::Unknown, "its key is not verified");
 
-    rig.accept(agent(1), report(vec![verified(2, (1, 1), rig.now)]));
+    rig.accept(agent(1), report(vec![verified(2, 1, 1, rig.now)]));
     assert_eq!(judged(&rig).verdict.status, ComplianceStatus::Compliant);
 }

@@ -49,7 +49,7 @@ fn protect(rig: &mut Rig, device_number: u8, volume_number: u8, key_number: u8) 
 
     let report = report_of(
         device_number,
-        vec![VolumeCompliance { kind, ..verified(volume_number, (key_number, 1), rig.now) }],
+        vec![VolumeCompliance { kind, ..verified(volume_number, key_number, 1, rig.now) }],
     );
     rig.accept(agent(device_number), CommandBody::ReportCompliance(report));
 }
@@ -83,7 +83,7 @@ fn ask_from(rig: &mut Rig, binding: u8, from: &str) -> (Result<(), Rejection>, u
         rig.entry(Entry::Command(codec::encode_command(&command))).audit.sequence - before;
 
     let meta = rig.machine.meta();
-    match query::unlock_decision(rig.store(), meta, (device(1), id(binding)), address).unwrap() {
+    match query::unlock_decision(rig.store(), meta, device(1), id(binding), address).unwrap() {
         Some(decision) => {
             assert!(decision.is_audited);
             assert!(records == 0 || rig.last_audit().outcome == decision.outcome());

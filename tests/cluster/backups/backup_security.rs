@@ -288,7 +288,7 @@ async fn placed_device_renews_after_its_certificate_has_expired_and_an_impostor_
         let pem = std::fs::read(&devices[n].1.private_key).unwrap();
         let old = DeviceKey::from_pem(&pem).unwrap();
         let new = DeviceKey::generate().unwrap();
-        anonymous.renew_expired_certificate(devices[n].0, (&certificates[n][0], &old), &new).await
+        anonymous.renew_expired_certificate(devices[n].0, &certificates[n][0], &old, &new).await
     };
     assert_eq!(renew(1).await.unwrap_err().reason(), "UNKNOWN_CERTIFICATE");
     wait_for("the certificate has expired and is renewed", WAIT_TIMEOUT, || async {

@@ -126,7 +126,7 @@ pub(crate) async fn submit_share(harness: &Harness, file: &str) -> CommandOutput
 fn foreign_share() -> String {
     let root = RootKey::generate(&mut system_rng());
     let cluster = ClusterId::from_bytes([9; 16]);
-    let shares = Share::split(&root, cluster, (5, 3), &mut system_rng()).unwrap();
+    let shares = Share::split(&root, cluster, 5, 3, &mut system_rng()).unwrap();
     shares[0].expose_text().to_string()
 }
 

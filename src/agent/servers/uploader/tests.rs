@@ -137,12 +137,12 @@ async fn errors_unrelated_to_the_bytes_leave_the_entry_pending() {
         ClientError::EscrowKey("its signature doesn't hold".to_owned()),
         ClientError::IdentityRefused {
             endpoint: "a:1".to_owned(),
-            what: "expired".to_owned(),
+            problem: "expired".to_owned(),
             outcome_unknown: false,
         },
         ClientError::ServerNotTrusted {
             endpoint: "a:1".to_owned(),
-            what: "foreign".to_owned(),
+            problem: "foreign".to_owned(),
             outcome_unknown: false,
         },
         ClientError::BadResponse("receipt is missing".to_owned()),

@@ -65,15 +65,15 @@ pub(super) async fn run(context: &Context, command: AgentCaCommand) -> CommandRe
         }
         AgentCaCommand::Withdraw { number, reason } => {
             let changed = client.deny(&DenialSubject::AgentCa(number), &reason).await?;
-            let what = format!("agent CA {number} is withdrawn");
-            context.printer.print(&ChangedView { what, changed })?;
+            let description = format!("agent CA {number} is withdrawn");
+            context.printer.print(&ChangedView { what: description, changed })?;
 
             crate::warn_of_stranded_machines(context.printer, &client).await;
         }
         AgentCaCommand::Restore { number } => {
             let changed = client.allow(&DenialSubject::AgentCa(number)).await?;
-            let what = format!("agent CA {number} is restored");
-            context.printer.print(&ChangedView { what, changed })?;
+            let description = format!("agent CA {number} is restored");
+            context.printer.print(&ChangedView { what: description, changed })?;
         }
         AgentCaCommand::List => {
             let denials = client.denials().await?;

@@ -181,8 +181,8 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
             let replaced = response.replaced_changes.iter();
             notes.extend(replaced.map(|id| format!("this replaces pending change {id}")));
 
-            let what = format!("role {} revoked from {shown}", args.role);
-            let changed = ChangedView { what, changed };
+            let description = format!("role {} revoked from {shown}", args.role);
+            let changed = ChangedView { what: description, changed };
             context.printer.print(&RoleChangeView { changed, notes })?;
 
             if keeps_role {
@@ -219,8 +219,8 @@ async fn grant(client: &Client, args: AddArgs) -> Result<RoleChangeView, CliErro
     let Target { shown, grantee, notes } = args.grant.target(client, true).await?;
     let changed = client.grant_for(&grantee, role, &scope).await?.changed;
 
-    let what = format!("{shown} has the role {role} for {scope}");
-    Ok(RoleChangeView { changed: ChangedView { what, changed }, notes })
+    let description = format!("{shown} has the role {role} for {scope}");
+    Ok(RoleChangeView { changed: ChangedView { what: description, changed }, notes })
 }
 
 /// Returns the identities of all credentials of one person.
@@ -249,8 +249,8 @@ async fn person(
 
 async fn link(client: &Client, names: &[String], no_login: bool) -> Result<ChangedView, CliError> {
     let identities = person(client, names, no_login).await?;
-    let what = format!("one person has exactly {}", identities.join(", "));
-    Ok(ChangedView { what, changed: client.link_credentials(identities).await? })
+    let description = format!("one person has exactly {}", identities.join(", "));
+    Ok(ChangedView { what: description, changed: client.link_credentials(identities).await? })
 }
 
 async fn appoint(
@@ -269,7 +269,7 @@ async fn appoint(
         None => combine_shares(context, &args.share_files, "the root key")?.0,
     };
 
-    let what = format!("{identity} has the role administrator, approved with the root key");
+    let description = format!("{identity} has the role administrator, approved with the root key");
     client.appoint_administrator(identity, link, &root).await?;
-    Ok(ChangedView { what, changed: true })
+    Ok(ChangedView { what: description, changed: true })
 }

@@ -86,8 +86,8 @@ pub(super) async fn run(context: &Context, command: ServiceTokenCommand) -> Comm
         }
         ServiceTokenCommand::Revoke { token } => {
             let changed = client.revoke_service_token(token).await?;
-            let what = format!("token {token} is revoked");
-            context.printer.print(&ChangedView { what, changed })?;
+            let description = format!("token {token} is revoked");
+            context.printer.print(&ChangedView { what: description, changed })?;
         }
     }
     Ok(Exit::Ok)

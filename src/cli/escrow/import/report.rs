@@ -192,9 +192,14 @@ impl ImportView {
         let place = || location.to_string();
         let protector_id = found_key.protector;
 
-        if let Some(what) = found_key.repaired.take() {
+        if let Some(description) = found_key.repaired.take() {
             let computer = computer.clone();
-            self.repaired.push(RepairedView { place: place(), computer, protector_id, what });
+            self.repaired.push(RepairedView {
+                place: place(),
+                computer,
+                protector_id,
+                what: description,
+            });
         }
         if found_key.deleted {
             self.deleted.push(NamedKeyView::new(&location, &found_key.computer, protector_id));
@@ -207,8 +212,13 @@ impl ImportView {
                 }
                 Some(key)
             }
-            Err(why) => {
-                self.refused.push(RefusedView { place: place(), computer, protector_id, why });
+            Err(reason) => {
+                self.refused.push(RefusedView {
+                    place: place(),
+                    computer,
+                    protector_id,
+                    why: reason,
+                });
                 None
             }
         }
@@ -349,9 +359,10 @@ impl ImportView {
     fn text(&self) -> Result<TextOutput, SpillError> {
         let mut text = self.summary()?;
 
-        text = list(text, &self.refused, |RefusedView { place, computer, why, .. }| {
-            format!("refused: {} {why}", describe(&place, None, &computer))
-        })?;
+        text =
+            list(text, &self.refused, |RefusedView { place, computer, why: reason, .. }| {
+                format!("refused: {} {reason}", describe(&place, None, &computer))
+            })?;
         text = list(text, &self.causes()?, |(count, cause)| match count {
             1 => format!("refused once: the key {cause}"),
             count => format!("refused {count} times: the key {cause}"),
@@ -373,9 +384,13 @@ impl ImportView {
             )
         })?;
 
-        text = list(text, &self.repaired, |RepairedView { place, computer, what, .. }| {
-            format!("repaired: {}: {what}", describe(&place, None, &computer))
-        })?;
+        text = list(
+            text,
+            &self.repaired,
+            |RepairedView { place, computer, what: description, .. }| {
+                format!("repaired: {}: {description}", describe(&place, None, &computer))
+            },
+        )?;
         text = list(text, &self.without_id, |WithoutIdView { place, computer }| {
             let key = describe(&place, None, &computer);
             format!("without an id: {key} is found by its computer only")
@@ -388,8 +403,8 @@ impl ImportView {
         }
         text = list(text, &self.without_key, |name| format!("without a key: {name}"))?;
         text = list(text, &self.notes, |note| format!("note: {note}"))?;
-        text = list(text, &self.short, |ShortView { source, what, wanted }| {
-            format!("INCOMPLETE: {source}: {what}. Needed: {wanted}")
+        text = list(text, &self.short, |ShortView { source, what: description, wanted }| {
+            format!("INCOMPLETE: {source}: {description}. Needed: {wanted}")
         })?;
 
         if self.has_uncompared_keys() {

@@ -55,7 +55,7 @@ pub(super) async fn renew(context: &Context, args: &RenewSignerArgs) -> CommandR
     let until = time(until.map_err(PkiError::from)?.as_millis());
 
     let changed = client.renew_escrow_signer(chain).await?;
-    let what = format!("the escrow signer has a certificate until {until}");
-    context.printer.print(&ChangedView { what, changed })?;
+    let description = format!("the escrow signer has a certificate until {until}");
+    context.printer.print(&ChangedView { what: description, changed })?;
     Ok(Exit::Ok)
 }

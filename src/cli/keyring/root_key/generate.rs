@@ -59,7 +59,7 @@ impl GenerateArgs {
     async fn split(&self, context: &Context, count: u8, threshold: u8) -> Result<(), CliError> {
         let cluster = self.cluster(context).await?;
         let root = RootKey::generate(&mut system_rng());
-        let shares = Share::split(&root, cluster, (count, threshold), &mut system_rng())
+        let shares = Share::split(&root, cluster, count, threshold, &mut system_rng())
             .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
         let Some(set) = shares.first().map(|share| share.label().set) else {
             return Err(CliError::usage("--key-shares: must be 2 or more"));

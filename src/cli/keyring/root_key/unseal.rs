@@ -76,11 +76,11 @@ pub(super) async fn run(context: &Context, args: UnsealArgs) -> CommandResult {
 
 async fn from_files(context: &Context) -> CommandResult {
     let changed = context.connection.client()?.unseal_cluster().await?;
-    let what =
+    let description =
         "servers read the root key from their files or commands again, and can disclose keys a \
          moment later"
             .to_owned();
-    context.printer.print(&ChangedView { what, changed })?;
+    context.printer.print(&ChangedView { what: description, changed })?;
     Ok(Exit::Ok)
 }
 

@@ -71,7 +71,7 @@ fn export_range(chain: &[AuditRecord], first: u64, last: u64) -> String {
     }
 
     assert_eq!(writer.next(), None);
-    let (text, ..) = writer.finish().unwrap();
+    let text = writer.finish().unwrap().out;
     String::from_utf8(text).unwrap()
 }
 

@@ -79,9 +79,11 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     let line = checkpoint.to_line().unwrap();
 
     let root = RootKey::from_bytes([7; 32]);
-    let (certificate, key) = issue(&Actor::Node(node), &escrow_signer_uri(CLUSTER));
-    let material =
-        SigningMaterial { chain: vec![certificate.into()], private_key: Secret::new(key) };
+    let signer = issue(&Actor::Node(node), &escrow_signer_uri(CLUSTER));
+    let material = SigningMaterial {
+        chain: vec![signer.certificate.into()],
+        private_key: Secret::new(signer.key),
+    };
     let keyring =
         KeyringParts::create(&root, CLUSTER, &material, node_ca(), NOW, &mut rng()).unwrap();
     let public = keyring.current(CLUSTER).unwrap();

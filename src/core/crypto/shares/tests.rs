@@ -7,7 +7,7 @@ fn root() -> RootKey {
 }
 
 fn split(shares: u8, threshold: u8) -> Vec<Share> {
-    Share::split(&root(), CLUSTER, (shares, threshold), &mut system_rng()).unwrap()
+    Share::split(&root(), CLUSTER, shares, threshold, &mut system_rng()).unwrap()
 }
 
 fn is_root(key: &RootKey) -> bool {

@@ -5,8 +5,9 @@ use crate::domain::CipherSuite;
 
 pub(super) fn key(nonce: u8) -> ExchangeKey {
     let epoch = PrivateKey::from_slice(CipherSuite::X25519, &[0x48; 32]).unwrap();
-    let ids = (DeviceId::from_bytes([1; 16]), VolumeId::from_bytes([2; 16]));
-    ExchangeKey::derive(&epoch, ids, &[nonce; 16]).unwrap()
+    let device = DeviceId::from_bytes([1; 16]);
+    let volume = VolumeId::from_bytes([2; 16]);
+    ExchangeKey::derive(&epoch, device, volume, &[nonce; 16]).unwrap()
 }
 
 /// The vector is from Python's `cryptography`. Another result would break every existing binding.

@@ -7,11 +7,11 @@ use crate::domain::Timestamp;
 
 /// The error for a break in the audit log's hash chain: the record at which it occurs, and why.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("audit record {sequence} does not continue the chain: {what}")]
+#[error("audit record {sequence} does not continue the chain: {fault}")]
 pub struct ChainError {
     /// The expected sequence number of the first invalid record.
     pub sequence: u64,
-    pub what: ChainFault,
+    pub fault: ChainFault,
 }
 
 /// The way in which a record breaks the hash chain.
@@ -56,7 +56,7 @@ impl ErasureVerifier {
     /// # Errors
     /// Returns the first record with an erased part that its `erasure` record does not list.
     pub fn verify_next(&mut self, record: &AuditRecord) -> Result<(), ChainError> {
-        let unlisted = |sequence, by| ChainError { sequence, what: ChainFault::Unlisted(by) };
+        let unlisted = |sequence, by| ChainError { sequence, fault: ChainFault::Unlisted(by) };
 
         for (sequence, part) in self.awaited.remove(&record.sequence).unwrap_or_default() {
             if record.action != AuditAction::Erasure || !record.erased.of(part).contains(&sequence)
@@ -135,7 +135,7 @@ pub fn verify_hashed_record(
 ) -> Result<AuditPosition, ChainError> {
     let head = verify_link(head, previous_time, record)?;
     if head.hash != hash {
-        return Err(ChainError { sequence: record.sequence, what: ChainFault::KnownHash });
+        return Err(ChainError { sequence: record.sequence, fault: ChainFault::KnownHash });
     }
 
     Ok(head)
@@ -159,5 +159,5 @@ fn verify_link(
         return Ok(record.head());
     };
 
-    Err(ChainError { sequence, what: fault })
+    Err(ChainError { sequence, fault })
 }

@@ -55,6 +55,17 @@ pub enum Commitment {
     },
 }
 
+/// The stored fields of a [`Commitment`]. Those that do not apply are empty or 0.
+#[derive(Debug, Clone, Copy)]
+pub struct CommitmentFields<'a> {
+    /// The salt of a part that has not been erased.
+    pub salt: &'a [u8],
+    /// The digest of an erased part.
+    pub digest: &'a [u8],
+    /// The sequence number of the `erasure` record.
+    pub erased_by: u64,
+}
+
 impl Commitment {
     /// Creates a commitment from its three encoded fields: either a salt alone, or a digest and the
     /// sequence number of an `erasure` record.
@@ -76,12 +87,11 @@ impl Commitment {
         }
     }
 
-    /// Returns the salt, the digest and the sequence number of the `erasure` record. Those that do
-    /// not apply are empty or 0.
-    pub const fn fields(&self) -> (&[u8], &[u8], u64) {
+    /// Returns the salt, the digest and the sequence number of the `erasure` record.
+    pub const fn fields(&self) -> CommitmentFields<'_> {
         match self {
-            Self::Salted(salt) => (&salt.0, &[], 0),
-            Self::Erased { digest, by } => (&[], digest, *by),
+            Self::Salted(salt) => CommitmentFields { salt: &salt.0, digest: &[], erased_by: 0 },
+            Self::Erased { digest, by } => CommitmentFields { salt: &[], digest, erased_by: *by },
         }
     }
 

@@ -216,7 +216,7 @@ fn an_erased_part_must_be_listed_by_the_erasure_record_that_it_names() {
     assert_eq!(erase(1, PersonalPart::Subject, 3), Ok((1, None)));
     assert_eq!(erase(1, PersonalPart::Caller, 9), Ok((1, Some(9))));
 
-    let unlisted = |sequence, by| Err(ChainError { sequence, what: ChainFault::Unlisted(by) });
+    let unlisted = |sequence, by| Err(ChainError { sequence, fault: ChainFault::Unlisted(by) });
     assert_eq!(erase(1, PersonalPart::Caller, 3), unlisted(2, 3));
     assert_eq!(erase(0, PersonalPart::Subject, 3), unlisted(1, 3));
     assert_eq!(erase(0, PersonalPart::Subject, 2), unlisted(1, 2));
@@ -229,7 +229,7 @@ fn a_field_cannot_be_forged_in_an_erased_part() {
     records[1].erase(PersonalPart::Subject, 3);
     records[1].user = Some(User::new("CORP", "mallory").unwrap());
 
-    assert_eq!(verify(&records), Err(ChainError { sequence: 2, what: ChainFault::ErasedField }));
+    assert_eq!(verify(&records), Err(ChainError { sequence: 2, fault: ChainFault::ErasedField }));
 }
 
 #[test]

@@ -193,7 +193,7 @@ fn periods_are_off_or_within_their_bounds() {
         for text in [&(low - 1).to_string(), &(high + 1).to_string(), "-1", "1y"] {
             let error = SettingEdit::new(key, text).unwrap_err();
             assert_eq!(error.field, key);
-            assert!(error.what.contains(&format!("from {low} to {high}, or `off`")), "{error}");
+            assert!(error.problem.contains(&format!("from {low} to {high}, or `off`")), "{error}");
         }
     }
 }

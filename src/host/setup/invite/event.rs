@@ -29,8 +29,8 @@ impl Show for Event<'_> {
                     .line(invitation)
             }
             Self::Joined { host, node_id, changed } => {
-                let what = format!("server {node_id} ({host}) is a member and has a vote");
-                ChangedView { what, changed: *changed }.text_output()
+                let description = format!("server {node_id} ({host}) is a member and has a vote");
+                ChangedView { what: description, changed: *changed }.text_output()
             }
         }
     }

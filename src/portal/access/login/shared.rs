@@ -14,6 +14,13 @@ use crate::response::{Failure, page};
 /// Maximum length of the URL path to return to after a login, in bytes.
 const MAX_RETURN_PATH_BYTES: usize = 1000;
 
+/// The link of a [`StepPage`].
+#[derive(Clone, Copy)]
+struct Link<'a> {
+    label: &'a str,
+    url: &'a str,
+}
+
 /// A page with a short text and at most one link, for a person who may not be logged in.
 #[derive(Template)]
 #[template(path = "login_step.html")]
@@ -21,8 +28,7 @@ pub(super) struct StepPage<'a> {
     language: &'a str,
     title: &'a str,
     text: &'a str,
-    /// The label and the URL of the link.
-    link: Option<(&'a str, &'a str)>,
+    link: Option<Link<'a>>,
 }
 
 impl<'a> StepPage<'a> {
@@ -33,7 +39,7 @@ impl<'a> StepPage<'a> {
     }
 
     pub(super) fn with_link(self, label: &'a str, url: &'a str) -> Self {
-        Self { link: Some((translate(self.language, label), url)), ..self }
+        Self { link: Some(Link { label: translate(self.language, label), url }), ..self }
     }
 
     pub(super) fn show(&self) -> Response {
@@ -45,7 +51,7 @@ impl<'a> StepPage<'a> {
     pub(super) fn forward(&self) -> Response {
         let mut response = self.show();
         let target =
-            self.link.and_then(|(_, url)| HeaderValue::try_from(format!("0;url={url}")).ok());
+            self.link.and_then(|link| HeaderValue::try_from(format!("0;url={}", link.url)).ok());
         response.headers_mut().extend(target.map(|target| (REFRESH, target)));
         response
     }

@@ -62,7 +62,7 @@ pub(super) fn group_label(grant: &v1::Grant) -> Option<String> {
 pub(super) fn at_field(field: &'static str, failure: Failure) -> Failure {
     match failure.invalid_field() {
         Some(error) if error.field == "name" => {
-            FieldError::new(field, error.what.clone()).into()
+            FieldError::new(field, error.problem.clone()).into()
         }
         None if failure.has_reason(ErrorReason::DirectoryUnavailable) => {
             FieldError::new(field, format!("cannot be looked up: {}", failure.message)).into()
@@ -135,7 +135,7 @@ impl Portal {
         kind: &str,
         is_for_grant: bool,
     ) -> Result<Vec<Candidate>, Failure> {
-        let invalid = |error: FieldError| FieldError::new(field, error.what);
+        let invalid = |error: FieldError| FieldError::new(field, error.problem);
         let value = match kind {
             _ if value.is_empty() => return Err(FieldError::new(field, "must not be empty").into()),
             "group" if provider_group(value).is_none() => {

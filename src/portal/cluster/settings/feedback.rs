@@ -15,6 +15,12 @@ pub(super) const ACCOUNT: Field = Field::text("login_account", "Your own account
 /// The field for the address at which a test login has ended.
 pub(super) const CALLBACK: Field = Field::text("login_callback", "Address after the login");
 
+/// The login for which a test waits.
+pub(super) struct WaitingLogin {
+    pub(super) url: String,
+    pub(super) secret: String,
+}
+
 /// The result of a submission that leaves the user on the form.
 #[derive(Default)]
 pub(super) struct Feedback {
@@ -24,8 +30,8 @@ pub(super) struct Feedback {
     /// The steps of a test, each with its result.
     pub(super) steps: Vec<(String, Cell)>,
     pub(super) conflicts: Option<Table>,
-    /// The URL and the secret of the login for which a test waits.
-    pub(super) waiting: Option<(String, String)>,
+    /// The login for which a test waits.
+    pub(super) waiting: Option<WaitingLogin>,
     /// The description of the person of a tested login.
     pub(super) person: Vec<(&'static str, Cell)>,
     /// The identity of that person, if they have no role.
@@ -53,7 +59,7 @@ impl Feedback {
             Some(error) => {
                 let callback = (error.field == CALLBACK.name).then_some(CALLBACK.label);
                 let label = label(&error.field).or(callback).unwrap_or("The form");
-                (vec![error.field.to_string()], format!("{label}: {}", error.what))
+                (vec![error.field.to_string()], format!("{label}: {}", error.problem))
             }
             None => (Vec::new(), failure.text().to_owned()),
         };
@@ -91,7 +97,8 @@ impl Feedback {
         let passed = |step| (step, Cell::badge("Passed", Tone::Good));
         let mut steps: Vec<_> = test.steps.into_iter().map(passed).collect();
         let start = format!("The test from server {}", test.node_id);
-        let waiting = Some((test.login_url, test.login_secret)).filter(|(url, _)| !url.is_empty());
+        let waiting = Some(WaitingLogin { url: test.login_url, secret: test.login_secret })
+            .filter(|login| !login.url.is_empty());
 
         let notice = match steps.last_mut() {
             Some((step, result)) if !test.problem.is_empty() => {

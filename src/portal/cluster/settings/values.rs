@@ -283,7 +283,7 @@ mod tests {
             [("A", "b=c"), ("B", "d")].into()
         );
         for text in ["A=b\nB", "A=b\nB=", "A=b\n=c", "A=b\nA=c"] {
-            assert!(parse_table("t", text).unwrap_err().what.starts_with("line 2 "));
+            assert!(parse_table("t", text).unwrap_err().problem.starts_with("line 2 "));
         }
     }
 }

@@ -190,8 +190,13 @@ impl Node {
         let clock_ahead = time.clock_is_ahead() || matches!(status, ClockStatus::Ahead(_));
         let clock_behind = time.clock_is_behind() || matches!(status, ClockStatus::Behind(_));
         #[cfg(any(test, feature = "testing"))]
-        let (clock_ahead, clock_behind) =
-            self.0.link.staged.clock_off.lock().unwrap_or((clock_ahead, clock_behind));
+        let (clock_ahead, clock_behind) = self
+            .0
+            .link
+            .staged
+            .clock_off
+            .lock()
+            .map_or((clock_ahead, clock_behind), |off| (off.ahead, off.behind));
 
         NodeMetrics {
             term: metrics.current_term,

@@ -31,14 +31,14 @@ pub enum LayoutError {
     },
     /// The data directory belongs to another node than the configured one.
     #[error(
-        "{} belongs to node {found}, and the configuration says {expected}: correct one of them; \
+        "{} belongs to node {actual}, and the configuration says {expected}: correct one of them; \
          never give a data directory to another node",
         path.display()
     )]
     AnotherNode {
         path: PathBuf,
         /// The node in the `IDENTITY` file.
-        found: NodeId,
+        actual: NodeId,
         /// The configured node.
         expected: NodeId,
     },

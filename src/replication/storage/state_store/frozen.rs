@@ -358,7 +358,7 @@ pub(super) fn unpack(
         let start = pack::sequence(&rest).filter(|start| pack::block_start(*start) == *start);
         let start = start.ok_or_else(|| StoreError::Corrupt {
             table,
-            what: "a block's key is not at a block boundary".to_owned(),
+            problem: "a block's key is not at a block boundary".to_owned(),
         })?;
         (None, pack::decode(table, start, &payload)?)
     } else {

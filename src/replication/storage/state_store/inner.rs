@@ -388,7 +388,7 @@ fn pack_changes(
 pub(super) fn sequence_number(table: Table, key: &[u8]) -> Result<u64, StoreError> {
     pack::sequence(key).ok_or_else(|| StoreError::Corrupt {
         table,
-        what: "a sequential table's key must have eight bytes".to_owned(),
+        problem: "a sequential table's key must have eight bytes".to_owned(),
     })
 }
 

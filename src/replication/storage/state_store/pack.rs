@@ -112,7 +112,7 @@ fn records(
         let Some((value, rest)) = split else {
             return Some(Err(StoreError::Corrupt {
                 table,
-                what: "its block can't be decoded".to_owned(),
+                problem: "its block can't be decoded".to_owned(),
             }));
         };
 

@@ -46,7 +46,8 @@ pub(super) fn add_checksum(engine_key: &[u8], payload: &[u8]) -> Bytes {
 /// Verifies a stored value and returns its payload.
 pub(super) fn verify_checksum(engine_key: &Bytes, stored: &Bytes) -> Result<Bytes, StoreError> {
     let table = table_of(engine_key)?;
-    let damaged = || StoreError::Corrupt { table, what: "its checksum does not match".to_owned() };
+    let damaged =
+        || StoreError::Corrupt { table, problem: "its checksum does not match".to_owned() };
     payload(engine_key, stored).ok_or_else(damaged)
 }
 

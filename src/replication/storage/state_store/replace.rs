@@ -197,9 +197,11 @@ impl Loader {
     fn take(&mut self, (table, (key, value)): TableRecord) -> Result<(), StateStoreError> {
         let current = (table, key.clone());
         if self.last.as_ref().is_some_and(|last| *last >= current) {
-            return Err(
-                StoreError::Corrupt { table, what: "records are out of order".to_owned() }.into()
-            );
+            return Err(StoreError::Corrupt {
+                table,
+                problem: "records are out of order".to_owned(),
+            }
+            .into());
         }
         self.last = Some(current);
 

@@ -202,9 +202,9 @@ impl Api {
         permit: Permit,
         DeviceListRequest { page, filter, stale }: DeviceListRequest,
     ) -> Result<v1::ListDevicesResponse, ServiceError> {
-        let range = (page.after, page.limit());
-        let search = filter.1.clone();
-        let listing = self.context.devices(&permit, range, filter, stale).await?;
+        let search = filter.search.clone();
+        let listing =
+            self.context.devices(&permit, page.after, page.limit(), filter, stale).await?;
 
         let encode = |known: &KnownDevice| {
             let kind = search.as_ref().map(|term| known.device.matched_by(term));
@@ -265,7 +265,8 @@ impl ApiRequest for v1::ListDevicesRequest {
             state => Some(decode::device_state("state", state)?),
         };
 
-        Ok(DeviceListRequest { page, filter: (group, search, state), stale: self.stale })
+        let filter = DeviceFilter { group, search, state };
+        Ok(DeviceListRequest { page, filter, stale: self.stale })
     }
 
     fn stale(&self) -> bool {

@@ -15,12 +15,18 @@ use crate::grpc::api::{Api, handlers};
 use crate::grpc::authorizer::parser;
 use crate::grpc::decode;
 
+/// The portal that this server serves.
+pub(crate) struct OwnPortal {
+    pub(crate) url: String,
+    /// The fingerprint of the portal's current certificate.
+    pub(crate) fingerprint: watch::Receiver<Fingerprint>,
+}
+
 /// What the API needs to know about this server's portal and its logins.
 #[derive(Default)]
 pub struct LoginServices {
-    /// The URL of this server's own portal, and the fingerprint of its current certificate; `None`
-    /// if the portal is disabled.
-    pub(crate) portal: Option<(String, watch::Receiver<Fingerprint>)>,
+    /// `None` if the portal is disabled.
+    pub(crate) portal: Option<OwnPortal>,
     /// The client of Active Directory, if people log in with it.
     pub(crate) directory: watch::Sender<Option<Arc<Directory>>>,
 }
@@ -36,7 +42,7 @@ impl Api {
         permit: Permit,
         (id, digest): (RequestId, [u8; 32]),
     ) -> Result<v1::CreateLoginLinkResponse, ServiceError> {
-        let (own_url, fingerprint) = self.logins.portal.as_ref().ok_or_else(|| {
+        let own_portal = self.logins.portal.as_ref().ok_or_else(|| {
             let problem = "is not set on this server: call a server that serves the portal";
             FieldError::new("portal_listen", problem)
         })?;
@@ -45,13 +51,13 @@ impl Api {
 
         let store = self.context.consensus().state_store();
         let settings = query::settings(store, &[SettingGroup::Portal])?;
-        let url = settings.get("portal.url").unwrap_or(own_url);
+        let url = settings.get("portal.url").unwrap_or(&own_portal.url);
 
         let Actor::Operator(name) = &link.person else {
             return Err(ServiceError::Unexpected("a login link does not belong to a certificate"));
         };
         let user: String = form_urlencoded::byte_serialize(name.to_string().as_bytes()).collect();
-        let fingerprint = *fingerprint.borrow();
+        let fingerprint = *own_portal.fingerprint.borrow();
         Ok(v1::CreateLoginLinkResponse {
             // Browsers send a fragment to no server, neither in the request nor in `Referer`.
             url_prefix: format!("{url}/login/link?user={user}#{}.", link.number),

@@ -292,7 +292,7 @@ impl PeerService for PeerApi {
             holdfast_replication::raft::RaftError::RemovedId(_) => {
                 Status::already_exists(error.to_string())
             }
-            holdfast_replication::raft::RaftError::NotCaughtUp { why: reason, .. } => {
+            holdfast_replication::raft::RaftError::NotCaughtUp { reason, .. } => {
                 Status::out_of_range(reason)
             }
             other => stopped(other),

@@ -24,6 +24,13 @@ handlers! {
     ListSettingHistory(ListSettingHistoryRequest) => setting_history;
 }
 
+/// A parsed request to change the settings.
+pub(in crate::grpc) struct ChangeSettings {
+    id: RequestId,
+    change: SettingsChange,
+    is_dry_run: bool,
+}
+
 /// A parsed request to test a connection with the settings that would result from `change`.
 pub(in crate::grpc) struct SettingsTest {
     id: RequestId,
@@ -65,7 +72,7 @@ impl Api {
     async fn change_settings(
         &self,
         permit: Permit,
-        (id, change, is_dry_run): (RequestId, SettingsChange, bool),
+        ChangeSettings { id, change, is_dry_run }: ChangeSettings,
     ) -> Result<v1::SetSettingsResponse, ServiceError> {
         let sealing = (!is_dry_run).then_some(&*self.sealing);
         let (old, edits) = self.context.prepare_settings(&permit, &change, sealing).await?;
@@ -219,14 +226,15 @@ parser!(v1::ListSettingsRequest, (), |_request| Ok(()));
 
 parser!(v1::ListSettingHistoryRequest, (), |_request| Ok(()));
 
-parser!(v1::SetSettingsRequest, (RequestId, SettingsChange, bool), |request| {
+parser!(v1::SetSettingsRequest, ChangeSettings, |request| {
     let id = decode::request_id(&request.request_id)?;
     if request.changes.is_empty() {
         return Err(FieldError::new("changes", "is empty").into());
     }
 
     let based_on = request.based_on.parse()?;
-    Ok((id, SettingsChange { based_on, ..decode_changes(request.changes)? }, request.dry_run))
+    let change = SettingsChange { based_on, ..decode_changes(request.changes)? };
+    Ok(ChangeSettings { id, change, is_dry_run: request.dry_run })
 });
 
 parser!(v1::TestSettingsRequest, SettingsTest, |request| {

@@ -18,6 +18,7 @@ use holdfast_report::{
     RecoveryAuditFilter, Selection,
 };
 use holdfast_state::DeviceState;
+use holdfast_state::query::NamedDevices;
 use prost::Message;
 
 use crate::grpc::api::{Api, handlers};
@@ -58,7 +59,7 @@ impl Api {
         (query, ReportOptions { stale, csv }): (ReportQuery, ReportOptions),
     ) -> Result<Parts, ServiceError> {
         let ReportQuery { report, selection, ids_only } = query;
-        let running = self.reports.run(&permit, (report, selection), stale).await?;
+        let running = self.reports.run(&permit, report, selection, stale).await?;
         if ids_only {
             return Ok(id_parts(running));
         }
@@ -74,7 +75,7 @@ impl Api {
     ) -> Result<Responses<v1::RunRecoveryAuditResponse>, ServiceError> {
         let listing = self.audit.list(&permit, range, options.stale).await?;
 
-        let [named, merged] = self.context.devices_named(&query.computer).await?;
+        let NamedDevices { named, merged } = self.context.devices_named(&query.computer).await?;
         let user_domains = self.context.user_domains()?;
         let query = RecoveryAuditFilter { named, merged, user_domains, ..query };
         if records {
@@ -291,7 +292,7 @@ impl ApiRequest for v1::RunRecoveryAuditRequest {
             key_type: key_type.map(|is_key| if is_key { KeyType::Password } else { KeyType::Id }),
         };
 
-        let [since, until] = decode::time_range(self.since_ms, self.until_ms)?;
+        let decode::TimeRange { since, until } = decode::time_range(self.since_ms, self.until_ms)?;
         let Self { first_sequence: first, last_sequence: last, newest_first, .. } = self;
         let range = AuditFilter { first, last, since, until, newest_first, ..Default::default() };
         let options = ReportOptions { stale: self.stale, csv: self.csv };

@@ -28,6 +28,14 @@ handlers! {
     RenewEscrowSigner(RenewEscrowSignerRequest) => renew_signer;
 }
 
+/// A parsed request to rotate the escrow key.
+pub(in crate::grpc) struct RotationRequest {
+    current: Epoch,
+    /// The number that the next epoch must exceed.
+    above: Epoch,
+    choice: SuiteChoice,
+}
+
 impl Api {
     async fn seal_status(
         &self,
@@ -74,7 +82,7 @@ impl Api {
     async fn rotate(
         &self,
         permit: Permit,
-        (current, above, choice): (Epoch, Epoch, SuiteChoice),
+        RotationRequest { current, above, choice }: RotationRequest,
     ) -> Result<v1::RotateEscrowKeyResponse, ServiceError> {
         let rotation = self.root_key.rotate(&permit, current, above, choice).await?;
         Ok(v1::RotateEscrowKeyResponse {
@@ -149,8 +157,7 @@ parser!(v1::UnsealClusterRequest, RequestId, |request| {
     Ok(decode::request_id(&request.request_id)?)
 });
 
-// Decodes to the current epoch, the number that the next epoch must exceed, and its suite.
-parser!(v1::RotateEscrowKeyRequest, (Epoch, Epoch, SuiteChoice), |request| {
+parser!(v1::RotateEscrowKeyRequest, RotationRequest, |request| {
     let suite = match request.suite {
         0 => None,
         suite => Some(decode::cipher_suite("suite", suite)?),
@@ -160,7 +167,9 @@ parser!(v1::RotateEscrowKeyRequest, (Epoch, Epoch, SuiteChoice), |request| {
     match (request.current_epoch, request.above_epoch) {
         (0, _) => Err(FieldError::new("current_epoch", "must be 1 or more").into()),
         (_, u32::MAX) => Err(FieldError::new("above_epoch", "no number is above it").into()),
-        (current, above) => Ok((Epoch::new(current), Epoch::new(above), choice)),
+        (current, above) => {
+            Ok(RotationRequest { current: Epoch::new(current), above: Epoch::new(above), choice })
+        }
     }
 });
 
@@ -206,7 +215,7 @@ pub(in crate::grpc) fn decode_share_set(set: &v1::ShareSet) -> Result<ShareSet, 
     ShareSet::new(ShareSetId::from_bytes(id), byte(set.shares), byte(set.threshold)).map_err(
         |error| {
             let field = if error.field == "key_shares" { "shares" } else { "threshold" };
-            FieldError::new(at(field), error.what)
+            FieldError::new(at(field), error.problem)
         },
     )
 }

@@ -149,7 +149,7 @@ impl BearerAuthLayer {
             AuthFailure::Token(TokenRejection { error, subject }) => {
                 self.metrics.count(error.reason());
                 let address = remote.map(|remote| remote.ip().to_canonical());
-                self.context.count_rejected_token((subject, address), &error);
+                self.context.count_rejected_token(subject, address, &error);
                 ServiceError::Unauthenticated(IdentityError::Token(error))
             }
             AuthFailure::Other(error) => {

@@ -30,7 +30,7 @@ use super::bearer::TokenCaller;
 use super::caller_limits::{CallSlot, CallerLimits};
 use super::observe::is_health_check;
 use crate::grpc::status;
-use holdfast_service::{Context, ServiceError};
+use holdfast_service::{Context, DenialChanges, ServiceError};
 
 /// Path prefixes of calls that check the deny-list themselves, so that a refusal is audited under
 /// the name of the requested operation.
@@ -220,7 +220,7 @@ where
 /// Watches one direction of an open call, and detects when its caller is added to the deny-list or
 /// its CA is no longer trusted.
 struct DenialWatch {
-    changes: WatchStream<(u64, u64)>,
+    changes: WatchStream<DenialChanges>,
     refusal: Box<dyn Fn() -> Option<Status> + Send>,
 }
 

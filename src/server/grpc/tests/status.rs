@@ -79,7 +79,7 @@ fn raft_errors() -> Vec<RaftError> {
         RaftError::Refused(Refusal::OldMember(NodeId::new(3))),
         RaftError::NotInitialised,
         RaftError::Membership("no".into()),
-        RaftError::NotCaughtUp { node: NodeId::new(2), why: "is behind".into() },
+        RaftError::NotCaughtUp { node: NodeId::new(2), reason: "is behind".into() },
         RaftError::RemovedId(NodeId::new(2)),
         RaftError::Stopped("no".into()),
     ]
@@ -117,7 +117,7 @@ fn errors() -> Vec<ServiceError> {
         ServiceError::TooManyExports,
         ServiceError::Store(StoreError::Abandoned("the state store was replaced")),
         ServiceError::AgentCaExpired,
-        ServiceError::Member { node: NodeId::new(2), why: "is not empty".into() },
+        ServiceError::Member { node: NodeId::new(2), reason: "is not empty".into() },
         ServiceError::Integrity("does not open".into()),
         ServiceError::Store(StoreError::Engine("/secret/path".into())),
         ServiceError::Unexpected("/secret/path"),
@@ -131,7 +131,8 @@ fn errors() -> Vec<ServiceError> {
         CsrError::ForeignName,
         CsrError::Extension,
     ];
-    let shares = ShareErrorKind::ALL.map(|unfit| ShareError { kind: unfit, what: "no".to_owned() });
+    let shares =
+        ShareErrorKind::ALL.map(|unfit| ShareError { kind: unfit, message: "no".to_owned() });
     let denied =
         DENIED_REASONS.map(|reason| ServiceError::Denied(Denied::new(reason, "no".to_owned())));
 

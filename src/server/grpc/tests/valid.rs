@@ -184,7 +184,8 @@ pub(super) fn share() -> v1::GiveShareRequest {
     let shares = holdfast_core::crypto::Share::split(
         &root,
         holdfast_core::crypto::testing::CLUSTER,
-        (5, 3),
+        5,
+        3,
         &mut rng,
     );
 

@@ -86,11 +86,11 @@ impl Backend for LocalBackend {
     }
 
     fn authorize(&self, caller: &Caller, operation: Operation) -> Result<()> {
-        self.convert(self.context.permit(caller, operation, (None, None), true).map(drop))
+        self.convert(self.context.permit(caller, operation, None, None, true).map(drop))
     }
 
     fn scope(&self, caller: &Caller, operation: Operation) -> Result<DeviceScope> {
-        let permit = self.context.permit(caller, operation, (None, None), true);
+        let permit = self.context.permit(caller, operation, None, None, true);
         self.convert(permit.and_then(|permit| self.context.scope(&permit)))
     }
 

@@ -1,7 +1,7 @@
 //! Tests of the warnings about a certificate that is installed in a browser.
 
 use holdfast_core::domain::{DAY_MS, Expiry, Fingerprint, Timestamp};
-use holdfast_service::Usage;
+use holdfast_service::{SeenCertificate, Usage};
 
 use super::*;
 
@@ -46,11 +46,12 @@ async fn expired_certificate_in_a_browser_is_listed_unless_the_user_has_a_later_
     bench.grant(60, "hugo", Role::HelpDesk).await;
 
     let record = |usage, not_after| {
-        let seen = ("hugo".parse().unwrap(), Fingerprint::of(b"first"), usage);
+        let fingerprint = Fingerprint::of(b"first");
+        let seen = SeenCertificate { name: "hugo".parse().unwrap(), fingerprint, usage };
         let expiry = Expiry::of_leaf(Timestamp::default(), not_after);
         bench.context.operator_certificates().record(seen, expiry);
         let due = bench.context.due_operators().unwrap();
-        due.into_iter().map(|(_, usage, _)| usage).collect::<Vec<_>>()
+        due.into_iter().map(|operator| operator.usage).collect::<Vec<_>>()
     };
 
     let now = bench.context.now();

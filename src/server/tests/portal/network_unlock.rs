@@ -30,7 +30,7 @@ async fn start(method: UnlockMethod) -> Portal {
         kind: VolumeKind::OperatingSystem,
         unlocks: [UnlockMethod::RecoveryKey, method].into(),
         recovery_keys: [PROTECTOR].into(),
-        ..holdfast_state::testing::verified(1, (1, 1), 1)
+        ..holdfast_state::testing::verified(1, 1, 1, 1)
     };
     volume.verified_key.as_mut().unwrap().protector = PROTECTOR;
     let report = ReportCompliance { volumes: vec![volume], ..testing::empty_report() };

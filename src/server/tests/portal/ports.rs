@@ -91,8 +91,10 @@ async fn large_headers_and_too_many_requests_are_refused_and_counted() {
 async fn a_connection_with_an_unfinished_request_is_closed_at_its_maximum_age() {
     let portal = Portal::start().await;
     let dir = portal.running.bench.dir.path();
-    let files = (&*dir.join("portal.pem"), &*dir.join("portal.key"));
-    let tls = browser_port_config(&portal.running.operators.authority(), files).unwrap();
+    let certificate = dir.join("portal.pem");
+    let key = dir.join("portal.key");
+    let tls =
+        browser_port_config(&portal.running.operators.authority(), &certificate, &key).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let connections = incoming(listener, watch::channel(tls).1, IncomingOptions::default());

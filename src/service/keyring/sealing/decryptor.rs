@@ -28,7 +28,8 @@ pub trait KeyDecryptor: Send + Sync + 'static {
     fn exchange_key(
         &self,
         epoch: Epoch,
-        owner: (DeviceId, VolumeId),
+        device: DeviceId,
+        volume: VolumeId,
         nonce: &[u8; 16],
     ) -> Result<ExchangeKey, CryptoError>;
 
@@ -68,10 +69,11 @@ impl KeyDecryptor for UnlockedKeyring {
     fn exchange_key(
         &self,
         epoch: Epoch,
-        owner: (DeviceId, VolumeId),
+        device: DeviceId,
+        volume: VolumeId,
         nonce: &[u8; 16],
     ) -> Result<ExchangeKey, CryptoError> {
-        Self::exchange_key(self, epoch, owner, nonce)
+        Self::exchange_key(self, epoch, device, volume, nonce)
     }
 
     fn has_epoch(&self, epoch: Epoch) -> bool {

@@ -134,7 +134,7 @@ impl Batch<'_> {
         self.txn.remove(Table::Denials, &keys::denial(subject))?;
         self.meta.denials = self.meta.denials.checked_sub(1).ok_or_else(|| {
             let problem = "there are more denials than it counts".to_owned();
-            StoreError::Corrupt { table: Table::Meta, what: problem }
+            StoreError::Corrupt { table: Table::Meta, problem }
         })?;
         self.meta.denial_changes += 1;
         Ok(())

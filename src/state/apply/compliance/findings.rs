@@ -172,7 +172,7 @@ impl Batch<'_> {
             let id = DeviceId::from_slice(key.get(prefix.len()..).unwrap_or_default());
             let id = id.map_err(|error| StoreError::Corrupt {
                 table: Table::VolumeKeys,
-                what: error.to_string(),
+                problem: error.to_string(),
             })?;
             if id != device.id {
                 others.extend(self.device(id)?);

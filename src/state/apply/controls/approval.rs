@@ -41,8 +41,8 @@ impl Batch<'_> {
 
         if let Some(request) = self.earlier_request(context)? {
             let RememberedResponse::Approval(id) = request.answer else {
-                let what = "a remembered request for approval has no number".to_owned();
-                return Err(StoreError::Corrupt { table: Table::Requests, what }.into());
+                let problem = "a remembered request for approval has no number".to_owned();
+                return Err(StoreError::Corrupt { table: Table::Requests, problem }.into());
             };
             return Ok(Accepted::ApprovalRequested {
                 id,

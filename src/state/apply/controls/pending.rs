@@ -82,8 +82,8 @@ impl Batch<'_> {
     pub(super) fn begin_waiting(&mut self, context: &Context<'_>) -> Result<Held, StoreError> {
         let proposal =
             self.pending_changes()?.into_iter().find(|change| change.command == *context.command);
-        let what = "an approved proposal is missing".to_owned();
-        let mut change = proposal.ok_or(StoreError::Corrupt { table: Table::Controls, what })?;
+        let problem = "an approved proposal is missing".to_owned();
+        let mut change = proposal.ok_or(StoreError::Corrupt { table: Table::Controls, problem })?;
 
         change.waiting_since = Some(self.meta.time);
         change.approver = context.approver.cloned();

@@ -25,8 +25,8 @@ impl Batch<'_> {
 
             let previous = previous_run.zip(volume.compliance.as_ref());
             let previous = previous.and_then(|(run, (report, at))| RunKey::of(run, report, *at));
-            let current = (report.run, listed);
-            record_run_key(&mut volume.run_keys, previous, current, has_clones, self.meta.time);
+            let keys = &mut volume.run_keys;
+            record_run_key(keys, previous, report.run, listed, has_clones, self.meta.time);
         }
     }
 

@@ -170,7 +170,7 @@ impl Batch<'_> {
             index: context.position.index,
             now: self.meta.time,
             verified_ms: self.meta.verified_ms(),
-            who: setting_from(&self.txn, "self_service.users")?,
+            selection: setting_from(&self.txn, "self_service.users")?,
             removals,
             domains: &setting_from(&self.txn, "user.domains")?,
         });

@@ -297,8 +297,8 @@ impl Batch<'_> {
         {
             return Ok((*requested, others.to_vec()));
         }
-        let what = "a remembered disclosure names no key".to_owned();
-        Err(StoreError::Corrupt { table: Table::Requests, what }.into())
+        let problem = "a remembered disclosure names no key".to_owned();
+        Err(StoreError::Corrupt { table: Table::Requests, problem }.into())
     }
 
     /// Returns `requested`, followed by those of `others` that the actor could also request on
@@ -349,8 +349,8 @@ impl Batch<'_> {
 
     pub(in crate::apply) fn device_of(&mut self, key: &KeyRecord) -> RuleResult<Arc<Device>> {
         self.device(key.device)?.ok_or_else(|| {
-            let what = format!("device {} of a key is missing", key.device);
-            RuleError::Fault(StoreError::Corrupt { table: Table::Devices, what })
+            let problem = format!("device {} of a key is missing", key.device);
+            RuleError::Fault(StoreError::Corrupt { table: Table::Devices, problem })
         })
     }
 

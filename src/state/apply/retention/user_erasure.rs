@@ -161,7 +161,7 @@ impl Batch<'_> {
 
 fn device_of(table: Table, (key, _): &Record) -> Result<DeviceId, StoreError> {
     DeviceId::from_slice(key)
-        .map_err(|error| StoreError::Corrupt { table, what: error.to_string() })
+        .map_err(|error| StoreError::Corrupt { table, problem: error.to_string() })
 }
 
 fn decode<T: TableValue>(table: Table, (key, value): &Record) -> Result<T, StoreError> {

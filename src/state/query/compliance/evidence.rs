@@ -69,8 +69,16 @@ fn last_verdict(
     let mut policy = CompliancePolicy::built_in().for_groups(&BTreeSet::new());
     policy.rules.accept_unexamined = Some(accepted);
 
-    let exemptions = (Default::default(), &Default::default());
-    DeviceEvaluation::of(store, &device, &policy, exemptions, device.last_report())
+    let user_exemption = Default::default();
+    let own_exemptions = Default::default();
+    DeviceEvaluation::of(
+        store,
+        &device,
+        &policy,
+        user_exemption,
+        &own_exemptions,
+        device.last_report(),
+    )
 }
 
 /// Returns [`DeviceEvidence::accepted`]; empty if that version of the policy is no longer stored.

@@ -208,7 +208,7 @@ fn assumed_mark(source: &impl Source, kind: MarkKind) -> Result<Option<Mark>, St
     }
 
     let problem = format!("device {id} does not have the mark that the index lists");
-    let mark = mark.ok_or(StoreError::Corrupt { table: Table::MarkedDevices, what: problem })?;
+    let mark = mark.ok_or(StoreError::Corrupt { table: Table::MarkedDevices, problem })?;
     withheld(&mark, ASSUMED_REASON).map(Some)
 }
 

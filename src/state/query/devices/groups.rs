@@ -59,8 +59,10 @@ type DeviceWithGroups = (Device, BTreeSet<GroupName>);
 pub fn devices_in(
     store: &impl Store,
     after_device: Option<DeviceId>,
-    (limit, max_scanned): (usize, usize),
-    (search, state): (Option<&SearchTerm>, Option<DeviceState>),
+    limit: usize,
+    max_scanned: usize,
+    search: Option<&SearchTerm>,
+    state: Option<DeviceState>,
     matches_groups: impl Fn(&BTreeSet<GroupName>) -> bool,
 ) -> Result<(Vec<DeviceWithGroups>, Option<DeviceId>), StoreError> {
     // All index entries are read, so that no number of devices can hide another from a search.

@@ -71,12 +71,18 @@ pub(crate) fn summaries_of_records(
     Ok((summaries, truncated))
 }
 
+/// The result of [`devices_named`].
+#[derive(Debug, Default)]
+pub struct NamedDevices {
+    /// The devices that have or had the name.
+    pub named: BTreeSet<DeviceId>,
+    /// The records that were merged into them.
+    pub merged: BTreeSet<DeviceId>,
+}
+
 /// Returns the devices that have or had the host name `name` or whose id it is, and the records
 /// that were merged into them.
-pub fn devices_named(
-    store: &impl Store,
-    name: &SearchTerm,
-) -> Result<[BTreeSet<DeviceId>; 2], StoreError> {
+pub fn devices_named(store: &impl Store, name: &SearchTerm) -> Result<NamedDevices, StoreError> {
     let candidates = Candidates::read(store, name, SCAN_RECORDS)?;
     let mut devices = candidates.records(store, None, SCAN_RECORDS)?;
     devices.retain(|device| device.host_names().any(|host_name| name.matches_host_name(host_name)));
@@ -91,5 +97,5 @@ pub fn devices_named(
         merged.extend(with_merged(store, device)?.iter().skip(1).map(|record| record.id));
     }
 
-    Ok([named, merged])
+    Ok(NamedDevices { named, merged })
 }

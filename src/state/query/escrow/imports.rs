@@ -20,8 +20,10 @@ pub(crate) fn imports_from(
     let start = after_key.map(|key| key_successor(&keys::import(device, key))).unwrap_or_default();
     let records = source.range(Table::Imports, device.as_bytes(), &start, limit)?;
 
-    let damaged =
-        |_| StoreError::Corrupt { table: Table::Imports, what: "a key is not two ids".to_owned() };
+    let damaged = |_| StoreError::Corrupt {
+        table: Table::Imports,
+        problem: "a key is not two ids".to_owned(),
+    };
     let id = |key: &[u8]| ProtectorId::from_slice(key.get(16..).unwrap_or_default());
     records.iter().map(|(key, _)| id(key).map_err(damaged)).collect()
 }

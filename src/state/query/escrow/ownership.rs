@@ -75,7 +75,7 @@ pub(crate) fn claimants(
     limit: usize,
 ) -> Result<Vec<DeviceId>, StoreError> {
     let damaged =
-        || StoreError::Corrupt { table: Table::Claims, what: "a key is malformed".to_owned() };
+        || StoreError::Corrupt { table: Table::Claims, problem: "a key is malformed".to_owned() };
     let records = source.range(Table::Claims, &claim.0, &[], limit)?;
     records.iter().map(|(key, _)| keys::claimant(key).ok_or_else(damaged)).collect()
 }

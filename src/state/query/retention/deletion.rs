@@ -95,7 +95,7 @@ pub(in crate::query) fn missing_record_error(
 ) -> StoreError {
     match deleted_key_from(source, protector) {
         Ok(Some(_)) => StoreError::Deleted,
-        Ok(None) => StoreError::Corrupt { table, what: problem },
+        Ok(None) => StoreError::Corrupt { table, problem },
         Err(fault) => fault,
     }
 }

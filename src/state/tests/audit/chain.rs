@@ -60,7 +60,7 @@ fn modified_record_fails_at_the_next_record_or_at_its_known_hash() {
 
         let before = verify_chain(AuditPosition::default(), &bad[..index]).unwrap();
         let error = verify_hashed_record(before, at(0), &bad[index], hashes[index]).unwrap_err();
-        assert_eq!((error.sequence, error.what), (bad[index].sequence, ChainFault::KnownHash));
+        assert_eq!((error.sequence, error.fault), (bad[index].sequence, ChainFault::KnownHash));
     }
 }
 
@@ -71,12 +71,12 @@ fn missing_duplicated_moved_or_backdated_record_is_reported() {
 
     let mut bad = good.clone();
     bad.remove(4);
-    let error = ChainError { sequence: 5, what: ChainFault::Sequence(6) };
+    let error = ChainError { sequence: 5, fault: ChainFault::Sequence(6) };
     assert_eq!(check(&bad), error);
 
     let mut bad = good.clone();
     bad.insert(4, good[3].clone());
-    assert_eq!(check(&bad), ChainError { sequence: 5, what: ChainFault::Sequence(4) });
+    assert_eq!(check(&bad), ChainError { sequence: 5, fault: ChainFault::Sequence(4) });
 
     let mut bad = good.clone();
     bad.swap(4, 5);
@@ -84,7 +84,7 @@ fn missing_duplicated_moved_or_backdated_record_is_reported() {
 
     let mut bad = good;
     bad[4].time = at(1);
-    assert_eq!(check(&bad), ChainError { sequence: 5, what: ChainFault::Time });
+    assert_eq!(check(&bad), ChainError { sequence: 5, fault: ChainFault::Time });
 }
 
 #[test]
@@ -97,5 +97,5 @@ fn backdated_record_with_a_matching_hash_is_reported() {
     assert_eq!(verify(&records[4]), Ok(records[4].head()));
 
     records[4].time = at(1);
-    assert_eq!(verify(&records[4]), Err(ChainError { sequence: 5, what: ChainFault::Time }));
+    assert_eq!(verify(&records[4]), Err(ChainError { sequence: 5, fault: ChainFault::Time }));
 }

@@ -106,7 +106,7 @@ fn assert_lacks_rules(rig: &mut Rig, body: CommandBody) {
     let entry = Entry::Command(rig.encode(operator(ROOT), body));
 
     let stopped = rig.machine.apply([(Position { term: 1, index }, entry)]).unwrap_err();
-    assert!(matches!(stopped, StoreError::OlderState { found: OBSOLETE }), "{stopped}");
+    assert!(matches!(stopped, StoreError::OlderState { version: OBSOLETE }), "{stopped}");
 }
 
 #[test]

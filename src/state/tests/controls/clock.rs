@@ -356,10 +356,10 @@ fn leaders_reading_replaces_one_that_the_proposer_has_added() {
     };
     let forged = codec::with_clock_reading(&codec::encode_command(&command), reading(9));
 
-    let (decoded, _, decoded_reading) =
+    let decoded =
         codec::decode_entry(&codec::with_clock_reading(&forged, reading(0)), StateVersion::FIRST)
             .unwrap();
-    assert_eq!((decoded, decoded_reading), (command, Some(reading(0))));
+    assert_eq!((decoded.command, decoded.reading), (command, Some(reading(0))));
 }
 
 /// One event in the life of a cluster with an unreliable time source.

@@ -122,7 +122,7 @@ fn disclosure_covers_the_keys_of_the_clone_that_has_the_requested_key() {
     for clone in [1, 2].repeat(3) {
         let volume = |volume_number: u8| VolumeCompliance {
             boot_order: volume_number.into(),
-            ..verified(volume_number, (10 * volume_number + clone, clone.into()), 5)
+            ..verified(volume_number, 10 * volume_number + clone, clone.into(), 5)
         };
         let report = report_of(1, vec![volume(1), volume(2)]);
         let report = ReportCompliance { run: Some(clone.into()), ..report };

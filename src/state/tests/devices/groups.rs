@@ -142,13 +142,8 @@ fn group_search_stops_at_the_scan_limit_and_returns_a_cursor() {
     let berlin = group_name("berlin");
     let search = |after: Option<u8>, limit, most| {
         let in_berlin = |groups: &std::collections::BTreeSet<GroupName>| groups.contains(&berlin);
-        let page = query::devices_in(
-            rig.store(),
-            after.map(device),
-            (limit, most),
-            (None, None),
-            in_berlin,
-        );
+        let page =
+            query::devices_in(rig.store(), after.map(device), limit, most, None, None, in_berlin);
         let (page, last_scanned) = page.unwrap();
         (page.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>(), last_scanned)
     };
@@ -174,8 +169,7 @@ fn a_device_is_found_by_its_host_name_whatever_its_case_and_without_its_domain()
     }
 
     let called = |name| {
-        let page =
-            query::devices_in(rig.store(), None, (9, 100), (Some(&term(name)), None), |_| true);
+        let page = query::devices_in(rig.store(), None, 9, 100, Some(&term(name)), None, |_| true);
         page.unwrap().0.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>()
     };
 

@@ -154,7 +154,7 @@ fn single_login_does_not_make_a_technician_or_colleague_the_primary_user() {
     rig.accept(operator(ROOT), CommandBody::DecideExemption(decide));
 
     let record = query::device(rig.store(), device(1)).unwrap().unwrap();
-    let exemption = query::exemption_of(rig.store(), (record.id, record.main_users()), at(rig.now));
+    let exemption = query::exemption_of(rig.store(), record.id, record.main_users(), at(rig.now));
     assert_eq!(exemption.unwrap(), Exemption::Granted);
 }
 

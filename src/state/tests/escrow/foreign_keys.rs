@@ -20,7 +20,7 @@ fn foreign(device_number: u8, key_number: u8, fill: u8) -> Escrow {
 /// Reports the volume and the key that have the device's number, and these further keys.
 fn report(rig: &mut Rig, number: u8, method: UnlockMethod, others: &[u8]) {
     let mut volume =
-        VolumeCompliance { unlocks: [method].into(), ..verified(number, (number, 1), 0) };
+        VolumeCompliance { unlocks: [method].into(), ..verified(number, number, 1, 0) };
     volume.recovery_keys.extend(others.iter().copied().map(protector));
     volume.recovery_keys_complete = true;
 

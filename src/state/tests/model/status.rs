@@ -18,7 +18,7 @@ impl Model {
             let previous = before.runs.first().and_then(|run| last(&before, id, run.id));
             let keys = device.run_keys.entry(id).or_default();
             let has_clones = before.id_conflict_at.is_some();
-            record_run_key(keys, previous, (report.run, listed), has_clones, now);
+            record_run_key(keys, previous, report.run, listed, has_clones, now);
             device.volumes.insert(id, (listed.kind, Some((listed.clone(), self.time))));
         }
     }

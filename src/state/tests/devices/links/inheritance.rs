@@ -106,17 +106,13 @@ fn the_old_record_is_not_compliant_until_it_reports_the_disk_again() {
     let now = rig.now;
     let disk = |volume_number, key_number| VolumeCompliance {
         kind: VolumeKind::OperatingSystem,
-        ..verified(volume_number, (key_number, 1), now)
+        ..verified(volume_number, key_number, 1, now)
     };
     let is_compliant = |rig: &Rig, device_number| {
         let policy = CompliancePolicy::built_in();
         let groups = Default::default();
-        let judged = query::verdict(
-            rig.store(),
-            &record(rig, device_number),
-            (&policy, &groups),
-            at(rig.now),
-        );
+        let judged =
+            query::verdict(rig.store(), &record(rig, device_number), &policy, &groups, at(rig.now));
         judged.unwrap().verdict.status == ComplianceStatus::Compliant
     };
 

@@ -25,7 +25,8 @@ fn a_merge_shares_restrictions_and_searches_but_no_rights() {
     assert_eq!(page(Some(2), &reach(&["berlin"])), []);
 
     for text in ["PC-2", &device(2).to_string()] {
-        let [named, merged] = query::devices_named(rig.store(), &term(text)).unwrap();
+        let query::NamedDevices { named, merged } =
+            query::devices_named(rig.store(), &term(text)).unwrap();
         assert_eq!(named, [device(2)].into());
         assert_eq!(merged, [device(1)].into());
     }
