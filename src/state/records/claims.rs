@@ -116,7 +116,13 @@ impl Claim {
     /// Returns the index hash of the records that have an imported key which has or had this host
     /// name; `None` for an empty name.
     pub(crate) fn import_of_name(name: &Text) -> Option<Self> {
-        Self::host_name(name).map(|claim| Self::new(b"name", &claim.0))
+        Self::host_name(name).map(Self::import_of_claimed_name)
+    }
+
+    /// Returns [`Self::import_of_name`] for the name of a claim. No record has the result if the
+    /// claim is not that of a host name.
+    pub(crate) fn import_of_claimed_name(self) -> Self {
+        Self::new(b"name", &self.0)
     }
 
     /// Returns the index hash of the records that have an imported key of this volume.

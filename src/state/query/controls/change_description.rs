@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_core::domain::limits::MAX_RELATED_DEVICES;
 use holdfast_core::domain::{
     Actor, DAY_MS, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy, Grantee, GroupName,
-    KeyVersion, Mode, OidcSubject, Right, Role, SettingEdit, SettingGroup,
+    KeyVersion, Mode, OidcSubject, ProtectorId, Right, Role, SettingEdit, SettingGroup,
 };
 use holdfast_core::wording::{self, Form};
 
@@ -300,6 +300,7 @@ impl<S: Store> Writer<'_, S> {
             }
             CommandBody::AssignUser(UserChange { device, user, key: Some(key) }) => {
                 self.notes.push(format!("{user} gains this key through self-service."));
+                self.note_moved_key(*key)?;
                 let row =
                     KeyAssignment { device: *device, user: user.clone(), keys: [*key].into() };
                 let doubt = assignment_doubt(self.store, &row)?;
@@ -334,6 +335,18 @@ impl<S: Store> Writer<'_, S> {
             device_from(self.store, *device)?.map(|record| record.host_name).unwrap_or_default();
         let keys = Vec::from_iter(keys.iter().map(ToString::to_string)).join(", ");
         self.notes.push(format!("{user} gains the key {keys} of {name} (ID {device}).{remark}"));
+
+        row.keys.iter().try_for_each(|id| self.note_moved_key(*id))
+    }
+
+    /// Notes the former computers of an imported key, because one administrator can move a
+    /// colleague's key to the record of an accomplice.
+    fn note_moved_key(&mut self, id: ProtectorId) -> Result<(), StoreError> {
+        let key = key_record(self.store, id, KeyVersion::IMPORTED)?;
+        if let Some(key) = key.filter(|key| !key.former_devices.is_empty()) {
+            let names = Vec::from_iter(key.host_names().map(ToString::to_string)).join(", ");
+            self.notes.push(format!("The key {id} was moved here, and has had the names {names}."));
+        }
         Ok(())
     }
 

@@ -138,5 +138,8 @@ fn has_user_among(
     restricted.mark_removed(removals, &setting_from(source, "user.domains")?);
 
     let mut users = claims.users.entries.iter().zip(&restricted.entries);
-    Ok(users.any(|(entry, restricted)| restricted.is_removed && !entry.is_removed))
+    Ok(users.any(|(entry, restricted)| {
+        let loses_key = restricted.assigned_keys.len() < entry.assigned_keys.len();
+        loses_key || restricted.is_removed && !entry.is_removed
+    }))
 }

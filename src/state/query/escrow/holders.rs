@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_core::domain::limits::{MAX_HELD_KEYS, MAX_RELATED_DEVICES};
-use holdfast_core::domain::{DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Text, VolumeId};
+use holdfast_core::domain::{
+    DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Text, VolumeId, VolumeKind,
+};
 
 use crate::query::escrow::ownership::{claimants, claims_from};
 use crate::query::{
@@ -38,7 +40,7 @@ impl KeyHolders {
 /// those with the name or firmware UUID of any of its computers. A device that has the volume of
 /// any copy is also a holder if its report cannot show whether the key is there, and so is another
 /// installation on the machine of a copy whose reports a restore has lost. The records that were
-/// imported for the key's disk are holders too.
+/// imported for the key's machine are holders too.
 ///
 /// The result is complete if at most `limit` other devices hold the key or have its volume.
 pub(crate) fn key_holders(
@@ -87,7 +89,7 @@ pub(crate) fn key_holders(
     }
 
     let page_size = page_size.saturating_add(unrelated.len());
-    for record in records_imported_for_disk(source, key, &ended, page_size)? {
+    for record in records_imported_for_machine(source, key, &ended, page_size)? {
         if !unrelated.contains(&record) {
             devices.insert(record);
         } else if !devices.contains(&record) {
@@ -101,16 +103,22 @@ pub(crate) fn key_holders(
     Ok(KeyHolders { devices, ended, is_incomplete })
 }
 
-/// Returns the records under which other keys of the disk of `key` were imported. Such a record
+/// Returns the records under which other keys of the machine of `key` were imported. Such a record
 /// never reports, so nothing rules out that its machine has `key` too. There may be more if the
 /// result has at least `limit` entries.
-fn records_imported_for_disk(
+fn records_imported_for_machine(
     source: &impl Source,
     key: &KeyRecord,
     ended: &BTreeSet<DeviceId>,
     limit: usize,
 ) -> Result<BTreeSet<DeviceId>, StoreError> {
+    let owner = source.device(key.device)?;
+
+    // An imported record describes a whole machine, but a removable drive does not identify one.
     let mut volumes = key.volumes();
+    let attached = owner.iter().flat_map(|owner| &owner.volumes);
+    let fixed = attached.filter(|volume| volume.kind != VolumeKind::RemovableData);
+    volumes.extend(fixed.map(|volume| volume.id));
     for id in claimants(source, Claim::key(key.at.protector), limit)? {
         if !ended.contains(&id) {
             let claimant = source.device(id)?;
@@ -139,15 +147,21 @@ fn records_imported_for_disk(
 
     // A source may have drive letters, row numbers or other volume ids than the agent, so a
     // different volume id does not rule out that a name is that of the same machine.
+    let mut names = BTreeSet::new();
     for id in machines {
         let Some(machine) = source.device(id)? else { continue };
-        for claim in machine.host_names().filter_map(Claim::import_of_name) {
-            records.extend(claimants(source, claim, limit)?);
-        }
+        names.extend(machine.host_names().filter_map(Claim::import_of_name));
+    }
+
+    // A record lists only its latest names, and an agent must not shed a restriction by renaming.
+    let former_claims = claims_from(source, key.device)?.kept_claims;
+    names.extend(former_claims.into_iter().map(Claim::import_of_claimed_name));
+    for claim in names {
+        records.extend(claimants(source, claim, limit)?);
     }
 
     // A merged record is the same machine, whose users would otherwise get every mail twice.
-    if let Some(owner) = source.device(key.device)? {
+    if let Some(owner) = owner {
         records.retain(|record| !owner.merged_from.contains(record));
     }
     Ok(records)

@@ -252,6 +252,22 @@ fn removal_voids_a_pending_row_and_leaves_the_others() {
 }
 
 #[test]
+fn approver_sees_that_a_key_was_moved_from_another_computer() {
+    let mut rig = rig();
+    let keys = vec![key_of(2, 1, 1).amendment(protector(1), record(1))];
+    rig.enact(CommandBody::AmendImports { keys, correct: true });
+    rig.enter_two_person_mode();
+
+    propose(&mut rig, assign(record(2), "bob", 1));
+    propose(&mut rig, CommandBody::AssignKeys(vec![row(2, "cy", 1)]));
+
+    for change in query::pending_changes(rig.store(), 0, 9).unwrap() {
+        let notes = query::describe_change(rig.store(), &change).unwrap().notes.join(" ");
+        assert!(notes.contains("was moved here, and has had the names pc-2, pc-1"), "{notes}");
+    }
+}
+
+#[test]
 fn restrictions_of_every_holder_withhold_an_assigned_key() {
     for restriction in [
         mark(record(1), Transition::MarkLost),

@@ -73,10 +73,43 @@ fn imported_usb_drive_does_not_restrict_the_computer_that_it_is_attached_to() {
     let key = key_9("old", Some(7));
     import(&mut rig, key.clone());
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
-    report(&mut rig, 1, vec![data_disk(1, &[1]), data_disk(7, &[9])]);
+    let drive = VolumeCompliance { kind: VolumeKind::RemovableData, ..data_disk(7, &[9]) };
+    report(&mut rig, 1, vec![data_disk(1, &[1]), drive]);
 
     rig.enact(lose(key.device));
     assert!(!needs_approval(&mut rig, 1));
+}
+
+#[test]
+fn imported_record_restricts_the_second_disk_of_a_renamed_machine() {
+    let mut rig = Rig::ready();
+    let key = key_9("old", None);
+    import(&mut rig, key.clone());
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    report(&mut rig, 1, vec![data_disk(1, &[1]), data_disk(7, &[9])]);
+    rig.disclose(1, 0);
+
+    rig.enact(lose(key.device));
+    assert_eq!(evidence(&rig, key.device).disclosures.len(), 1);
+    assert!(needs_approval(&mut rig, 1));
+}
+
+#[test]
+fn agent_cannot_shed_an_imported_record_by_renaming() {
+    let mut rig = Rig::ready();
+    let key = key_9("pc-1", None);
+    import(&mut rig, key.clone());
+    enrol(&mut rig, &[1]);
+
+    for number in 0..12 {
+        let host_name = name(&format!("other-{number}"));
+        let report = ReportCompliance { host_name, ..report_of(1, vec![data_disk(1, &[1])]) };
+        rig.now += 1;
+        rig.accept(agent(1), CommandBody::ReportCompliance(report));
+    }
+
+    rig.enact(lose(key.device));
+    assert!(needs_approval(&mut rig, 1));
 }
 
 #[test]
