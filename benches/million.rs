@@ -1,6 +1,6 @@
 //! Benchmarks three servers with a million keys: the import, escrows during and after it, an idle
 //! cluster, and recovery after all servers are killed. Prints a table for
-//! `docs/develop/benchmarks.md`.
+//! `docs/develop/performance.md`.
 //!
 //! `cargo bench --bench million -- --keys 1000000 --devices 1000000`
 

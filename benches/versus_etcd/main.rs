@@ -1,6 +1,6 @@
 //! Benchmarks Holdfast and etcd alternately in one run on one machine, each with three servers,
 //! mTLS everywhere, and the same number of clients and connections. An earlier Holdfast build can
-//! be included. Prints a table for `docs/develop/benchmarks.md`, which also explains where to get
+//! be included. Prints a table for `docs/develop/performance.md`, which also explains where to get
 //! etcd.
 //!
 //! `cargo bench --bench versus_etcd -- --etcd PROGRAM --before PROGRAM`

@@ -1,6 +1,6 @@
 //! Benchmarks reports over many devices in Holdfast and in PostgreSQL with suitable indexes,
 //! alternately, on the same data and machine. Requires Debian's `postgresql`. Prints a table for
-//! `docs/develop/benchmarks.md`.
+//! `docs/develop/performance.md`.
 //!
 //! `cargo bench --bench versus_postgres -- --devices 1000000`
 

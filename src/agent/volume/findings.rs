@@ -1,5 +1,5 @@
 //! The results of examining a volume's unlock methods, where they differ from what its header
-//! declares. `docs/operate/unlock-methods.md` lists every case.
+//! declares. `docs/operate/unlock-methods.md` has the advice for administrators.
 
 use super::{ProtectorType, Unsupported, Volume, VolumeState};
 

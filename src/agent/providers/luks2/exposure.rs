@@ -10,7 +10,7 @@
 //! - `tokens` evaluates the TPM2 and Clevis tokens of a header.
 //! - `key_tests` tests each key once per slot, and `memory` keeps results across restarts.
 //!
-//! `docs/operate/unlock-methods.md` lists every case.
+//! `docs/operate/unlock-methods.md` has the advice for administrators.
 
 pub(super) mod boot_files;
 pub(super) mod initramfs;

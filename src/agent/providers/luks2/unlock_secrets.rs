@@ -11,7 +11,7 @@
 //! - While a volume is being encrypted, its only key is the recovery key. That key is stored in the
 //!   same way until there are others, so that the agent resumes automatically after a restart.
 //!
-//! `docs/operate/agent-keys.md` describes what each of these exposes, and to whom.
+//! `docs/operate/agent-keys.md` has the warnings for administrators.
 
 mod credential;
 mod held;
