@@ -3,8 +3,8 @@
 #![forbid(unsafe_code)]
 
 /// Uses mimalloc, because under load glibc's allocator returns memory to the kernel and faults it
-/// in again many times a second (docs/develop/performance.md). Transparent huge pages are disabled,
-/// because zeroing one stalls a thread for longer than an escrow takes.
+/// in again many times a second. Transparent huge pages are disabled, because zeroing one stalls
+/// a thread for longer than an escrow takes.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

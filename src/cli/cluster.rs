@@ -97,7 +97,7 @@ pub enum ClusterCommand {
     FinishUpgrade,
     /// Show the mode, or propose to switch it
     ///
-    /// In standard mode, an administrator's changes apply at once, and only destruction waits. In
+    /// In standard mode, an administrator's changes apply at once, and only deletions wait. In
     /// two-person mode, which dual control requires, sensitive changes need a second administrator.
     /// A second administrator approves the switch, in both directions.
     ///

@@ -4,6 +4,7 @@
 mod environment;
 mod fleet;
 mod history;
+mod installation;
 mod portal;
 mod provider;
 
@@ -142,7 +143,7 @@ async fn serve(
     let identities = Identities::create(cluster).await?;
     escrow_sample(cluster).await?;
     if new_devices > 0 {
-        schedule_backups(cluster, printer).await?;
+        installation::complete(cluster, printer).await?;
     }
 
     let describe = |cluster: &LocalCluster| {
@@ -195,19 +196,6 @@ async fn serve(
 
         tokio::time::sleep(SUPERVISE_INTERVAL).await;
     }
-}
-
-/// Schedules backups of the example fleet to a subdirectory. The first one is due at once.
-async fn schedule_backups(cluster: &LocalCluster, printer: Printer) -> Result<(), LocalError> {
-    let path = cluster.dir().join("backups");
-    let backup = toml::Table::from_iter([("to".to_owned(), path.display().to_string().into())]);
-    std::fs::create_dir_all(&path).map_err(|source| LocalError::Io { path, source })?;
-
-    let settings = toml::Table::from_iter([("backup".to_owned(), backup.into())]);
-    for problem in cluster.set_settings(&settings).await? {
-        printer.progress(problem);
-    }
-    Ok(())
 }
 
 fn log_table(level: &str) -> toml::Value {

@@ -110,6 +110,11 @@ impl<'a> Request<'a> {
         }
 
         page.form(form);
+        // The browser stays on this page after it has downloaded the set-up file.
+        if action.operation == Operation::IssueToken {
+            super::enrolment::show_install_commands(&mut page);
+        }
+
         let status = errors.first().map_or(StatusCode::OK, |(_, failure)| failure.status);
         Ok((status, page).into_response())
     }

@@ -301,7 +301,7 @@ actions! {
              number("days", "Days of validity").hint("1 to 366.").initially("7")],
             "The file holds the servers' addresses, their CA and a new enrolment token. Anyone who \
              has it can enrol devices into the group, so keep it secret. It cannot be downloaded \
-             again. Its first lines explain how to use it on a device.",
+             again.",
             "";
         TOKEN_REVOKE "token-revoke" RevokeToken revoke_token dangerous,
             "Revoke" / "Revoke the token", [Field::hidden("token_id")],
@@ -375,7 +375,7 @@ actions! {
             "Roles, disclosure limits, logins and other sensitive changes will need two \
              administrators, and so will the way back. A second administrator reviews all roles, \
              links, login settings and destinations, and approves the switch. It ends approvals, a \
-             mass recovery and waiting destruction. The mode does not bind the holders of the root \
+             mass recovery and scheduled deletions. The mode does not bind the holders of the root \
              key or of the CA keys.",
             "The cluster is in two-person mode.";
         STANDARD_MODE "standard-mode" SetMode enter_standard_mode dangerous,

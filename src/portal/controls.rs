@@ -97,7 +97,7 @@ fn show_mode(page: &mut Page, status: &v1::GetDisclosureStatusResponse) {
         false => (
             "Standard mode",
             Action::TWO_PERSON_MODE,
-            "Changes apply at once, and only destruction waits. This mode protects against \
+            "Changes apply at once, and only deletions wait. This mode protects against \
              mistakes and records what happens, but does not stop an administrator.",
         ),
     };

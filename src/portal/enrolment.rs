@@ -1,4 +1,4 @@
-//! The list of enrolment tokens.
+//! The list of enrolment tokens, and the commands that enrol a device with one.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -20,6 +20,13 @@ use super::response::{Failure, HandlerResult};
 const TOKEN_COLUMNS: [&str; 7] =
     ["Enrols", "Status", "Used", "Expires", "Created by", "Created", "Token"];
 
+// The commands name the set-up file instead of its token, which would otherwise end up in shell
+// histories, process lists and installer logs.
+const LINUX_COMMANDS: &str = "apt install ./holdfast-agent_*.deb\n\
+                              holdfast-agent enrol holdfast-setup.toml\n\
+                              holdfast-agent status";
+const WINDOWS_COMMAND: &str = "msiexec /i holdfast-agent.msi /qn SETUPFILE=holdfast-setup.toml";
+
 named_enum! {
     /// Whether devices can still enrol with a token.
     enum TokenStatus {
@@ -39,14 +46,32 @@ impl Status for TokenStatus {
     }
 }
 
-fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
-    let status = match token {
+/// Adds the commands that install the agent and enrol a device with a set-up file.
+pub(super) fn show_install_commands(page: &mut Page) {
+    page.heading("Install and enrol", None);
+    page.text(
+        "Put the agent's package and the set-up file, named holdfast-setup.toml, into one \
+         directory on the device. The file has the servers' addresses and the token, so do not \
+         leave it where all users can read it, such as in SYSVOL.",
+    );
+
+    page.text("On Linux, as root (with dnf and the .rpm file on RPM-based systems):");
+    page.commands(LINUX_COMMANDS);
+    page.text("On Windows, where the agent is a preview, as an administrator on a local drive:");
+    page.commands(WINDOWS_COMMAND);
+}
+
+fn token_status(token: &v1::EnrolmentToken, frame: &Frame) -> TokenStatus {
+    match token {
         v1::EnrolmentToken { revoked: true, .. } => TokenStatus::Revoked,
         _ if token.expires_at_ms <= frame.now_ms => TokenStatus::Expired,
         _ if token.used >= token.count => TokenStatus::UsedUp,
         _ => TokenStatus::Active,
-    };
+    }
+}
 
+fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
+    let status = token_status(token, frame);
     let admits = format!("Group {}", token.group);
     let link = Params::from([("group", token.group.as_str())]).url("/devices");
     let mut used = Cell::number(token.used.into());
@@ -100,8 +125,13 @@ pub(super) async fn enrolment(
     let people = tokens.iter().map(|token| (&token.issued_by, token.issued_at_ms));
     portal.add_names(&mut page.frame, people)?;
 
+    if tokens.iter().any(|token| token_status(token, &page.frame) == TokenStatus::Active) {
+        show_install_commands(&mut page);
+        page.heading("Tokens", None);
+    }
+
     let table = Table::new(
-        "Tokens",
+        "List of tokens",
         TOKEN_COLUMNS,
         tokens.iter().map(|token| token_row(token, &page.frame)),
     );

@@ -26,6 +26,8 @@ enum Block {
     /// The heading of a section, with the section's actions.
     Heading(String, Vec<Link>),
     Text(String),
+    /// Lines to type into a terminal.
+    Commands(&'static str),
     Notice(Tone, String),
     Facts(Vec<(String, Cell)>),
     Faults(FaultCard),
@@ -64,6 +66,10 @@ impl Page {
 
     pub(super) fn text(&mut self, text: impl Into<String>) {
         self.blocks.push(Block::Text(text.into()));
+    }
+
+    pub(super) fn commands(&mut self, lines: &'static str) {
+        self.blocks.push(Block::Commands(lines));
     }
 
     pub(super) fn notice(&mut self, tone: Tone, text: impl Into<String>) {

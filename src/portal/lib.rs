@@ -21,6 +21,7 @@ mod devices;
 mod enrolment;
 mod home;
 mod layout;
+mod manual;
 mod messages;
 mod middleware;
 mod params;
@@ -198,6 +199,8 @@ fn console() -> Router<Arc<Portal>> {
         ("/audit/export", get(audit::export::log)),
         ("/audit/checkpoint", get(audit::export::checkpoint)),
         ("/audit/verify", get(audit::verification::verify)),
+        ("/manual", get(manual::find)),
+        ("/manual/{*path}", get(manual::show)),
         ("/actions/{name}", get(actions::form).post(actions::submit)),
     ];
     pages.into_iter().fold(Router::new(), |router, (path, page)| router.route(path, page))

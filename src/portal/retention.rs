@@ -1,5 +1,5 @@
-//! The destruction that waits: deletions of devices, erasures and shorter retention. Any
-//! administrator can cancel it until it is due.
+//! The scheduled deletions: deletions of devices, erasures and shorter retention. Any
+//! administrator can cancel them until they are due.
 
 use std::sync::Arc;
 
@@ -56,8 +56,8 @@ fn table(
     deletions.sort_by_key(|deletion| deletion.due_at_ms);
     let waiting = changes.iter().filter(|change| !change.needs_approval).map(change_row);
     let rows = waiting.chain(deletions.iter().map(deletion_row));
-    Table::new("List of waiting destruction", ["What", "Ordered by", "Due"], rows)
-        .or_else("No deletion, erasure or shorter retention is waiting.")
+    Table::new("List of scheduled deletions", ["What", "Ordered by", "Due"], rows)
+        .or_else("No deletion, erasure or shorter retention is scheduled.")
 }
 
 /// Returns the administrators who ordered the deletions, each with the time of the order.
@@ -106,5 +106,5 @@ pub(super) async fn show(
     let table = table(&changes, deletions, &frame);
     let intro =
         "Any administrator can cancel these until they are due. Then they cannot be undone.";
-    Page::new(frame, "Waiting destruction", intro).list(table, &params)
+    Page::new(frame, "Scheduled deletions", intro).list(table, &params)
 }

@@ -1,6 +1,6 @@
 //! Runs scans at idle priority (`SCHED_IDLE`). A scan of a million devices then uses only otherwise
 //! idle CPU time, so that no escrow request waits for it. Neither `nice` nor pauses alone achieve
-//! that (docs/develop/benchmarks.md).
+//! that (docs/decisions/compliance.md).
 
 use std::cell::Cell;
 use std::sync::LazyLock;

@@ -207,7 +207,7 @@ def test_syslog(page):
 
 
 def administrator_changes_settings(page, directory, cluster, service):
-    """The part of tests/login/week, in standard mode, where only destruction waits."""
+    """The part of tests/login/week, in standard mode, where only deletions wait."""
     store, receiver = ObjectStore(directory), Webhook(cluster.ca, cluster.certificate, cluster.key)
     mail = MailServer(directory)
     assert not any([set_up_mail(page, mail), set_up_backups(page, store), set_up_webhook(page, receiver)])
@@ -237,7 +237,7 @@ def administrator_changes_settings(page, directory, cluster, service):
     page.expect("A change is waiting", "Ruth Otto")
     page.inspect("settings-pending")
     page.open("/home")
-    page.inspect("home-with-destruction")
+    page.inspect("home-with-deletions")
     page.follow("Cancel", row="365")
     page.submit()
     assert not turn_off(page, "audit-feeds", "Turn the webhook off")

@@ -142,8 +142,8 @@ struct ChangeView {
     change_id: u64,
     state: ChangeState,
     summary: String,
-    /// Each value that a change of settings replaces or puts into effect, each person whom the
-    /// change concerns, and the audit records that an erasure changes.
+    /// The warnings, each value that a change of settings replaces or puts into effect, each person
+    /// whom the change concerns, and the audit records that an erasure changes.
     details: Vec<String>,
     proposed_by: String,
     /// The second administrator of a destructive change that waits; empty if there is none.
@@ -161,11 +161,15 @@ impl ChangeView {
         let setting = |setting: &v1::ProposedSetting| {
             Wording::default().setting(&setting.key, &setting.value, setting.proposed.as_deref())
         };
+        let warnings = change.warnings.iter().map(|warning| format!("WARNING: {warning}"));
+        let settings = change.settings.iter().map(setting);
+        let details = warnings.chain(change.notes).chain(settings).collect();
+
         Self {
             change_id: change.change_id,
             state,
             summary: change.title,
-            details: change.notes.into_iter().chain(change.settings.iter().map(setting)).collect(),
+            details,
             approved_by: change.approved_by,
             proposed_by: change.proposed_by,
             proposed_at_ms: change.proposed_at_ms,

@@ -371,7 +371,8 @@ fn configuration(
     Ok(format!(
         "# Written by `holdfast setup server`. All keys: \"Server configuration\" in the manual. \
          After a change:\n\
-         # runuser -u holdfast -- holdfast server check-config --config /etc/holdfast/server.toml &&
+         # runuser -u holdfast -- holdfast server check-config \
+         --config /etc/holdfast/server.toml &&\n\
          # systemctl restart holdfast\n{table}"
     ))
 }

@@ -5,7 +5,8 @@
 const MINUTE = 60_000;
 const logout = new BroadcastChannel("logout");
 const testLogin = new BroadcastChannel("test-login");
-const get = (id) => document.getElementById(id);
+// A heading of the manual may have the id of a control, such as "settings".
+const get = (id) => document.querySelector(`[id="${id}"]:not(.manual *)`);
 
 // Sets up one key for reading aloud, and returns the function that moves through its groups.
 function readAloud(section) {

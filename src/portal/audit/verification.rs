@@ -85,7 +85,8 @@ pub(crate) async fn verify(State(portal): State<Arc<Portal>>, person: PortalUser
     );
     page.text(
         "The check above runs on a server. The export has every stored record with its \
-         hash, and can be verified on any computer without the servers, as the manual describes.",
+         hash, and can be verified on any computer without the servers. See “Verify an export” \
+         in the manual.",
     );
     page.text(
         "A checkpoint is the newest hash, signed by a server. Download it before the \

@@ -64,7 +64,8 @@ const IMPORT: StepText = StepText {
     title: "Import your keys",
     href: "/devices?status=unmanaged",
     task: "Bring in the keys from Active Directory, Entra ID, MBAM or files. This needs a \
-           terminal. Follow “Import keys continuously” or “Migrate from MBAM” in the manual.",
+           terminal. Follow “Import keys continuously” in the manual, or “Migrate from MBAM” \
+           in the manual.",
     evidence: "A sync service reports, and no imported key is stored yet.",
 };
 const DEVICE: StepText = StepText {

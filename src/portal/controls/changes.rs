@@ -5,7 +5,7 @@ use holdfast_proto::v1;
 
 use crate::cluster::settings::full_label;
 use crate::layout::Page;
-use crate::layout::cell::{Cell, Link, sentence};
+use crate::layout::cell::{Cell, Link, Tone, sentence};
 use crate::layout::table::{Row, Table};
 
 /// Returns the renderer for pages, with the labels of the settings that have these keys.
@@ -16,6 +16,12 @@ pub(crate) fn page_wording<'a>(keys: impl IntoIterator<Item = &'a String>) -> Wo
 
 /// Returns everything that the approver has to read besides the title.
 pub(crate) fn lines(change: &v1::PendingChange) -> Vec<String> {
+    let warnings = change.warnings.iter().map(|warning| format!("Warning: {warning}"));
+    warnings.chain(details(change)).collect()
+}
+
+/// Returns the notes and the settings of a change.
+fn details(change: &v1::PendingChange) -> Vec<String> {
     let wording = page_wording(change.settings.iter().map(|setting| &setting.key));
     let settings = change
         .settings
@@ -38,6 +44,10 @@ pub(crate) fn describe(page: &mut Page, change: &v1::PendingChange) {
         devices.map(|(label, id)| Link::new(label, format!("/devices/{id}"))),
     );
 
+    for warning in &change.warnings {
+        page.notice(Tone::Warning, warning.as_str());
+    }
+
     page.facts([
         ("Proposed by", Cell::person(&change.proposer_name, &change.proposed_by)),
         ("Proposed", page.frame.ago(change.proposed_at_ms)),
@@ -45,7 +55,7 @@ pub(crate) fn describe(page: &mut Page, change: &v1::PendingChange) {
     ]);
 
     let rows: Vec<_> =
-        lines(change).into_iter().map(|line| Row::new([Cell::prose(line)])).collect();
+        details(change).into_iter().map(|line| Row::new([Cell::prose(line)])).collect();
     if !rows.is_empty() {
         page.table(Table::new("Details", ["Details"], rows));
     }

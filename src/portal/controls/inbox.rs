@@ -93,7 +93,7 @@ fn change_item(change: &v1::PendingChange, frame: &Frame) -> Item {
 
     let approve = frame.action(Action::CHANGE_APPROVE, values).filter(|_| is_decidable);
     Item {
-        kind: if change.needs_approval { "Proposal" } else { "Waiting destruction" },
+        kind: if change.needs_approval { "Proposal" } else { "Scheduled deletion" },
         is_own: change.own,
         title: Cell::text(sentence(&change.title)),
         lines,

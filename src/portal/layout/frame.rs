@@ -34,6 +34,7 @@ const MENU: [MenuSection; 5] = [
             MenuEntry { label: "Home", path: "/home", right: Right::ReadStatus },
             MenuEntry { label: "Find a key", path: "/", right: Right::FindKeys },
             MenuEntry { label: "Inbox", path: "/inbox", right: Right::ReadApprovals },
+            MenuEntry { label: "Manual", path: "/manual", right: Right::ReadStatus },
         ],
     },
     MenuSection {
@@ -113,6 +114,11 @@ impl Frame {
     /// Returns the start page for a user who cannot search for keys.
     pub(crate) fn home(&self) -> &'static str {
         if self.rights.contains(&Right::ReadStatus) { "/home" } else { "/me" }
+    }
+
+    /// Returns whether the user may open the manual.
+    pub(crate) fn reads_manual(&self) -> bool {
+        self.may(Operation::GetStatus)
     }
 
     /// Returns whether one of the user's roles permits the operation.

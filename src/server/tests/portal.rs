@@ -14,6 +14,7 @@ mod login;
 mod login_link;
 mod login_test;
 mod lost;
+mod manual;
 mod modes;
 mod network_unlock;
 mod people;

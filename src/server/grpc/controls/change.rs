@@ -151,7 +151,7 @@ fn encode_change(
     change: &PendingChange,
     settings: &Settings,
     proposer_name: String,
-    query::ChangeDescription { title, notes }: query::ChangeDescription,
+    query::ChangeDescription { title, warnings, notes }: query::ChangeDescription,
 ) -> v1::PendingChange {
     let details = match &change.command.body {
         CommandBody::EditSettings(edits) => {
@@ -173,6 +173,7 @@ fn encode_change(
 
     v1::PendingChange {
         title,
+        warnings,
         notes,
         settings: details.iter().map(proposed).collect(),
         own: false,

@@ -253,7 +253,22 @@ async fn setup_file_is_a_download_whose_token_can_be_revoked() {
     let id = file.body.parse::<SetupFile>().unwrap().token.id().to_string();
     root.get("/enrolment").await.shows("0 of 5").shows(&id);
 
+    let docs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/install");
+    for path in ["/actions/token", "/enrolment"] {
+        let page = root.get(path).await;
+        let blocks: Vec<_> = page.body.split("<pre>").skip(1).collect();
+        assert_eq!(blocks.len(), 2, "{path}");
+        assert!(!page.body.contains("holdfast-enrol-v1:"), "{path}");
+
+        for (block, guide) in blocks.into_iter().zip(["agent.md", "windows-fleet.md"]) {
+            let (commands, _) = block.split_once("</pre>").unwrap();
+            let text = std::fs::read_to_string(docs.join(guide)).unwrap();
+            assert!(text.contains(&format!("\n{commands}\n```")), "{guide} lacks {commands}");
+        }
+    }
+
     assert_eq!(root.act("token-revoke", &[("token_id", &id)]).await.status, 303);
+    assert!(!root.get("/enrolment").await.body.contains("msiexec"));
     root.get("/enrolment?format=csv").await.shows("\"Group lab\",\"Revoked\"");
 }
 

@@ -66,7 +66,7 @@ impl Portal {
 }
 
 #[tokio::test]
-async fn lone_administrator_waits_only_for_destruction_which_home_shows() {
+async fn lone_administrator_waits_only_for_deletions_which_home_shows() {
     let portal = Portal::start().await;
     let mut root = portal.logged_in("root", &["administrator", "help-desk"]).await;
     let device = DEVICE.to_string();
@@ -90,7 +90,7 @@ async fn lone_administrator_waits_only_for_destruction_which_home_shows() {
     for path in ["/home", "/destruction"] {
         root.get(path)
             .await
-            .shows("Waiting destruction")
+            .shows("Scheduled deletions")
             .shows("“100”")
             .shows("Delete the device pc-1");
     }
@@ -98,7 +98,7 @@ async fn lone_administrator_waits_only_for_destruction_which_home_shows() {
 
     root.act("deletion-cancel", &values).await;
     root.act("change-cancel", &[("number", "2")]).await;
-    assert!(!root.get("/home").await.shows(">Standard<").body.contains("Waiting destruction"));
+    assert!(!root.get("/home").await.shows(">Standard<").body.contains("Scheduled deletions"));
 }
 
 #[tokio::test]
@@ -120,7 +120,9 @@ async fn approver_of_the_switch_sees_the_grants_and_logins_and_a_change_voids_it
     root.act("two-person-mode", &[]).await;
     let form = rita.get("/actions/change-approve?number=2").await;
     form.shows("puppet").shows(&portal.provider.server.issuer).shows("root key");
-    form.shows("a certificate that works");
+    let (warnings, details) = form.body.split_once("<table").unwrap();
+    assert!(warnings.contains("role=\"alert\">Check that two administrators hold"), "{warnings}");
+    assert!(details.contains("Role of") && !details.contains("a certificate that works"));
     rita.submit(&form, "/actions/change-approve").await;
 
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;

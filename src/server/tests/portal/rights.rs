@@ -16,7 +16,7 @@ const ROLES: [(char, &[&str]); 7] = [
     ('-', &[]),
 ];
 /// The routes, each with the letters of the roles that may use it.
-const MATRIX: [(&str, &str); 35] = [
+const MATRIX: [(&str, &str); 37] = [
     ("GET /", "hH"),
     ("GET /keys/{id}", "hH"),
     ("POST /keys/{id}/disclose", "hH"),
@@ -26,6 +26,8 @@ const MATRIX: [(&str, &str); 35] = [
     ("GET /approvals/{number}", "hHaA"),
     ("POST /approvals/{number}", "HA"),
     ("GET /home", "hHraA"),
+    ("GET /manual", "hHraA"),
+    ("GET /manual/{*path}", "hHraA"),
     ("GET /cluster", "aA"),
     ("GET /destruction", "aA"),
     ("GET /limits", "aA"),
@@ -84,6 +86,7 @@ async fn each_role_may_use_exactly_its_routes() {
             };
             let path =
                 path.replace("{id}", &id).replace("{number}", "9").replace("{name}", "key-health");
+            let path = path.replace("{*path}", "SUMMARY.md");
             requests.push((method, path.replace("{subject}", "backups"), roles));
             continue;
         }

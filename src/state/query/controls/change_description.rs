@@ -39,6 +39,8 @@ const CERTIFICATES: &str = "Check that two administrators hold a certificate tha
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeDescription {
     pub title: String,
+    /// The risks that the approver has to check, which are shown before the notes.
+    pub warnings: Vec<String>,
     /// Further sentences that the approver has to read.
     pub notes: Vec<String>,
 }
@@ -48,13 +50,13 @@ pub fn describe_change(
     store: &impl Store,
     change: &PendingChange,
 ) -> Result<ChangeDescription, StoreError> {
-    let mut writer = Writer { store, notes: Vec::new() };
+    let mut writer = Writer { store, warnings: Vec::new(), notes: Vec::new() };
     let body = &change.command.body;
     let title = writer.title(body)?.unwrap_or_else(|| body.audit_action().to_string());
 
     let mut seen = BTreeSet::new();
     writer.notes.retain(|note| seen.insert(note.clone()));
-    Ok(ChangeDescription { title, notes: writer.notes })
+    Ok(ChangeDescription { title, warnings: writer.warnings, notes: writer.notes })
 }
 
 /// The devices to which a user is assigned.
@@ -67,6 +69,7 @@ struct AssignedDevices {
 /// A renderer of names that collects the notes about the named people and devices.
 struct Writer<'a, S> {
     store: &'a S,
+    warnings: Vec<String>,
     notes: Vec<String>,
 }
 
@@ -126,9 +129,9 @@ impl<S: Store> Writer<'_, S> {
     fn cluster_title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
         Ok(Some(match body {
             CommandBody::SetMode(mode) => {
-                self.notes.push(SWITCH_ENDS.to_owned());
+                self.warnings.push(SWITCH_ENDS.to_owned());
                 match mode {
-                    Mode::Standard => self.notes.push(STANDARD_MODE.to_owned()),
+                    Mode::Standard => self.warnings.push(STANDARD_MODE.to_owned()),
                     Mode::TwoPerson => self.note_review()?,
                 }
                 format!("Switch to {mode} mode")
@@ -415,7 +418,7 @@ impl<S: Store> Writer<'_, S> {
 
     /// Notes every grant and every link, for the approver of the switch to two-person mode.
     fn note_review(&mut self) -> Result<(), StoreError> {
-        self.notes.extend([KEY_HOLDERS, REVIEW, CERTIFICATES].map(str::to_owned));
+        self.warnings.extend([KEY_HOLDERS, CERTIFICATES].map(str::to_owned));
         for grant in grants_from(self.store, &[])? {
             let name = match grant.grantee.credential() {
                 Some(credential) => self.credential(&credential)?,
@@ -444,7 +447,7 @@ impl<S: Store> Writer<'_, S> {
             }
 
             if is_certificate && has_login && !is_linked {
-                self.notes.push(format!("Not linked, so no second person for a login: {name}"));
+                self.warnings.push(format!("Not linked, so no second person for a login: {name}"));
             }
             for group in status.login.iter().flat_map(|login| &login.groups) {
                 self.notes.push(format!("Member of {group} at the last login: {name}"));
@@ -453,6 +456,8 @@ impl<S: Store> Writer<'_, S> {
         }
 
         self.note_unlock_tokens()?;
+        // This warning is the last one, because it introduces the notes.
+        self.warnings.push(REVIEW.to_owned());
         self.note_assigned_users()
     }
 
@@ -547,7 +552,7 @@ impl<S: Store> Writer<'_, S> {
 
         for (group, count) in unused {
             if is_unlock_group(self.store, &group)? {
-                self.notes.push(format!(
+                self.warnings.push(format!(
                     "Existing tokens can enrol {count} more devices into {group}, which then get \
                      network unlock without an approval."
                 ));

@@ -19,7 +19,7 @@ fn summary(rig: &mut Rig, body: CommandBody) -> String {
     assert_eq!((action, details.number(Detail::Change)), (AuditAction::ChangePropose, Some(id)));
     assert!(details.has(Detail::ProposedAction) && !details.has(Detail::Omitted), "{details}");
 
-    let query::ChangeDescription { title, notes } =
+    let query::ChangeDescription { title, warnings, notes } =
         query::describe_change(rig.store(), &change).unwrap();
     rig.accept(operator(RUTH), CommandBody::CancelChange(id));
 
@@ -28,7 +28,7 @@ fn summary(rig: &mut Rig, body: CommandBody) -> String {
         records
     };
     assert_eq!(settings(rig.store().records()), settings(before), "{title}");
-    format!("{title}. {}", notes.join(" "))
+    format!("{title}. {}", [warnings, notes].concat().join(" "))
 }
 
 fn pending(rig: &Rig) -> usize {
@@ -239,6 +239,9 @@ fn the_approver_of_the_switch_sees_everyone_and_a_change_voids_the_proposal() {
     {
         assert!(text.contains(part), "{part}: {text}");
     }
+
+    let (warnings, notes) = text.split_once("Role of").unwrap();
+    assert!(warnings.contains("Not linked") && !notes.contains("Not linked"), "{text}");
 }
 
 #[test]

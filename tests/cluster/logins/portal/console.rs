@@ -13,6 +13,10 @@ pub(super) async fn administrator_and_auditor_work_in_the_console(
     desk.log_in(url, "root").await;
     desk.wait_for_element(".chart").await;
     desk.check("home").await;
+    let reminders = "const text = document.querySelector('main').textContent; \
+        return ['Complete the installation', 'rehearsed', 'None stored'] \
+        .filter((reminder) => text.includes(reminder)).join()";
+    assert_eq!(desk.run(reminders).await, "", "the example cluster has completed its set-up");
     let points = "return document.querySelector('.chart polyline').points.length";
     assert!(desk.run(points).await.as_u64().unwrap() >= 8, "the example fleet has a history");
     let silent = "return document.querySelector('.tiles [href*=silent] strong').textContent";
