@@ -247,7 +247,7 @@ mod tests {
         crate::config::tests::write(&path, &text.to_toml().unwrap());
 
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        let name = "program::tests::agent_locks_its_memory_or_warns_once_and_continues";
+        let name = "cli::tests::agent_locks_its_memory_or_warns_once_and_continues";
         child.args(["--exact", "--nocapture", name]).env(CONFIG, &path);
         let output = child.output().unwrap();
         let printed =

@@ -18,7 +18,6 @@ use holdfast_state::{
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
 
-use super::access::denials::DenialChanges;
 use super::audit::chain::ChainConflict;
 use super::proposing::rate_limit::RateLimiter;
 use super::{Counters, OperatorCertificates, Refusals, ServiceError, Usage};
@@ -53,6 +52,15 @@ impl Default for Deadlines {
             membership: Duration::from_secs(30),
         }
     }
+}
+
+/// How many times the deny-list and the CAs have changed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DenialChanges {
+    /// The number of changes of the deny-list.
+    pub deny_list: u64,
+    /// The number of times that the CAs have been replaced.
+    pub authorities: u64,
 }
 
 /// The state and services shared by all use cases.

@@ -27,7 +27,6 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use access::denials::DenialChanges;
 pub use access::login_attempts::{FailureReservation, PausedPorts};
 pub use access::operator_certificates::{OperatorCertificates, SeenCertificate, Usage};
 pub use access::renewal::DueOperator;
@@ -46,7 +45,7 @@ pub use compliance::exemptions::{ExemptionFilter, ListedExemption};
 pub use compliance::export::Export;
 pub use compliance::report::{ReportHeader, ReportService, ReportStream};
 pub use compliance::{ReportResponse, VisiblePolicy};
-pub use context::{Context, Deadlines, ReadPoint};
+pub use context::{Context, Deadlines, DenialChanges, ReadPoint};
 pub use controls::inbox::WaitingExemptions;
 pub use controls::{DisclosureStatus, ListedApproval};
 pub use counters::{Counters, SelfTest};

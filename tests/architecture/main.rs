@@ -115,13 +115,8 @@ fn pem_is_parsed_only_by_the_strict_parser() {
 #[test]
 fn hand_written_files_are_read_with_encoding_detection() {
     // These modules read files that Linux or a local test cluster wrote.
-    const MACHINE_WRITTEN: [&str; 5] = [
-        "agent/luks2/at_rest",
-        "agent/platform_linux",
-        "core/clock",
-        "devtools/bench",
-        "devtools/local_cluster",
-    ];
+    const MACHINE_WRITTEN: [&str; 4] =
+        ["agent/platform/linux", "core/clock", "devtools/bench", "devtools/local_cluster"];
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
     rust_files(&source, &mut files);

@@ -54,7 +54,10 @@ fn sources() -> Vec<File> {
     for file in &mut sources {
         let lines = file.text.lines().take_while(|line| *line != "mod tests {");
         let code: Vec<_> = lines.filter(|line| !line.trim_start().starts_with("//")).collect();
-        file.text = code.join("\n");
+
+        // A string continues after a backslash at the end of a line, without the indentation.
+        let code = code.join("\n");
+        file.text = code.split("\\\n").map(str::trim_start).collect();
     }
     sources
 }

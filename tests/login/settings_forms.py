@@ -104,7 +104,9 @@ def press(page, button, values=None):
     """Fills in values, presses a button of the form, and waits for the result or the next page."""
     fill(page, values or {})
     page.run("window.isOld = true")
-    page.click(f"//form[@id='settings']//button[starts-with(., '{button}')]")
+    # The button that tests the mail settings is labelled "Send a test mail".
+    condition = "@name='test'" if button == "Test" else f"starts-with(., '{button}')"
+    page.click(f"//form[@id='settings']//button[{condition}]")
     wait_for(button, lambda: page.run("return !document.querySelector('#progress')?.textContent"))
     page.run("window.isOld = false")
     page.wait_for_page()

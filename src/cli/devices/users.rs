@@ -43,7 +43,7 @@ pub enum DeviceUserCommand {
     /// Changes nothing, and prints the file for `holdfast device user apply`. A doubtful row gets a
     /// note instead of key ids, and the exit code is then 7.
     ///
-    /// Example: `holdfast device user plan users.csv > plan.csv`
+    /// Example: `holdfast device user plan users.csv`
     Plan {
         /// CSV file with the columns computer and user
         file: PathBuf,

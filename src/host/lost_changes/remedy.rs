@@ -107,7 +107,7 @@ impl<'a> Remedy<'a> {
             GroupAdd => Self::add_to_group(record),
             GroupRemove => run("device group remove").detail(Detail::Group).device(),
             // Each key of an assignment from a file has a record of its own.
-            UserAssign if record.device.is_none() => return None,
+            UserAssign if details.has(Detail::Devices) => return None,
             UserAssign => run("device user add")
                 .device()
                 .required("user", record.user.as_ref())

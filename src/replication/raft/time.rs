@@ -359,7 +359,12 @@ mod tests {
             users: Vec::new(),
         };
 
-        let grant = CommandBody::Grant { grantee: HUGO.parse().unwrap(), role: Role::HelpDesk, reach: DeviceScope::ALL, name: Default::default() };
+        let grant = CommandBody::Grant {
+            grantee: HUGO.parse().unwrap(),
+            role: Role::HelpDesk,
+            reach: DeviceScope::ALL,
+            name: Default::default(),
+        };
         vec![
             (operator("root"), CommandBody::Bootstrap(bootstrap)),
             (operator("root"), grant),

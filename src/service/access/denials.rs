@@ -9,19 +9,10 @@ use holdfast_replication::raft::{MemberStatus, RaftError};
 use holdfast_state::{CommandBody, query};
 use tokio::sync::watch;
 
-use crate::{Changed, Context, ServiceError};
+use crate::{Changed, Context, DenialChanges, ServiceError};
 
 /// The operation name in audit records of a rejected token, whose call was never examined.
 const TOKEN_OPERATION: &str = "AccessToken";
-
-/// How many times the deny-list and the CAs have changed.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DenialChanges {
-    /// The number of changes of the deny-list.
-    pub deny_list: u64,
-    /// The number of times that the CAs have been replaced.
-    pub authorities: u64,
-}
 
 impl Context {
     /// Refuses a caller whose identity or certificate is on the deny-list. The refusal is counted

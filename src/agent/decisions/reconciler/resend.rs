@@ -74,8 +74,9 @@ where
         }
 
         record.restore_receipt(key);
-        let event = "the servers had lost its key, and the agent has sent it again".to_owned();
-        record.set_last_event(event, self.parts.clock.now());
+        let description =
+            "the servers had lost its key, and the agent has sent it again".to_owned();
+        record.set_last_event(description, self.parts.clock.now());
         self.parts.volume_store.put(record)?;
 
         self.resend_attempts.remove(&key.id);
