@@ -10,12 +10,13 @@ use holdfast_core::domain::{
     DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Text, VolumeId, VolumeKind,
 };
 
+use crate::query::devices::links::Related;
 use crate::query::escrow::ownership::{claimants, claims_from};
 use crate::query::{
-    DeviceCache, Source, adopted_certificate_from, all_keys_of, decode_records, device_from,
+    DeviceCache, Source, adopted_certificate_from, all_keys_of, decode_records, device_from, heirs,
     is_cloned, key_record, merge_family, referenced_key, volume_holders, volumes_of_device,
 };
-use crate::records::{Claim, Device, KeyRecord, KeyRef, keys};
+use crate::records::{Claim, Device, Extent, KeyRecord, KeyRef, keys};
 use crate::{StoreError, Table};
 
 /// The devices that may have a disk which a key opens.
@@ -114,11 +115,20 @@ fn records_imported_for_machine(
 ) -> Result<BTreeSet<DeviceId>, StoreError> {
     let owner = source.device(key.device)?;
 
-    // An imported record describes a whole machine, but a removable drive does not identify one.
+    // The earlier installations of the machine are the records from which it inherits.
+    let related = Related::of_device(source, key.device)?.devices.into_iter();
+    let mut machines: BTreeSet<_> = related.map(|device| device.id).collect();
+    machines.retain(|id| *id == key.device || !ended.contains(id));
+
+    // An imported record describes a whole machine. A device lists only its latest names, and must
+    // not shed a restriction by renaming, so its kept claims are searched too.
     let mut volumes = key.volumes();
-    let attached = owner.iter().flat_map(|owner| &owner.volumes);
-    let fixed = attached.filter(|volume| volume.kind != VolumeKind::RemovableData);
-    volumes.extend(fixed.map(|volume| volume.id));
+    let mut names = BTreeSet::new();
+    for id in &machines {
+        volumes.extend(source.device(*id)?.iter().flat_map(|device| fixed_volumes(device)));
+        let claims = claims_from(source, *id)?.kept_claims;
+        names.extend(claims.into_iter().map(Claim::import_of_claimed_name));
+    }
     for id in claimants(source, Claim::key(key.at.protector), limit)? {
         if !ended.contains(&id) {
             let claimant = source.device(id)?;
@@ -127,7 +137,6 @@ fn records_imported_for_machine(
     }
 
     let mut records = BTreeSet::new();
-    let mut machines = BTreeSet::from([key.device]);
     for volume in volumes {
         if is_cloned(source, volume)? {
             continue;
@@ -147,15 +156,11 @@ fn records_imported_for_machine(
 
     // A source may have drive letters, row numbers or other volume ids than the agent, so a
     // different volume id does not rule out that a name is that of the same machine.
-    let mut names = BTreeSet::new();
     for id in machines {
         let Some(machine) = source.device(id)? else { continue };
         names.extend(machine.host_names().filter_map(Claim::import_of_name));
     }
 
-    // A record lists only its latest names, and an agent must not shed a restriction by renaming.
-    let former_claims = claims_from(source, key.device)?.kept_claims;
-    names.extend(former_claims.into_iter().map(Claim::import_of_claimed_name));
     for claim in names {
         records.extend(claimants(source, claim, limit)?);
     }
@@ -165,6 +170,12 @@ fn records_imported_for_machine(
         records.retain(|record| !owner.merged_from.contains(record));
     }
     Ok(records)
+}
+
+/// Returns the volumes that identify a machine, which a removable drive does not.
+fn fixed_volumes(device: &Device) -> impl Iterator<Item = VolumeId> {
+    let fixed = device.volumes.iter().filter(|volume| volume.kind != VolumeKind::RemovableData);
+    fixed.map(|volume| volume.id)
 }
 
 /// Returns the key ids that a device reports on a volume, and those of the passwords of other tools
@@ -490,18 +501,37 @@ impl<S: Source> Candidates<'_, S> {
             volumes.extend(key.volumes());
         }
 
-        for id in machines {
-            if self.is_full() {
-                return Ok(());
-            }
-
-            self.add_stored_by(id)?;
-            if let Some(machine) = self.source.device(id)? {
+        // A key's machine may have only a disk in common with these machines.
+        for id in &machines {
+            if let Some(machine) = self.source.device(*id)? {
                 let reported = volumes_of_device(self.source, &machine, None, self.limit)?;
                 volumes.extend(reported.iter().map(|volume| volume.id));
             }
         }
+        for volume in &volumes {
+            if !is_cloned(self.source, *volume)? {
+                let holders = volume_holders(self.source, volume.as_bytes(), self.limit)?;
+                machines.extend(holders.into_iter().map(|(_, holder)| holder));
+            }
+        }
+
+        self.add_with_heirs(machines)?;
         volumes.into_iter().try_for_each(|volume| self.add_on_volume(volume))
+    }
+
+    /// Adds the keys of some devices, and of all that inherit from them or are merged with them.
+    fn add_with_heirs(&mut self, devices: BTreeSet<DeviceId>) -> Result<(), StoreError> {
+        let mut queue = Vec::from_iter(devices.iter().copied());
+        let mut seen = devices;
+
+        while let Some(id) = queue.pop().filter(|_| !self.is_full()) {
+            self.add_stored_by(id)?;
+
+            let family = merge_family(self.source, id)?;
+            let successors = heirs(self.source, &family, &[Extent::Device])?.devices;
+            queue.extend(successors.into_iter().filter(|successor| seen.insert(*successor)));
+        }
+        Ok(())
     }
 
     /// Adds the keys of the records that have a volume, and the keys that they report on it.

@@ -2,7 +2,8 @@
 //! these functions, so that the leader proposes only steps that have an effect.
 
 use holdfast_core::domain::{
-    AuditCode, AuditDetails, Detail, DeviceId, DeviceScope, ProtectorId, Timestamp, limits,
+    AuditCode, AuditDetails, Detail, DeviceId, DeviceScope, EncryptionState, ProtectorId,
+    Timestamp, limits,
 };
 
 use crate::bounds::MAX_EXAMINED_LINKS;
@@ -161,7 +162,7 @@ fn holder_blocker(source: &impl Source, key: &KeyRecord) -> Result<Option<Reject
 }
 
 /// Returns true if a device reports a key. If it cannot, having the key's volume without a key of
-/// its own suffices.
+/// its own suffices. Any encrypted volume may be that of an imported key.
 fn may_rely_on(device: &Device, key: &KeyRecord) -> bool {
     let has_only_this_key = |id| {
         let cannot_report = !key.is_reportable() || device.may_have_unlisted_keys(id);
@@ -169,8 +170,17 @@ fn may_rely_on(device: &Device, key: &KeyRecord) -> bool {
             && device.volume(id).is_some_and(|volume| !volume.gone && !volume.has_own_key())
     };
 
-    device.volume_with(key.at.protector).is_some()
-        || key.volumes().into_iter().any(has_only_this_key)
+    // The volume ids of an import's source need not be those of the agent.
+    let mut volumes = key.volumes();
+    if key.is_imported() {
+        let encrypted = device.volumes.iter().filter(|volume| {
+            let report = volume.compliance.as_ref().map(|(report, _)| report);
+            report.is_some_and(|report| report.encryption != EncryptionState::NotEncrypted)
+        });
+        volumes.extend(encrypted.map(|volume| volume.id));
+    }
+
+    device.volume_with(key.at.protector).is_some() || volumes.into_iter().any(has_only_this_key)
 }
 
 /// Returns why a scheduled deletion must be cancelled, or `None` if it remains valid.

@@ -428,7 +428,7 @@ fn registered_name_restricts_a_later_import_and_a_mark_lists_merged_imports() {
     assert_eq!(rig.last_audit().details.all(Detail::KeyIds), [protector(1).to_string()]);
 }
 
-fn registration(device_number: u8) -> Registration {
+pub(super) fn registration(device_number: u8) -> Registration {
     Registration {
         device: device(device_number),
         group: None,

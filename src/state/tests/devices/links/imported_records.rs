@@ -1,7 +1,9 @@
 //! Tests that an imported record restricts the keys that are stored for its disk under other
 //! records.
 
-use super::holders::{correct, data_disk, evidence, foreign_copy, import, key_named, lose};
+use super::holders::{
+    correct, data_disk, evidence, foreign_copy, import, key_named, lose, registration,
+};
 use super::*;
 
 /// Returns key 9 of the computer `host`, imported with the volume if there is one.
@@ -195,4 +197,76 @@ fn imported_keys_that_an_agent_reports_on_one_volume_restrict_each_other() {
 
     rig.enact(lose(key.device));
     assert!(needs_approval(&mut rig, 8));
+}
+
+#[test]
+fn imported_record_restricts_a_reinstalled_machine_that_has_kept_a_data_disk() {
+    let mut rig = Rig::ready();
+    let key = key_9("old", None);
+    import(&mut rig, key.clone());
+    report(&mut rig, 1, vec![data_disk(1, &[9]), data_disk(7, &[])]);
+
+    rig.escrow(escrow_of(2, 2, 2, 0, 2));
+    report(&mut rig, 2, vec![data_disk(2, &[2]), data_disk(7, &[])]);
+    rig.disclose(2, 0);
+
+    rig.enact(lose(key.device));
+    assert_eq!(evidence(&rig, key.device).disclosures.len(), 1);
+    assert!(needs_approval(&mut rig, 2));
+}
+
+#[test]
+fn imported_key_without_an_id_is_kept_while_a_device_of_its_name_has_no_key() {
+    let mut rig = Rig::ready();
+    let protector = ProtectorId::new(DeviceId::of_name("pc-1/key/1").uuid());
+    let key = ImportedKey { protector, ..key_9("pc-1", None) };
+    import(&mut rig, key.clone());
+    report(&mut rig, 1, vec![data_disk(1, &[3])]);
+
+    let reason = name("scrapped");
+    let retire = StateChange { device: key.device, transition: Transition::Retire, reason };
+    rig.enact(CommandBody::ChangeDeviceState(retire));
+    let delete = CommandBody::DeleteDevice { device: key.device, reason: name("scrapped") };
+    assert_eq!(rig.refuse(operator(ROOT), delete.clone()), Rejection::DeletionKeyInUse(device(1)));
+
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    rig.accept(operator(ROOT), delete);
+}
+
+#[test]
+fn imported_record_restricts_a_machine_that_is_reinstalled_under_another_name() {
+    let mut rig = Rig::ready();
+    let key = key_9("pc-1", None);
+    import(&mut rig, key.clone());
+    enrol(&mut rig, &[1]);
+
+    // The id of device 1 is also its firmware UUID.
+    let firmware_uuid = Some(FirmwareUuid::new(device(1).uuid()));
+    rig.enact(CommandBody::RegisterDevice(Registration { firmware_uuid, ..registration(2) }));
+    rig.escrow(escrow_of(2, 2, 2, 0, 2));
+    report(&mut rig, 2, vec![data_disk(2, &[2])]);
+    rig.disclose(2, 0);
+
+    rig.enact(lose(key.device));
+    assert_eq!(evidence(&rig, key.device).disclosures.len(), 1);
+    assert!(needs_approval(&mut rig, 2));
+}
+
+#[test]
+fn imported_record_restricts_its_machine_through_a_chain_of_repairs() {
+    let mut rig = Rig::ready();
+    let key = key_9("old", None);
+    import(&mut rig, key.clone());
+
+    // Each record has only one disk in common with its predecessor.
+    report(&mut rig, 1, vec![data_disk(1, &[9]), data_disk(5, &[])]);
+    report(&mut rig, 2, vec![data_disk(5, &[]), data_disk(6, &[])]);
+    report(&mut rig, 3, vec![data_disk(6, &[]), data_disk(7, &[])]);
+    rig.escrow(escrow_of(4, 4, 4, 0, 4));
+    report(&mut rig, 4, vec![data_disk(4, &[4]), data_disk(7, &[])]);
+    rig.disclose(4, 0);
+
+    rig.enact(lose(key.device));
+    assert_eq!(evidence(&rig, key.device).disclosures.len(), 1);
+    assert!(needs_approval(&mut rig, 4));
 }
