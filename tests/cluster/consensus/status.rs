@@ -27,7 +27,7 @@ async fn status_exit_code_distinguishes_healthy_degraded_and_no_quorum() {
     .await
     .unwrap()
     .assert_code(exit::PARTIAL);
-    assert!(partial.stderr().contains("node 3"), "{}", partial.stderr());
+    assert!(partial.stderr().contains("Server 3 (127.0.0.1)"), "{}", partial.stderr());
     let members = partial.json();
     let dead = members["members"].as_array().unwrap().iter().find(|m| m["node_id"] == 3).unwrap();
     assert_eq!(dead["reachable"], false);

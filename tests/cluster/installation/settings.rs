@@ -104,7 +104,7 @@ async fn settings_apply_at_once_and_redirecting_a_secret_needs_a_second_administ
     );
     let status = harness.run(admin, &["cluster", "status"]).await.assert_code(exit::PARTIAL);
     assert!(
-        status.stderr().contains("cannot be written from servers 1, 2 and 3"),
+        status.stderr().contains("from servers 1 (127.0.0.1), 2 (127.0.0.1) and 3 (127.0.0.1)"),
         "{}",
         status.stderr()
     );

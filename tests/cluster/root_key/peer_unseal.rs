@@ -79,7 +79,7 @@ async fn restarted_server_unseals_from_a_peer_but_a_cold_cluster_stays_sealed() 
     let records = ["audit", "list", "--action", "unseal", "-o", "json"];
     let records = harness.run(&harness.auditor, &records).await.assert_code(exit::OK).stdout();
     for node in [2, 3] {
-        let given = format!("node {node} with the root key from node ");
+        let given = format!("server {node} with the root key from server ");
         assert!(records.matches(&given).count() >= 1, "{records}");
         assert!(records.contains(&format!("\"node/{node}\"")), "{records}");
     }
