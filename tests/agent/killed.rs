@@ -174,10 +174,9 @@ async fn killed_encryption_resumes_without_data_loss() {
     let (key, plan, verification) = begin(&rig.provider, &begun).await;
     let unlock = UnlockSecret::of_recovery_key(&key);
     let path = rig.path("volume");
-    let mut kills = 0;
     let mut in_part = 0;
     let mut at_the_end = 0;
-    for write in (2..).step_by(7) {
+    for (kills, write) in (2..).step_by(7).enumerate() {
         std::fs::copy(&begun, &path).unwrap();
         // The first call tests the key and repairs the header.
         killer.kill_at(2, write);
@@ -186,7 +185,6 @@ async fn killed_encryption_resumes_without_data_loss() {
             assert!(kills > 5 && in_part > 2 && at_the_end > 1, "{kills}, {in_part}, {at_the_end}");
             break;
         }
-        kills += 1;
         let state = rig.provider.inspect(&path).await.unwrap().state;
         if let VolumeState::Encrypting(progress) = state {
             at_the_end += u32::from(progress.done == progress.total);
