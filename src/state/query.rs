@@ -15,7 +15,7 @@ mod network_unlock;
 mod recovery;
 mod retention;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -90,6 +90,8 @@ use device_cache::DeviceCache;
 pub(super) use devices::dependants::heirs;
 pub use devices::groups::{created_groups, devices_in, groups_of};
 pub(super) use devices::groups::{created_groups_from, device_groups_from, groups_from};
+use devices::imported_records::imported_records_of;
+pub(super) use devices::imported_records::restricting_imports;
 pub use devices::key_assignments::{
     AssignmentProblem, Computer, ComputerUser, PlannedAssignment, plan_key_assignment,
 };
@@ -134,7 +136,7 @@ pub use escrow::import_differences::{
     ImportDifference, ImportField, import_differences, is_device_restricted,
 };
 pub use escrow::imports::{MissingImports, keys_of_device, missing_imports, reports_import, syncs};
-pub(super) use escrow::imports::{imports_from, summaries_of_imports, syncs_from};
+pub(super) use escrow::imports::{imported_key_id, imports_from, summaries_of_imports, syncs_from};
 pub use escrow::ownership::covers_key;
 pub(super) use escrow::ownership::{
     claimants, claims_from, is_in_scope, key_scope, removed_users_from, summary_of,
@@ -192,6 +194,14 @@ pub(super) trait Source {
         Self: Sized,
     {
         Ok(device_from(self, id)?.map(Arc::new))
+    }
+
+    /// Returns the imported records that stand for a device, which a source may cache.
+    fn imported_records(&self, id: DeviceId) -> Result<Arc<BTreeSet<DeviceId>>, StoreError>
+    where
+        Self: Sized,
+    {
+        Ok(Arc::new(imported_records_of(self, id)?))
     }
 }
 

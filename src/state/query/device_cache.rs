@@ -1,27 +1,28 @@
 //! A cache of decoded device records for the duration of one query.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_core::domain::DeviceId;
 
-use super::Source;
+use super::{Source, imported_records_of};
 use crate::{Device, Record, StoreError, Table};
 
-/// A source that decodes each device record once.
+/// A source that decodes each device record once, and searches once for its imported records.
 ///
 /// The restrictions of a key depend on its device's record, whose size grows with the number of
 /// volumes. Without this cache, a query of all keys of a file server would take quadratic time.
 pub(super) struct DeviceCache<'a, S> {
     source: &'a S,
     devices: RefCell<BTreeMap<DeviceId, Option<Arc<Device>>>>,
+    imported_records: RefCell<BTreeMap<DeviceId, Arc<BTreeSet<DeviceId>>>>,
 }
 
 impl<'a, S> DeviceCache<'a, S> {
     pub(super) fn new(source: &'a S) -> Self {
-        Self { source, devices: RefCell::default() }
+        Self { source, devices: RefCell::default(), imported_records: RefCell::default() }
     }
 }
 
@@ -48,5 +49,15 @@ impl<S: Source> Source for DeviceCache<'_, S> {
         let device = self.source.device(id)?;
         self.devices.borrow_mut().insert(id, device.clone());
         Ok(device)
+    }
+
+    fn imported_records(&self, id: DeviceId) -> Result<Arc<BTreeSet<DeviceId>>, StoreError> {
+        if let Some(cached) = self.imported_records.borrow().get(&id) {
+            return Ok(Arc::clone(cached));
+        }
+
+        let records = Arc::new(imported_records_of(self, id)?);
+        self.imported_records.borrow_mut().insert(id, Arc::clone(&records));
+        Ok(records)
     }
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod dependants;
 pub(super) mod groups;
+pub(super) mod imported_records;
 pub(super) mod key_assignments;
 pub(super) mod links;
 pub(super) mod merged;

@@ -116,6 +116,7 @@ impl Batch<'_> {
         let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
         self.apply_restore_safeguards(context, state_time, devices)?;
         self.remove_automatic_deletion()?;
+        self.index_all_origins()?;
 
         // A server of the restored cluster may have the node id of a server on another host.
         if self.txn.get(Table::Controls, &keys::UNLOCK_ADDRESSES.into())?.is_some() {

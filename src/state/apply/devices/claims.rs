@@ -140,11 +140,11 @@ impl Batch<'_> {
         device: DeviceId,
         added: BTreeSet<Claim>,
     ) -> Result<(), StoreError> {
-        if added.is_empty() {
+        let mut claims = claims_from(&self.txn, device)?;
+        if added.is_subset(&claims.kept_claims) {
             return Ok(());
         }
 
-        let mut claims = claims_from(&self.txn, device)?;
         claims.kept_claims.extend(added);
         self.put_claims(device, &claims)
     }

@@ -8,13 +8,15 @@ use holdfast_core::domain::{
 
 use crate::apply::audit::fields::{AuditFields, event};
 use crate::apply::{Batch, Context, RuleResult};
-use crate::bounds::{MAX_OBSERVED_DOMAINS, NETBIOS_NAME_BYTES};
+use crate::bounds::{MAX_EXAMINED_LINKS, MAX_OBSERVED_DOMAINS, NETBIOS_NAME_BYTES};
 use crate::query::{
     claims_from, device_restrictions, groups_without_self_service, heirs, held_keys,
-    imported_key_of, merge_family, observed_domains_from, removed_users_from, setting_from,
-    user_domains_from, users_and_removals,
+    imported_key_of, merge_family, observed_domains_from, removed_users_from, restricting_imports,
+    setting_from, user_domains_from, users_and_removals,
 };
-use crate::records::{Device, DeviceUsers, Extent, RemovedUser, RemovedUsers, ReportInput, keys};
+use crate::records::{
+    Claim, Device, DeviceUsers, Extent, RemovedUser, RemovedUsers, ReportInput, keys,
+};
 use crate::{
     Accepted, CommandBody, Escrow, Rejection, ReportCompliance, StoreError, Table, UserChange,
     UserRemoval, codec,
@@ -122,13 +124,14 @@ impl Batch<'_> {
     /// inherit directly from one of them. The list is bounded, so no decision on access may use it.
     fn with_heirs(&self, id: DeviceId) -> Result<Vec<DeviceId>, StoreError> {
         let records = merge_family(&self.txn, id)?;
-        let heirs = heirs(&self.txn, &records, &[Extent::Device])?.devices;
+        let heirs = heirs(&self.txn, &records, &[Extent::Device], MAX_EXAMINED_LINKS)?.devices;
         Ok(records.iter().map(|record| record.id).chain(heirs).collect())
     }
 
-    /// Copies the removals, the need for an assignment and the exclusion from self-service of a
-    /// device that is about to be deleted to its heirs. The deletion would otherwise end them.
-    pub(in crate::apply) fn bequeath_user_restrictions(
+    /// Copies the removals, the need for an assignment, the exclusion from self-service and the
+    /// imported names of a device that is about to be deleted to its heirs. The deletion would
+    /// otherwise end these restrictions.
+    pub(in crate::apply) fn copy_restrictions_to_heirs(
         &mut self,
         id: DeviceId,
     ) -> Result<(), StoreError> {
@@ -137,10 +140,19 @@ impl Batch<'_> {
         let excluded =
             &restricting & &groups_without_self_service(&self.txn)?.into_iter().collect();
 
-        for heir in heirs(&self.txn, &merge_family(&self.txn, id)?, &[Extent::Device])?.devices {
+        let mut imported_names = BTreeSet::new();
+        for import in restricting_imports(&self.txn, id)? {
+            if let Some(record) = self.device(import)? {
+                imported_names.extend(Claim::host_name(&record.host_name));
+            }
+        }
+
+        let records = merge_family(&self.txn, id)?;
+        for heir in heirs(&self.txn, &records, &[Extent::Device], MAX_EXAMINED_LINKS)?.devices {
             self.edit_groups(heir, |stored| stored.restricting.extend(&excluded - &stored.groups))?;
             let mut claims = claims_from(&self.txn, heir)?;
             claims.users.requires_assignment |= deleted_claims.users.needs_assignment();
+            claims.kept_claims.extend(&imported_names);
             self.put_claims(heir, &claims)?;
             self.add_removed_users(heir, &removed.entries)?;
         }

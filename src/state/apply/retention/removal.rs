@@ -27,7 +27,7 @@ impl Batch<'_> {
         id: DeviceId,
     ) -> Result<bool, StoreError> {
         // This comes first, because the heirs of an archived volume are unknown without it.
-        self.bequeath_user_restrictions(id)?;
+        self.copy_restrictions_to_heirs(id)?;
 
         let Some(device) = device_from(&self.txn, id)? else { return Ok(true) };
         let mut records = with_merged(&self.txn, device)?;

@@ -46,7 +46,8 @@ pub(in crate::query) fn dependant_blocker(
     let mut groups = restrictions.groups.clone();
     groups.retain(|group| policy.requires_dual_control(group));
 
-    let Dependants { devices, mut is_incomplete } = heirs(source, records, &Extent::ALL)?;
+    let Dependants { devices, mut is_incomplete } =
+        heirs(source, records, &Extent::ALL, MAX_EXAMINED_LINKS)?;
     for heir in devices {
         let Some(record) = device_from(source, heir)? else { continue };
         // The keys may open the disk that is now under the hold.
@@ -80,22 +81,23 @@ pub(in crate::query) fn dependant_blocker(
 }
 
 /// Returns the other devices that inherit restrictions from these records through a volume or
-/// the firmware UUID, to one of these extents.
+/// the firmware UUID, to one of these extents. At most `limit` devices with such an id are examined.
 pub(crate) fn heirs(
     source: &impl Source,
     records: &[Device],
     extents: &[Extent],
+    limit: usize,
 ) -> Result<Dependants, StoreError> {
     let mut dependants = Dependants::default();
-    let mut remaining = MAX_EXAMINED_LINKS;
+    let mut remaining = limit;
     for record in records {
         for volume in claimed_volumes(source, record)? {
             if is_cloned(source, volume)? {
                 continue;
             }
 
-            let mut others =
-                volume_holders(source, volume.as_bytes(), remaining + records.len() + 1)?;
+            let page_size = remaining.saturating_add(records.len() + 1);
+            let mut others = volume_holders(source, volume.as_bytes(), page_size)?;
             others.retain(|(_, other)| records.iter().all(|record| record.id != *other));
             dependants.is_incomplete |= others.len() > remaining;
             others.truncate(remaining);

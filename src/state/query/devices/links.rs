@@ -58,7 +58,9 @@ pub(crate) fn is_cloned(source: &impl Source, volume: VolumeId) -> Result<bool, 
 pub(crate) fn with_merged(source: &impl Source, device: Device) -> Result<Vec<Device>, StoreError> {
     let mut next: VecDeque<_> = device.merged_from.iter().copied().collect();
     let mut records = vec![device];
-    while let Some(id) = next.pop_front().filter(|_| records.len() < MAX_MERGED_DEVICES) {
+    while records.len() < MAX_MERGED_DEVICES
+        && let Some(id) = next.pop_front()
+    {
         let Some(merged) = device_from(source, id)? else { continue };
         next.extend(&merged.merged_from);
         records.push(merged);
@@ -71,7 +73,8 @@ pub(crate) fn with_merged(source: &impl Source, device: Device) -> Result<Vec<De
 /// the others are merged. The result is empty if the device is unknown.
 pub(crate) fn merge_family(source: &impl Source, id: DeviceId) -> Result<Vec<Device>, StoreError> {
     let Some(device) = device_from(source, id)? else { return Ok(Vec::new()) };
-    with_merged(source, merge_targets_from(source, &device)?.pop().unwrap_or(device))
+    let last_target = merge_targets_from(source, &device)?.pop();
+    with_merged(source, last_target.unwrap_or(device))
 }
 
 /// Returns the record into which a device was merged, then the record into which that one was
@@ -86,7 +89,9 @@ pub(crate) fn merge_targets_from(
 ) -> Result<Vec<Device>, StoreError> {
     let mut targets = Vec::new();
     let mut next = device.merged_into;
-    while let Some(id) = next.filter(|_| targets.len() < MAX_MERGED_DEVICES) {
+    while targets.len() < MAX_MERGED_DEVICES
+        && let Some(id) = next
+    {
         let Some(target) = device_from(source, id)? else { break };
         next = target.merged_into;
         targets.push(target);
@@ -137,16 +142,24 @@ impl Related {
     ) -> Result<Self, StoreError> {
         let mut related = Self::of_device(source, key.device)?;
         let holders = key_holders(source, key, MAX_RELATED_DEVICES)?;
-        for holder in holders.devices {
-            related.add(holder, Some(Link::Key { id: key.at.protector, holder }));
+        let link_to = |holder| Some(Link::Key { id: key.at.protector, holder });
+
+        // The direct holders come first, so that a false claim is shown even beyond the limit.
+        for holder in holders.devices.iter().filter(|id| !holders.through.contains_key(id)) {
+            related.add(*holder, link_to(*holder));
         }
+
+        // The link names the holder whose claim an administrator would have to end.
+        for (record, holder) in holders.through {
+            related.add(record, link_to(if holder == key.device { record } else { holder }));
+        }
+
+        related.search(source)?;
 
         // Too many holders have already truncated the search, so the cause is the volume.
         if holders.is_incomplete {
             related.truncate(Some(Link::Disk(key.volume)));
         }
-
-        related.search(source)?;
         Ok(related)
     }
 
@@ -180,9 +193,10 @@ impl Related {
                 && !is_cloned(source, copy.volume)?
             {
                 // The link names the holder, so that an administrator can end its claim.
-                let link = match copy.device == key.device {
-                    true => Link::RemovableDrive(copy.volume),
-                    false => Link::Key { id: key.at.protector, holder: copy.device },
+                let link = if copy.device == key.device {
+                    Link::RemovableDrive(copy.volume)
+                } else {
+                    Link::Key { id: key.at.protector, holder: copy.device }
                 };
                 self.add_holders(inheritance, link);
             }
@@ -210,11 +224,11 @@ impl Related {
             }
 
             for (key, value) in &disks {
-                let volume = VolumeId::from_slice(key.get(prefix.len()..).unwrap_or_default());
-                let volume = volume.map_err(malformed_key(Table::Inheritances))?;
+                let volume = VolumeId::from_slice(key.get(prefix.len()..).unwrap_or_default())
+                    .map_err(malformed_key(Table::Inheritances))?;
                 if !is_cloned(source, volume)? {
-                    let inheritance = codec::decode(key, value);
-                    let inheritance = inheritance.map_err(corruption_error(Table::Inheritances))?;
+                    let inheritance =
+                        codec::decode(key, value).map_err(corruption_error(Table::Inheritances))?;
 
                     let firmware = record.as_ref().and_then(|device| device.firmware_uuid);
                     let is_firmware = firmware.is_some_and(|uuid| uuid.as_volume() == volume);
@@ -229,11 +243,11 @@ impl Related {
         Ok(())
     }
 
-    fn add_holders(&mut self, Inheritance { holders }: Inheritance, link: Link) {
-        if holders.is_empty() {
+    fn add_holders(&mut self, inheritance: Inheritance, link: Link) {
+        if inheritance.holders.is_empty() {
             self.truncate(Some(link));
         }
-        for holder in holders {
+        for holder in inheritance.holders {
             self.add(holder, Some(link));
         }
     }

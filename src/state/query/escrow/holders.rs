@@ -3,18 +3,18 @@
 //! A key opens a disk, and several records can describe the machine that has that disk. Any device
 //! can claim any key id or name, so being a holder restricts a key and never gives access to it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use holdfast_core::domain::limits::{MAX_HELD_KEYS, MAX_RELATED_DEVICES};
-use holdfast_core::domain::{
-    DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Text, VolumeId, VolumeKind,
-};
+use holdfast_core::domain::{DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Text, VolumeId};
 
+use crate::bounds::MAX_EXAMINED_LINKS;
+use crate::query::devices::imported_records::{imported_records_on, records_matching};
 use crate::query::devices::links::Related;
 use crate::query::escrow::ownership::{claimants, claims_from};
 use crate::query::{
     DeviceCache, Source, adopted_certificate_from, all_keys_of, decode_records, device_from, heirs,
-    is_cloned, key_record, merge_family, referenced_key, volume_holders, volumes_of_device,
+    is_cloned, key_record, merge_family, volume_holders, volumes_of_device,
 };
 use crate::records::{Claim, Device, Extent, KeyRecord, KeyRef, keys};
 use crate::{StoreError, Table};
@@ -23,6 +23,8 @@ use crate::{StoreError, Table};
 pub(crate) struct KeyHolders {
     /// The holders, including the key's own record. Some may have been deleted.
     pub(crate) devices: BTreeSet<DeviceId>,
+    /// For each imported record that is a holder only through another record, that other holder.
+    pub(crate) through: BTreeMap<DeviceId, DeviceId>,
     /// The devices that are no holders, because an administrator has ended their claims.
     pub(crate) ended: BTreeSet<DeviceId>,
     /// Whether the key has more holders than the search's limit, so that some may be missing.
@@ -36,21 +38,67 @@ impl KeyHolders {
     }
 }
 
-/// Returns the holders of a key: the records that store its id, and those that report or have
-/// reported it. If the key was imported, they include the records from which it was moved, and
-/// those with the name or firmware UUID of any of its computers. A device that has the volume of
-/// any copy is also a holder if its report cannot show whether the key is there, and so is another
-/// installation on the machine of a copy whose reports a restore has lost. The records that were
-/// imported for the key's machine are holders too.
+/// Returns the holders of a key: the records that may have its disk, and the imported records that
+/// stand for one of these or for an earlier record of the same machine.
 ///
-/// The result is complete if at most `limit` other devices hold the key or have its volume.
+/// The result is complete if at most `limit` other devices hold the key, have its volume, or are
+/// earlier records of a holder.
 pub(crate) fn key_holders(
     source: &impl Source,
     key: &KeyRecord,
     limit: usize,
 ) -> Result<KeyHolders, StoreError> {
-    let ended = claimants(source, Claim::ended(key.at), usize::MAX)?;
-    let mut ended = BTreeSet::from_iter(ended);
+    let mut holders = direct_holders(source, key, limit)?;
+
+    // An imported record cannot make new claims, so the end of its claim also covers the keys that
+    // the agent escrows later.
+    let mut unrelated = Vec::new();
+    if !key.is_imported() {
+        unrelated = claimants(source, Claim::unrelated_to(key.device), usize::MAX)?;
+    }
+
+    // A merged record is the same machine, whose users would otherwise get every mail twice.
+    let owner = source.device(key.device)?;
+    let is_merged = |id| owner.as_ref().is_some_and(|owner| owner.merged_from.contains(&id));
+
+    let mut search = ImportSearch { source, key, examined: BTreeSet::new(), is_incomplete: false };
+    let other_holders = &holders.devices - &BTreeSet::from([key.device]);
+    for holder in std::iter::once(key.device).chain(other_holders) {
+        if holders.devices.len().max(search.examined.len()) - 1 > limit {
+            search.is_incomplete = true;
+            break;
+        }
+
+        for record in search.records_for(holder, &holders.ended)? {
+            let is_decided = holders.devices.contains(&record) || holders.ended.contains(&record);
+            if is_decided || is_merged(record) {
+                continue;
+            }
+
+            if unrelated.contains(&record) {
+                holders.ended.insert(record);
+            } else {
+                holders.devices.insert(record);
+                holders.through.insert(record, holder);
+            }
+        }
+    }
+
+    holders.is_incomplete |= search.is_incomplete || holders.devices.len() - 1 > limit;
+    Ok(holders)
+}
+
+/// Returns the records that store the id of a key, and those that report or have reported it. If
+/// the key was imported, they include the records from which it was moved, and those with the name
+/// or firmware UUID of any of its computers. A device that has the volume of any copy is also a
+/// holder if its report cannot show whether the key is there, and so is another installation on the
+/// machine of a copy whose reports a restore has lost.
+fn direct_holders(
+    source: &impl Source,
+    key: &KeyRecord,
+    limit: usize,
+) -> Result<KeyHolders, StoreError> {
+    let ended = BTreeSet::from_iter(claimants(source, Claim::ended(key.at), usize::MAX)?);
     // Without the ended claims and the key's own record, a full page still exceeds the limit.
     let page_size = limit.saturating_add(ended.len() + 2);
 
@@ -82,122 +130,55 @@ pub(crate) fn key_holders(
         }
     }
 
-    // An imported record cannot make new claims, so the end of its claim also covers the keys that
-    // the agent escrows later.
-    let mut unrelated = BTreeSet::new();
-    if !key.is_imported() {
-        unrelated.extend(claimants(source, Claim::unrelated_to(key.device), usize::MAX)?);
-    }
-
-    let page_size = page_size.saturating_add(unrelated.len());
-    for record in records_imported_for_machine(source, key, &ended, page_size)? {
-        if !unrelated.contains(&record) {
-            devices.insert(record);
-        } else if !devices.contains(&record) {
-            ended.insert(record);
-        }
-    }
-
     devices.retain(|device| !ended.contains(device));
     devices.insert(key.device);
-    is_incomplete |= devices.len() - 1 > limit;
-    Ok(KeyHolders { devices, ended, is_incomplete })
+    Ok(KeyHolders { devices, through: BTreeMap::new(), ended, is_incomplete })
 }
 
-/// Returns the records under which other keys of the machine of `key` were imported. Such a record
-/// never reports, so nothing rules out that its machine has `key` too. There may be more if the
-/// result has at least `limit` entries.
-fn records_imported_for_machine(
-    source: &impl Source,
-    key: &KeyRecord,
-    ended: &BTreeSet<DeviceId>,
-    limit: usize,
-) -> Result<BTreeSet<DeviceId>, StoreError> {
-    let owner = source.device(key.device)?;
+/// A search for the imported records that stand for the holders of a key.
+struct ImportSearch<'a, S> {
+    source: &'a S,
+    key: &'a KeyRecord,
+    /// The records whose imported records have already been returned.
+    examined: BTreeSet<DeviceId>,
+    is_incomplete: bool,
+}
 
-    // The earlier installations of the machine are the records from which it inherits.
-    let related = Related::of_device(source, key.device)?.devices.into_iter();
-    let mut machines: BTreeSet<_> = related.map(|device| device.id).collect();
-    machines.retain(|id| *id == key.device || !ended.contains(id));
-
-    // An imported record describes a whole machine. A device lists only its latest names, and must
-    // not shed a restriction by renaming, so its kept claims are searched too.
-    let mut volumes = key.volumes();
-    let mut names = BTreeSet::new();
-    for id in &machines {
-        volumes.extend(source.device(*id)?.iter().flat_map(|device| fixed_volumes(device)));
-        let claims = claims_from(source, *id)?.kept_claims;
-        names.extend(claims.into_iter().map(Claim::import_of_claimed_name));
-    }
-    for id in claimants(source, Claim::key(key.at.protector), limit)? {
-        if !ended.contains(&id) {
-            let claimant = source.device(id)?;
-            volumes.extend(claimant.and_then(|device| device.volume_with(key.at.protector)));
+impl<S: Source> ImportSearch<'_, S> {
+    /// Returns the imported records of a holder and of the records whose restrictions it has,
+    /// except for those of the records whose claims are `ended`.
+    fn records_for(
+        &mut self,
+        holder: DeviceId,
+        ended: &BTreeSet<DeviceId>,
+    ) -> Result<BTreeSet<DeviceId>, StoreError> {
+        let Self { source, key, .. } = *self;
+        let mut related = Related::of_device(source, holder)?;
+        if holder == key.device {
+            related = related.with_removable(source, key)?;
         }
-    }
+        self.is_incomplete |= related.truncated;
 
-    let mut records = BTreeSet::new();
-    for volume in volumes {
-        if is_cloned(source, volume)? {
-            continue;
-        }
-        records.extend(claimants(source, Claim::import_of_volume(volume), limit)?);
-
-        let holders = volume_holders(source, volume.as_bytes(), limit)?;
-        let holders = holders.into_iter().map(|(_, id)| id).filter(|id| !ended.contains(id));
-        for id in BTreeSet::from_iter(holders.chain([key.device])) {
-            machines.insert(id);
-            for protector in key_ids_on_volume(source, id, volume)? {
-                let imported = key_record(source, protector, KeyVersion::IMPORTED)?;
-                records.extend(imported.iter().flat_map(KeyRecord::records));
+        let mut records = BTreeSet::new();
+        for machine in related.devices {
+            let Some(device) = machine.record else { continue };
+            if (device.id != holder && ended.contains(&device.id))
+                || !self.examined.insert(device.id)
+            {
+                continue;
             }
+
+            let machine_records = source.imported_records(device.id)?;
+            self.is_incomplete |= machine_records.len() > MAX_EXAMINED_LINKS;
+            records.extend(machine_records.iter());
+
+            // The key's own volume counts even if it is removable.
+            let mut volumes = key.volumes();
+            volumes.extend(device.volume_with(key.at.protector));
+            records.extend(imported_records_on(source, &device, volumes)?);
         }
+        Ok(records)
     }
-
-    // A source may have drive letters, row numbers or other volume ids than the agent, so a
-    // different volume id does not rule out that a name is that of the same machine.
-    for id in machines {
-        let Some(machine) = source.device(id)? else { continue };
-        names.extend(machine.host_names().filter_map(Claim::import_of_name));
-    }
-
-    for claim in names {
-        records.extend(claimants(source, claim, limit)?);
-    }
-
-    // A merged record is the same machine, whose users would otherwise get every mail twice.
-    if let Some(owner) = owner {
-        records.retain(|record| !owner.merged_from.contains(record));
-    }
-    Ok(records)
-}
-
-/// Returns the volumes that identify a machine, which a removable drive does not.
-fn fixed_volumes(device: &Device) -> impl Iterator<Item = VolumeId> {
-    let fixed = device.volumes.iter().filter(|volume| volume.kind != VolumeKind::RemovableData);
-    fixed.map(|volume| volume.id)
-}
-
-/// Returns the key ids that a device reports on a volume, and those of the passwords of other tools
-/// that it has escrowed for that volume and may have removed since.
-fn key_ids_on_volume(
-    source: &impl Source,
-    device: DeviceId,
-    volume: VolumeId,
-) -> Result<BTreeSet<ProtectorId>, StoreError> {
-    let Some(device) = source.device(device)? else { return Ok(BTreeSet::new()) };
-    let mut ids: BTreeSet<_> = device.listed_key_ids_of(volume).collect();
-
-    let mut next = device.foreign_key;
-    for _ in 0..MAX_RELATED_DEVICES {
-        let Some(at) = next else { break };
-        let foreign = referenced_key(source, at)?;
-        if foreign.volume == volume {
-            ids.insert(at.protector);
-        }
-        next = foreign.previous;
-    }
-    Ok(ids)
 }
 
 /// Returns true if a device was registered again after a restore, and has not reported since.
@@ -276,7 +257,7 @@ pub(crate) fn keys_with_id(
 
 /// Returns the records that have or had a host name, in any domain. There may be more if the result
 /// has at least `limit` entries.
-fn devices_with_name(
+pub(in crate::query) fn devices_with_name(
     source: &impl Source,
     name: &Text,
     limit: usize,
@@ -301,7 +282,7 @@ fn devices_with_name(
 
 /// Returns a record, which need not exist any more, and at most `limit` others with its firmware
 /// UUID.
-fn devices_with_firmware_of(
+pub(in crate::query) fn devices_with_firmware_of(
     source: &impl Source,
     record: DeviceId,
     limit: usize,
@@ -340,14 +321,16 @@ pub(crate) fn held_keys(
 ) -> Result<HeldKeys, StoreError> {
     let source = &DeviceCache::new(source);
     let ids: BTreeSet<_> = records.iter().map(|record| record.id).collect();
-    let mut candidates = Candidates { source, records: &ids, keys: BTreeMap::new(), limit };
+    let mut candidates = Candidates::new(source, &ids, limit);
     for record in records {
-        candidates.add_claimed_by(record)?;
-        candidates.add_unreported_by(record)?;
-        candidates.add_on_imported_disks(record)?;
+        candidates.add_held_by(record)?;
+    }
+    for record in records {
+        candidates.add_held_through_imports(record)?;
     }
 
-    let mut held = HeldKeys { is_incomplete: candidates.is_full(), ..HeldKeys::default() };
+    let is_incomplete = candidates.is_incomplete || candidates.is_full();
+    let mut held = HeldKeys { is_incomplete, ..HeldKeys::default() };
     for key in candidates.keys.into_values() {
         let holders = key_holders(source, &key, MAX_RELATED_DEVICES)?;
         if ids.iter().any(|id| holders.may_include(*id)) {
@@ -389,6 +372,7 @@ pub(crate) fn claimed_keys(
     claimant: DeviceId,
     owner: Option<DeviceId>,
 ) -> Result<Vec<KeyRecord>, StoreError> {
+    let source = &DeviceCache::new(source);
     let Some(owner) = owner else {
         let record = device_from(source, claimant)?;
         return Ok(held_keys(source, record.as_slice(), MAX_HELD_KEYS)?.keys);
@@ -396,8 +380,10 @@ pub(crate) fn claimed_keys(
 
     // The search starts at the owner, so that the claimant cannot hide a claim among many others.
     let mut claimed = Vec::new();
-    if let Some(record) = &device_from(source, owner)?.filter(|_| owner != claimant) {
-        for key in all_keys_of(source, record, MAX_HELD_KEYS)? {
+    if owner != claimant
+        && let Some(record) = source.device(owner)?
+    {
+        for key in all_keys_of(source, &record, MAX_HELD_KEYS)? {
             if key_holders(source, &key, MAX_RELATED_DEVICES)?.may_include(claimant) {
                 claimed.push(key);
             }
@@ -432,12 +418,31 @@ struct Candidates<'a, S> {
     source: &'a S,
     records: &'a BTreeSet<DeviceId>,
     keys: BTreeMap<KeyRef, KeyRecord>,
+    /// The records whose keys have been added.
+    examined: BTreeSet<DeviceId>,
+    /// The maximum number of keys, and of examined records.
     limit: usize,
+    /// Whether a record has more heirs than were examined.
+    is_incomplete: bool,
 }
 
-impl<S: Source> Candidates<'_, S> {
+impl<'a, S: Source> Candidates<'a, S> {
+    fn new(source: &'a S, records: &'a BTreeSet<DeviceId>, limit: usize) -> Self {
+        let keys = BTreeMap::new();
+        Self { source, records, keys, examined: BTreeSet::new(), limit, is_incomplete: false }
+    }
+
     fn is_full(&self) -> bool {
-        self.keys.len() >= self.limit
+        self.keys.len() >= self.limit || self.examined.len() > self.limit
+    }
+
+    /// Adds the keys among whose [`direct_holders`] a record may be.
+    fn add_held_by(&mut self, record: &Device) -> Result<(), StoreError> {
+        if self.examined.insert(record.id) {
+            self.add_claimed_by(record)?;
+            self.add_unreported_by(record)?;
+        }
+        Ok(())
     }
 
     /// Adds the keys whose ids a record stores or has reported.
@@ -480,87 +485,31 @@ impl<S: Source> Candidates<'_, S> {
         Ok(())
     }
 
-    /// Adds the other keys of the disks for which keys were imported under a record. The keys that
-    /// have been moved away from the record must already be candidates.
-    fn add_on_imported_disks(&mut self, record: &Device) -> Result<(), StoreError> {
+    /// Adds the keys of the machines for which keys were imported under a record, and of their
+    /// later records. The keys that have been moved away from the record must already be candidates.
+    fn add_held_through_imports(&mut self, record: &Device) -> Result<(), StoreError> {
         let mut imports = all_keys_of(self.source, record, self.limit)?;
         imports.extend(self.keys.values().cloned());
         imports.retain(|key| {
             key.at.version == KeyVersion::IMPORTED && key.records().contains(&record.id)
         });
-
-        let mut machines = BTreeSet::new();
-        let mut volumes = BTreeSet::new();
-        for key in &imports {
-            let copies = keys_with_id(self.source, key.at.protector, self.limit)?;
-            machines.extend(copies.iter().map(|copy| copy.device));
-            machines.extend(claimants(self.source, Claim::key(key.at.protector), self.limit)?);
-            for name in key.host_names() {
-                machines.extend(devices_with_name(self.source, name, self.limit)?);
-            }
-            volumes.extend(key.volumes());
+        if imports.is_empty() {
+            return Ok(());
         }
 
-        // A key's machine may have only a disk in common with these machines.
-        for id in &machines {
-            if let Some(machine) = self.source.device(*id)? {
-                let reported = volumes_of_device(self.source, &machine, None, self.limit)?;
-                volumes.extend(reported.iter().map(|volume| volume.id));
-            }
-        }
-        for volume in &volumes {
-            if !is_cloned(self.source, *volume)? {
-                let holders = volume_holders(self.source, volume.as_bytes(), self.limit)?;
-                machines.extend(holders.into_iter().map(|(_, holder)| holder));
-            }
-        }
-
-        self.add_with_heirs(machines)?;
-        volumes.into_iter().try_for_each(|volume| self.add_on_volume(volume))
-    }
-
-    /// Adds the keys of some devices, and of all that inherit from them or are merged with them.
-    fn add_with_heirs(&mut self, devices: BTreeSet<DeviceId>) -> Result<(), StoreError> {
-        let mut queue = Vec::from_iter(devices.iter().copied());
-        let mut seen = devices;
-
-        while let Some(id) = queue.pop().filter(|_| !self.is_full()) {
-            self.add_stored_by(id)?;
-
+        let mut seen = records_matching(self.source, record, &imports, self.limit)?;
+        let mut queue = VecDeque::from_iter(seen.iter().copied());
+        while !self.is_full()
+            && let Some(id) = queue.pop_front()
+        {
             let family = merge_family(self.source, id)?;
-            let successors = heirs(self.source, &family, &[Extent::Device])?.devices;
-            queue.extend(successors.into_iter().filter(|successor| seen.insert(*successor)));
-        }
-        Ok(())
-    }
-
-    /// Adds the keys of the records that have a volume, and the keys that they report on it.
-    fn add_on_volume(&mut self, volume: VolumeId) -> Result<(), StoreError> {
-        if self.is_full() || is_cloned(self.source, volume)? {
-            return Ok(());
-        }
-
-        for (_, holder) in volume_holders(self.source, volume.as_bytes(), self.limit)? {
-            self.add_stored_by(holder)?;
-            for id in key_ids_on_volume(self.source, holder, volume)? {
-                self.add(id)?;
+            for member in &family {
+                self.add_held_by(member)?;
             }
-        }
 
-        let imported = claimants(self.source, Claim::import_of_volume(volume), self.limit)?;
-        imported.into_iter().try_for_each(|record| self.add_stored_by(record))
-    }
-
-    /// Adds all keys of a record, including those that a merge has moved to another record.
-    fn add_stored_by(&mut self, record: DeviceId) -> Result<(), StoreError> {
-        if self.is_full() {
-            return Ok(());
-        }
-
-        for merged in merge_family(self.source, record)? {
-            for key in all_keys_of(self.source, &merged, self.limit)? {
-                self.add(key.at.protector)?;
-            }
+            let successors = heirs(self.source, &family, &Extent::ALL, self.limit)?;
+            self.is_incomplete |= successors.is_incomplete;
+            queue.extend(successors.devices.into_iter().filter(|heir| seen.insert(*heir)));
         }
         Ok(())
     }

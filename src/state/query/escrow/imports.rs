@@ -19,13 +19,14 @@ pub(crate) fn imports_from(
 ) -> Result<Vec<ProtectorId>, StoreError> {
     let start = after_key.map(|key| key_successor(&keys::import(device, key))).unwrap_or_default();
     let records = source.range(Table::Imports, device.as_bytes(), &start, limit)?;
+    records.iter().map(|(key, _)| imported_key_id(key)).collect()
+}
 
-    let damaged = |_| StoreError::Corrupt {
-        table: Table::Imports,
-        problem: "a key is not two ids".to_owned(),
-    };
-    let id = |key: &[u8]| ProtectorId::from_slice(key.get(16..).unwrap_or_default());
-    records.iter().map(|(key, _)| id(key).map_err(damaged)).collect()
+/// Returns the key id in a record key of [`Table::Imports`].
+pub(crate) fn imported_key_id(record_key: &[u8]) -> Result<ProtectorId, StoreError> {
+    ProtectorId::from_slice(record_key.get(16..).unwrap_or_default()).map_err(|_| {
+        StoreError::Corrupt { table: Table::Imports, problem: "a key is not two ids".to_owned() }
+    })
 }
 
 /// Returns at most `limit` imported keys of the selected volumes of a device in id order, starting

@@ -9,9 +9,9 @@ use holdfast_core::domain::{
 use crate::bounds::MAX_EXAMINED_LINKS;
 use crate::query::devices::dependants::dependant_blocker;
 use crate::query::{
-    Source, all_keys_of, decode_records, device_from, device_restrictions, is_cloned,
-    is_still_administrator, key_holders, key_successor, keys, read_record, users_and_removals,
-    with_merged,
+    DeviceCache, Source, all_keys_of, decode_records, device_from, device_restrictions, is_cloned,
+    is_still_administrator, key_holders, key_successor, keys, read_record, restricting_imports,
+    users_and_removals, with_merged,
 };
 use crate::records::{DeletedKey, Deletion, Device, DeviceState, KeyRecord};
 use crate::{Rejection, StateMeta, Store, StoreError, Table};
@@ -106,6 +106,7 @@ pub(crate) fn deletion_blocker(
     source: &impl Source,
     id: DeviceId,
 ) -> Result<Option<Rejection>, StoreError> {
+    let source = &DeviceCache::new(source);
     let Some(device) = device_from(source, id)? else { return Ok(Some(Rejection::UnknownDevice)) };
     if let Some(into) = device.merged_into {
         return Ok(Some(Rejection::DeletionMerged(into)));
@@ -116,14 +117,21 @@ pub(crate) fn deletion_blocker(
         return Ok(Some(Rejection::DeletionNotRetired));
     }
 
-    let restrictions = device_restrictions(source, id)?;
-    if restrictions.hold.is_some() {
+    if device_restrictions(source, id)?.hold.is_some() {
         return Ok(Some(Rejection::DeletionHeld));
     }
 
-    let (_, removals) = users_and_removals(source, id)?;
-    if let Some(blocker) = dependant_blocker(source, &records, &restrictions, &removals)? {
-        return Ok(Some(blocker));
+    // The device may be the only link between an imported record and the keys that it restricts.
+    let imports = restricting_imports(source, id)?;
+    if imports.len() > limits::MAX_RELATED_DEVICES {
+        return Ok(Some(Rejection::DeletionTooManyLinks));
+    }
+    for origin in std::iter::once(id).chain(imports) {
+        let restrictions = device_restrictions(source, origin)?;
+        let (_, removals) = users_and_removals(source, origin)?;
+        if let Some(blocker) = dependant_blocker(source, &records, &restrictions, &removals)? {
+            return Ok(Some(blocker));
+        }
     }
 
     for record in &records {

@@ -169,6 +169,18 @@ fn a_deletion_needs_a_retired_device_and_in_two_person_mode_two_administrators()
 }
 
 #[test]
+fn one_administrator_cancels_a_deletion() {
+    let mut rig = rig_with_keys();
+    rig.enter_two_person_mode();
+    schedule(&mut rig, 1);
+
+    rig.accept(operator(ROOT), CommandBody::CancelDeletion(device(1)));
+
+    assert!(!is_scheduled(&rig, 1));
+    assert!(has_key(&rig, 2));
+}
+
+#[test]
 fn merged_records_are_deleted_together_and_share_a_hold() {
     let mut rig = rig_with_keys();
     let merge = CommandBody::MergeDevice { old: device(1), new: device(2), automatic: false };

@@ -35,6 +35,8 @@ enum Event {
     Withdraw,
     DualControl,
     Lose,
+    /// An administrator marks the record that was imported under the machine's name.
+    LoseImported,
 }
 
 fn event() -> impl Strategy<Value = Event> {
@@ -50,6 +52,7 @@ fn event() -> impl Strategy<Value = Event> {
         2 => Just(Event::Withdraw),
         1 => Just(Event::DualControl),
         1 => Just(Event::Lose),
+        1 => Just(Event::LoseImported),
     ]
 }
 
@@ -81,6 +84,13 @@ struct World {
 
 fn host(machine: u8) -> String {
     format!("host-{machine}.corp.example")
+}
+
+/// Returns true if an imported record exists, and is neither merged nor lost. A lost record that is
+/// merged with another machine's would deny the agent of that machine.
+fn is_free_import(rig: &Rig, id: DeviceId) -> bool {
+    let record = query::device(rig.store(), id).unwrap();
+    record.is_some_and(|record| record.merged_into.is_none() && record.lost.is_none())
 }
 
 impl World {
@@ -149,7 +159,9 @@ impl World {
                 let old = DeviceId::of_name(&host(named));
                 let merge =
                     CommandBody::MergeDevice { old, new: device(device_number), automatic: true };
-                rig.run(operator(ROOT), merge);
+                if is_free_import(rig, old) {
+                    rig.run(operator(ROOT), merge);
+                }
             }
             _ if self.machines[&machine].is_lost => {}
             Event::Escrow => {
@@ -188,6 +200,15 @@ impl World {
                 self.install(machine);
             }
             Event::Withdraw => report(rig, device_number, vec![data_disk(disk_number, &[])]),
+            Event::LoseImported => {
+                let imported = DeviceId::of_name(&host(machine));
+                if is_free_import(rig, imported) {
+                    rig.enact(lose(imported));
+                    let lost =
+                        Computer { record: device_number, is_restricted: true, is_lost: true };
+                    self.machines.insert(machine, lost);
+                }
+            }
             Event::DualControl | Event::Lose => {
                 let is_lost = matches!(event, Event::Lose);
                 rig.enact(if is_lost {

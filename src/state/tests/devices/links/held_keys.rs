@@ -19,7 +19,7 @@ const IMPORTED_NAMES: [&str; 2] = ["old", "pc-1"];
 enum Step {
     Escrow { by_operator: bool },
     Import { has_volume: bool, name: &'static str },
-    Report { is_complete: bool, listed_key: Option<u8> },
+    Report { is_complete: bool, listed_key: Option<u8>, is_removable: bool },
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -35,8 +35,13 @@ fn event() -> impl Strategy<Value = Event> {
         any::<bool>().prop_map(|by_operator| Step::Escrow { by_operator }),
         (any::<bool>(), prop::sample::select(IMPORTED_NAMES.to_vec()))
             .prop_map(|(has_volume, name)| Step::Import { has_volume, name }),
-        (any::<bool>(), prop::option::of(1_u8..12))
-            .prop_map(|(is_complete, listed_key)| Step::Report { is_complete, listed_key }),
+        (any::<bool>(), prop::option::of(1_u8..12), any::<bool>()).prop_map(
+            |(is_complete, listed_key, is_removable)| Step::Report {
+                is_complete,
+                listed_key,
+                is_removable
+            }
+        ),
     ];
     let kind = prop_oneof![
         Just(ProtectorKind::BitLockerRecoveryPassword),
@@ -70,9 +75,12 @@ fn apply(rig: &mut Rig, event: Event, key_id: u8) {
             let source_volume = has_volume.then(|| volume(event.volume));
             import(rig, ImportedKey { protector_kind, source_volume, ..key_named(name, key_id) });
         }
-        Step::Report { is_complete, listed_key } => {
-            let disk = data_disk(event.volume, listed_key.as_slice());
-            let disk = VolumeCompliance { recovery_keys_complete: is_complete, ..disk };
+        Step::Report { is_complete, listed_key, is_removable } => {
+            let mut disk = data_disk(event.volume, listed_key.as_slice());
+            disk.recovery_keys_complete = is_complete;
+            if is_removable {
+                disk.kind = VolumeKind::RemovableData;
+            }
             report(rig, event.device, vec![disk]);
         }
     }

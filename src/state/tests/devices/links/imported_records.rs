@@ -5,6 +5,8 @@ use super::holders::{
     correct, data_disk, evidence, foreign_copy, import, key_named, lose, registration,
 };
 use super::*;
+use crate::records::{Claim, keys};
+use crate::txn::Txn;
 
 /// Returns key 9 of the computer `host`, imported with the volume if there is one.
 fn key_9(host: &str, volume_number: Option<u8>) -> ImportedKey {
@@ -269,4 +271,146 @@ fn imported_record_restricts_its_machine_through_a_chain_of_repairs() {
     rig.enact(lose(key.device));
     assert_eq!(evidence(&rig, key.device).disclosures.len(), 1);
     assert!(needs_approval(&mut rig, 4));
+}
+
+/// Marks an imported record as lost, and checks that this covers a key that was free before.
+fn assert_mark_covers(rig: &mut Rig, record: DeviceId, key_number: u8) {
+    assert!(!needs_approval(rig, key_number));
+
+    rig.enact(lose(record));
+    assert_eq!(evidence(rig, record).disclosures.len(), 1);
+    assert!(needs_approval(rig, key_number));
+}
+
+#[test]
+fn imported_record_restricts_a_data_disk_whose_key_an_earlier_installation_has_escrowed() {
+    let mut rig = Rig::ready();
+    rig.escrow(escrow_of(1, 7, 1, 0, 1));
+    let key = key_9("old", None);
+    import(&mut rig, key.clone());
+    report(&mut rig, 2, vec![disk(2, 9), data_disk(7, &[1])]);
+
+    assert_mark_covers(&mut rig, key.device, 1);
+}
+
+#[test]
+fn imported_record_restricts_another_import_on_a_second_disk_of_its_machine() {
+    for kind in [VolumeKind::FixedData, VolumeKind::RemovableData] {
+        let mut rig = Rig::ready();
+        let key = key_9("old", None);
+        import(&mut rig, key.clone());
+        import(&mut rig, key_named("new", 8));
+        report(&mut rig, 1, vec![disk(1, 9), VolumeCompliance { kind, ..data_disk(7, &[8]) }]);
+
+        assert_mark_covers(&mut rig, key.device, 8);
+    }
+}
+
+#[test]
+fn imported_record_restricts_a_usb_drive_that_another_machine_has_taken_over() {
+    let mut rig = Rig::ready();
+    let key = key_9("old", None);
+    import(&mut rig, key.clone());
+    let drive = |keys| VolumeCompliance { kind: VolumeKind::RemovableData, ..data_disk(7, keys) };
+    report(&mut rig, 1, vec![disk(1, 9), drive(&[])]);
+    rig.escrow(Escrow { volume_kind: VolumeKind::RemovableData, ..escrow_of(2, 7, 2, 0, 2) });
+    report(&mut rig, 2, vec![drive(&[2])]);
+
+    assert_mark_covers(&mut rig, key.device, 2);
+}
+
+#[test]
+fn imported_record_restricts_the_other_imports_of_a_record_with_its_volume() {
+    let mut rig = Rig::ready();
+    let key = key_9("old", Some(7));
+    import(&mut rig, key.clone());
+    import(&mut rig, ImportedKey { source_volume: Some(volume(7)), ..key_named("renamed", 8) });
+    import(&mut rig, ImportedKey { source_volume: Some(volume(6)), ..key_named("renamed", 6) });
+
+    assert_mark_covers(&mut rig, key.device, 6);
+}
+
+#[test]
+fn record_that_is_imported_later_restricts_the_agent_with_its_firmware_uuid() {
+    let mut rig = Rig::ready();
+    let firmware_uuid = Some(FirmwareUuid::new(device(5).uuid()));
+    rig.enact(CommandBody::RegisterDevice(Registration { firmware_uuid, ..registration(1) }));
+    enrol(&mut rig, &[1]);
+    import(&mut rig, ImportedKey { device: device(5), ..key_9("old", None) });
+
+    assert_mark_covers(&mut rig, device(5), 1);
+}
+
+#[test]
+fn end_of_a_false_claim_frees_a_key_from_the_claimants_imported_records() {
+    let mut rig = Rig::ready();
+    enrol(&mut rig, &[1]);
+    let key = key_9("old", None);
+    import(&mut rig, key.clone());
+    rig.enact(lose(key.device));
+    report(&mut rig, 2, vec![data_disk(2, &[1, 9])]);
+    assert!(needs_approval(&mut rig, 1));
+
+    let sources = query::restriction_sources(rig.store(), &record(&rig, 1)).unwrap().devices;
+    let false_claim = query::Link::Key { id: protector(1), holder: device(2) };
+    assert_eq!((sources[0].device.id, sources[0].link), (key.device, false_claim));
+
+    rig.enact(CommandBody::EndClaim { claimant: device(2), device: Some(device(1)) });
+    assert!(!needs_approval(&mut rig, 1));
+}
+
+/// Returns a state in which only the retired device 3 links the import `old` to device 2.
+fn with_linking_record() -> Rig {
+    let mut rig = Rig::ready();
+    import(&mut rig, key_9("old", None));
+    report(&mut rig, 3, vec![disk(3, 9), data_disk(7, &[])]);
+    rig.escrow(escrow_of(2, 2, 2, 0, 2));
+    report(&mut rig, 2, vec![disk(2, 2), data_disk(7, &[])]);
+    rig.enact(mark(3, Transition::Retire));
+    rig
+}
+
+#[test]
+fn record_that_passes_on_the_restriction_of_an_import_is_not_deleted() {
+    let mut rig = with_linking_record();
+    rig.enact(lose(DeviceId::of_name("old")));
+
+    let delete = CommandBody::DeleteDevice { device: device(3), reason: name("scrapped") };
+    assert_eq!(rig.refuse(operator(ROOT), delete), Rejection::DeletionInherited(device(2)));
+}
+
+#[test]
+fn imported_record_restricts_its_machine_after_the_linking_record_is_deleted() {
+    let mut rig = with_linking_record();
+    rig.enact(CommandBody::DeleteDevice { device: device(3), reason: name("scrapped") });
+    for _ in 0..limits::DELETION_WAIT_DAYS {
+        rig.now += DAY_MS;
+        rig.accept(node(1), CommandBody::Retention(RetentionStep::CountDay));
+    }
+    rig.accept(node(1), CommandBody::Retention(RetentionStep::AdvanceDeletion(device(3))));
+    assert!(query::device(rig.store(), device(3)).unwrap().is_none());
+
+    assert_mark_covers(&mut rig, DeviceId::of_name("old"), 2);
+}
+
+#[test]
+fn restore_indexes_the_imports_of_a_preview() {
+    let mut rig = Rig::ready();
+    let key = key_9("pc-1", None);
+    import(&mut rig, key.clone());
+    enrol(&mut rig, &[1]);
+
+    let mut txn = Txn::new(rig.store());
+    let origin = Claim::import_of_name(&key.host_name).unwrap();
+    txn.remove(Table::Claims, &keys::claim(origin, key.device)).unwrap();
+    txn.remove(Table::DeviceClaims, &keys::device(key.device)).unwrap();
+    txn.commit(&mut rig.machine.meta().clone()).unwrap();
+
+    let mut rig = rig.fork();
+    rig.enact(lose(key.device));
+    assert_eq!(restrictions(&rig, 1).lost, None);
+
+    let restore = CommandBody::Restore { details: note("backup"), state_time: at(1), devices: 2 };
+    rig.accept(operator(ROOT), restore);
+    assert!(restrictions(&rig, 1).lost.is_some());
 }

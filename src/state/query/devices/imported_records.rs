@@ -1,0 +1,181 @@
+//! The link between an imported record and the other records of its machine.
+//!
+//! An imported record never reports, so it stands for every record that has one of its names, its
+//! firmware UUID, or one of its volumes or key ids on a built-in disk. It restricts every key that
+//! such a record would restrict.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::limits::{MAX_EXAMINED_KEYS, MAX_RELATED_DEVICES};
+use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, VolumeId, VolumeKind};
+
+use crate::StoreError;
+use crate::bounds::MAX_EXAMINED_LINKS;
+use crate::query::devices::links::Related;
+use crate::query::escrow::holders::{devices_with_firmware_of, devices_with_name, keys_with_id};
+use crate::query::escrow::ownership::{claimants, claims_from};
+use crate::query::{Source, imports_from, is_cloned, key_record, referenced_key, volume_holders};
+use crate::records::{Claim, Device, KeyRecord, KeyRef};
+
+/// Returns the records under which keys of a device's machine were imported. There may be more if
+/// the result has more than [`MAX_EXAMINED_LINKS`] entries.
+///
+/// The cost grows with the device's claims, so call [`Source::imported_records`], which may cache
+/// the result.
+pub(in crate::query) fn imported_records_of(
+    source: &impl Source,
+    id: DeviceId,
+) -> Result<BTreeSet<DeviceId>, StoreError> {
+    let Some(device) = source.device(id)? else { return Ok(BTreeSet::new()) };
+    let mut records = imported_records_on(source, &device, built_in_volumes(source, &device)?)?;
+
+    // A device lists only its latest names, and must not shed a restriction by renaming.
+    let kept_claims = claims_from(source, id)?.kept_claims;
+    let mut origins: BTreeSet<_> = device.host_names().filter_map(Claim::import_of_name).collect();
+    origins.extend(kept_claims.into_iter().map(Claim::import_of_claimed_name));
+
+    if let Some(firmware) = device.firmware_uuid
+        && !is_cloned(source, firmware.as_volume())?
+    {
+        let record = DeviceId::new(firmware.uuid());
+        origins.insert(Claim::import_of_device(record));
+        if !imports_from(source, record, None, 1)?.is_empty() {
+            records.insert(record);
+        }
+    }
+
+    for origin in origins {
+        if records.len() > MAX_EXAMINED_LINKS {
+            break;
+        }
+        records.extend(claimants(source, origin, MAX_EXAMINED_LINKS + 1)?);
+    }
+    Ok(records)
+}
+
+/// Returns the imported records that restrict keys through a device, because they stand for it or
+/// for one of its earlier records. Ended claims and the device's own links are left out.
+pub(crate) fn restricting_imports(
+    source: &impl Source,
+    id: DeviceId,
+) -> Result<BTreeSet<DeviceId>, StoreError> {
+    let related = Related::of_device(source, id)?.devices;
+
+    let mut records = BTreeSet::new();
+    for device in &related {
+        records.extend(source.imported_records(device.id)?.iter());
+    }
+
+    let unrelated = claimants(source, Claim::unrelated_to(id), usize::MAX)?;
+    for excluded in related.iter().map(|device| device.id).chain(unrelated) {
+        records.remove(&excluded);
+    }
+    Ok(records)
+}
+
+/// Returns the records under which keys were imported for some volumes, or with an id that `device`
+/// has on one of them. Declared images identify no machine, and are skipped.
+pub(in crate::query) fn imported_records_on(
+    source: &impl Source,
+    device: &Device,
+    volumes: BTreeSet<VolumeId>,
+) -> Result<BTreeSet<DeviceId>, StoreError> {
+    let foreign_keys = foreign_keys_of(source, device)?;
+
+    let mut records = BTreeSet::new();
+    for volume in volumes {
+        if is_cloned(source, volume)? {
+            continue;
+        }
+        let origin = Claim::import_of_volume(volume);
+        records.extend(claimants(source, origin, MAX_EXAMINED_LINKS + 1)?);
+
+        // The agent escrows the password of another tool before it removes that password.
+        let mut ids: BTreeSet<ProtectorId> = device.listed_key_ids_of(volume).collect();
+        ids.extend(
+            foreign_keys.iter().filter(|key| key.volume == volume).map(|key| key.at.protector),
+        );
+        for id in ids {
+            if let Some(import) = key_record(source, id, KeyVersion::IMPORTED)? {
+                records.extend(import.records());
+            }
+        }
+    }
+    Ok(records)
+}
+
+/// Returns the records for which a record with these imported keys may stand. The result contains
+/// every device whose [`imported_records_of`] include that record, unless one of the keys' names,
+/// ids or volumes has more than `limit` devices.
+pub(in crate::query) fn records_matching(
+    source: &impl Source,
+    record: &Device,
+    imports: &[KeyRecord],
+    limit: usize,
+) -> Result<BTreeSet<DeviceId>, StoreError> {
+    let mut devices = BTreeSet::from_iter(devices_with_firmware_of(source, record.id, limit)?);
+
+    let mut names: BTreeSet<_> = record.host_names().collect();
+    let mut volumes = BTreeSet::new();
+    for key in imports {
+        let copies = keys_with_id(source, key.at.protector, limit)?;
+        devices.extend(copies.iter().map(|copy| copy.device));
+        devices.extend(claimants(source, Claim::key(key.at.protector), limit)?);
+        for former in &key.former_devices {
+            devices.extend(devices_with_firmware_of(source, *former, limit)?);
+        }
+
+        names.extend(key.host_names());
+        volumes.extend(key.volumes());
+    }
+
+    for name in names {
+        devices.extend(devices_with_name(source, name, limit)?);
+    }
+    for volume in volumes {
+        if !is_cloned(source, volume)? {
+            let holders = volume_holders(source, volume.as_bytes(), limit)?;
+            devices.extend(holders.into_iter().map(|(_, holder)| holder));
+            devices.extend(claimants(source, Claim::import_of_volume(volume), limit)?);
+        }
+    }
+    Ok(devices)
+}
+
+/// Returns the volumes that identify a record's machine, which a removable drive does not.
+fn built_in_volumes(
+    source: &impl Source,
+    device: &Device,
+) -> Result<BTreeSet<VolumeId>, StoreError> {
+    let mut volumes: BTreeSet<_> = device
+        .volumes
+        .iter()
+        .filter(|volume| volume.kind != VolumeKind::RemovableData)
+        .map(|volume| volume.id)
+        .collect();
+
+    for protector in imports_from(source, device.id, None, MAX_EXAMINED_KEYS)? {
+        let key = referenced_key(source, KeyRef { protector, version: KeyVersion::IMPORTED })?;
+
+        // A directory does not record the kind of a volume, so the agent's report takes precedence.
+        let is_reported = device.volume(key.volume).is_some();
+        if !is_reported && key.volume_kind != VolumeKind::RemovableData {
+            volumes.extend(key.volumes());
+        }
+    }
+    Ok(volumes)
+}
+
+/// Returns the newest passwords of other tools that a device has escrowed.
+fn foreign_keys_of(source: &impl Source, device: &Device) -> Result<Vec<KeyRecord>, StoreError> {
+    let mut keys = Vec::new();
+    let mut next = device.foreign_key;
+    while let Some(at) = next
+        && keys.len() < MAX_RELATED_DEVICES
+    {
+        let key = referenced_key(source, at)?;
+        next = key.previous;
+        keys.push(key);
+    }
+    Ok(keys)
+}
