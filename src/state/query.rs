@@ -15,7 +15,7 @@ mod network_unlock;
 mod recovery;
 mod retention;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -90,8 +90,8 @@ use device_cache::DeviceCache;
 pub(super) use devices::dependants::heirs;
 pub use devices::groups::{created_groups, devices_in, groups_of};
 pub(super) use devices::groups::{created_groups_from, device_groups_from, groups_from};
-use devices::imported_records::imported_records_of;
 pub(super) use devices::imported_records::restricting_imports;
+use devices::imported_records::{ImportedRecords, imported_records_of};
 pub use devices::key_assignments::{
     AssignmentProblem, Computer, ComputerUser, PlannedAssignment, plan_key_assignment,
 };
@@ -129,7 +129,7 @@ pub use enrolment::{agent_cas, all_tokens, enrolment, needs_ca_migration, token,
 use escrow::foreign_keys::foreign_summaries;
 pub(super) use escrow::foreign_keys::{foreign_copies, owning_key, requested_key};
 pub(super) use escrow::holders::{
-    claimed_keys, held_key_ids, held_keys, key_holders, keys_with_id,
+    claimed_keys, direct_holders, held_key_ids, held_keys, key_holders, keys_with_id,
 };
 pub(super) use escrow::import_differences::differences_from;
 pub use escrow::import_differences::{
@@ -197,7 +197,7 @@ pub(super) trait Source {
     }
 
     /// Returns the imported records that stand for a device, which a source may cache.
-    fn imported_records(&self, id: DeviceId) -> Result<Arc<BTreeSet<DeviceId>>, StoreError>
+    fn imported_records(&self, id: DeviceId) -> Result<Arc<ImportedRecords>, StoreError>
     where
         Self: Sized,
     {

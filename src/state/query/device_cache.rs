@@ -1,13 +1,13 @@
 //! A cache of decoded device records for the duration of one query.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_core::domain::DeviceId;
 
-use super::{Source, imported_records_of};
+use super::{ImportedRecords, Source, imported_records_of};
 use crate::{Device, Record, StoreError, Table};
 
 /// A source that decodes each device record once, and searches once for its imported records.
@@ -17,7 +17,7 @@ use crate::{Device, Record, StoreError, Table};
 pub(super) struct DeviceCache<'a, S> {
     source: &'a S,
     devices: RefCell<BTreeMap<DeviceId, Option<Arc<Device>>>>,
-    imported_records: RefCell<BTreeMap<DeviceId, Arc<BTreeSet<DeviceId>>>>,
+    imported_records: RefCell<BTreeMap<DeviceId, Arc<ImportedRecords>>>,
 }
 
 impl<'a, S> DeviceCache<'a, S> {
@@ -51,7 +51,7 @@ impl<S: Source> Source for DeviceCache<'_, S> {
         Ok(device)
     }
 
-    fn imported_records(&self, id: DeviceId) -> Result<Arc<BTreeSet<DeviceId>>, StoreError> {
+    fn imported_records(&self, id: DeviceId) -> Result<Arc<ImportedRecords>, StoreError> {
         if let Some(cached) = self.imported_records.borrow().get(&id) {
             return Ok(Arc::clone(cached));
         }

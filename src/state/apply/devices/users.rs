@@ -141,7 +141,7 @@ impl Batch<'_> {
             &restricting & &groups_without_self_service(&self.txn)?.into_iter().collect();
 
         let mut imported_names = BTreeSet::new();
-        for import in restricting_imports(&self.txn, id)? {
+        for import in restricting_imports(&self.txn, id)?.records {
             if let Some(record) = self.device(import)? {
                 imported_names.extend(Claim::host_name(&record.host_name));
             }

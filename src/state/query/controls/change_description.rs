@@ -20,8 +20,9 @@ use crate::query::devices::key_assignments::assignment_doubt;
 use crate::query::devices::links::malformed_key;
 use crate::query::{
     ImportField, SCAN_RECORDS, all_keys_of, claimed_keys, decode_records, device_from,
-    differences_from, groups_from, imports_from, is_unlock_group, key_record, key_scope,
-    key_successor, service_tokens, tokens_from, users_and_removals, volume_holders, with_merged,
+    device_groups_from, differences_from, groups_from, imports_from, is_unlock_group, key_record,
+    key_scope, key_successor, service_tokens, tokens_from, users_and_removals, volume_holders,
+    with_merged,
 };
 use crate::records::{DeviceClaims, KeyRecord, PendingChange, moves_imports};
 use crate::{
@@ -358,6 +359,8 @@ impl<S: Store> Writer<'_, S> {
     fn note_deleted_records(&mut self, id: DeviceId) -> Result<(), StoreError> {
         let Some(device) = device_from(self.store, id)? else { return Ok(()) };
         let retired_at = device.retired.as_ref().map(|mark| mark.at);
+        let unconfirmed_merges = device_groups_from(self.store, id)?.unconfirmed_merges;
+
         let mut newest_key = None;
         for record in with_merged(self.store, device)? {
             let keys = all_keys_of(self.store, &record, usize::MAX)?;
@@ -365,6 +368,12 @@ impl<S: Store> Writer<'_, S> {
             if record.id != id {
                 let name = self.device(record.id)?;
                 self.notes.push(format!("The merged record {name} is deleted too."));
+                if unconfirmed_merges.contains(&record.id) {
+                    self.notes.push(format!(
+                        "The merge of {name} is unconfirmed, and rests only on the device's own \
+                         reports. Check that no other machine needs its keys."
+                    ));
+                }
             }
         }
 

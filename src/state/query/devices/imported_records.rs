@@ -10,30 +10,74 @@ use holdfast_core::domain::limits::{MAX_EXAMINED_KEYS, MAX_RELATED_DEVICES};
 use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, VolumeId, VolumeKind};
 
 use crate::StoreError;
-use crate::bounds::MAX_EXAMINED_LINKS;
 use crate::query::devices::links::Related;
 use crate::query::escrow::holders::{devices_with_firmware_of, devices_with_name, keys_with_id};
 use crate::query::escrow::ownership::{claimants, claims_from};
 use crate::query::{Source, imports_from, is_cloned, key_record, referenced_key, volume_holders};
 use crate::records::{Claim, Device, KeyRecord, KeyRef};
 
-/// Returns the records under which keys of a device's machine were imported. There may be more if
-/// the result has more than [`MAX_EXAMINED_LINKS`] entries.
-///
-/// The cost grows with the device's claims, so call [`Source::imported_records`], which may cache
-/// the result.
+/// The number of records that one lookup reads. A full page exceeds the limit of the search.
+const PAGE_SIZE: usize = MAX_RELATED_DEVICES + 1;
+
+/// The imported records that stand for a device, or for a record whose restrictions it has.
+#[derive(Debug, Default)]
+pub(crate) struct ImportedRecords {
+    /// The records, without the device itself.
+    pub(crate) records: BTreeSet<DeviceId>,
+    /// Whether there are more than [`MAX_RELATED_DEVICES`] records of either kind. None is listed
+    /// then, so that a device that claims thousands of imports adds no work for each key.
+    pub(crate) is_incomplete: bool,
+}
+
+/// Searches for the imported records of a device. The cost grows with the device's claims, so call
+/// [`Source::imported_records`], which may cache the result.
 pub(in crate::query) fn imported_records_of(
     source: &impl Source,
     id: DeviceId,
-) -> Result<BTreeSet<DeviceId>, StoreError> {
-    let Some(device) = source.device(id)? else { return Ok(BTreeSet::new()) };
-    let mut records = imported_records_on(source, &device, built_in_volumes(source, &device)?)?;
+) -> Result<ImportedRecords, StoreError> {
+    let incomplete = ImportedRecords { records: BTreeSet::new(), is_incomplete: true };
+    let related = Related::of_device(source, id)?;
+    if related.truncated {
+        return Ok(incomplete);
+    }
 
+    let mut records = BTreeSet::new();
+    for device in related.devices.iter().filter_map(|device| device.record.as_ref()) {
+        records.extend(imported_records_on(source, device, built_in_volumes(source, device)?)?);
+        records.extend(imported_records_by_name(source, device)?);
+        if records.len() > MAX_RELATED_DEVICES {
+            return Ok(incomplete);
+        }
+    }
+
+    records.remove(&id);
+    Ok(ImportedRecords { records, is_incomplete: false })
+}
+
+/// Returns the imported records that restrict keys through a device, without those whose claims to
+/// the device's keys an administrator has ended.
+pub(crate) fn restricting_imports(
+    source: &impl Source,
+    id: DeviceId,
+) -> Result<ImportedRecords, StoreError> {
+    let imports = source.imported_records(id)?;
+    let unrelated = BTreeSet::from_iter(claimants(source, Claim::unrelated_to(id), usize::MAX)?);
+    let records = &imports.records - &unrelated;
+    Ok(ImportedRecords { records, is_incomplete: imports.is_incomplete })
+}
+
+/// Returns the records under which keys were imported with a name or the firmware UUID of a device.
+/// The search stops beyond [`MAX_RELATED_DEVICES`] records.
+fn imported_records_by_name(
+    source: &impl Source,
+    device: &Device,
+) -> Result<BTreeSet<DeviceId>, StoreError> {
     // A device lists only its latest names, and must not shed a restriction by renaming.
-    let kept_claims = claims_from(source, id)?.kept_claims;
+    let kept_claims = claims_from(source, device.id)?.kept_claims;
     let mut origins: BTreeSet<_> = device.host_names().filter_map(Claim::import_of_name).collect();
     origins.extend(kept_claims.into_iter().map(Claim::import_of_claimed_name));
 
+    let mut records = BTreeSet::new();
     if let Some(firmware) = device.firmware_uuid
         && !is_cloned(source, firmware.as_volume())?
     {
@@ -45,36 +89,17 @@ pub(in crate::query) fn imported_records_of(
     }
 
     for origin in origins {
-        if records.len() > MAX_EXAMINED_LINKS {
+        if records.len() > MAX_RELATED_DEVICES {
             break;
         }
-        records.extend(claimants(source, origin, MAX_EXAMINED_LINKS + 1)?);
-    }
-    Ok(records)
-}
-
-/// Returns the imported records that restrict keys through a device, because they stand for it or
-/// for one of its earlier records. Ended claims and the device's own links are left out.
-pub(crate) fn restricting_imports(
-    source: &impl Source,
-    id: DeviceId,
-) -> Result<BTreeSet<DeviceId>, StoreError> {
-    let related = Related::of_device(source, id)?.devices;
-
-    let mut records = BTreeSet::new();
-    for device in &related {
-        records.extend(source.imported_records(device.id)?.iter());
-    }
-
-    let unrelated = claimants(source, Claim::unrelated_to(id), usize::MAX)?;
-    for excluded in related.iter().map(|device| device.id).chain(unrelated) {
-        records.remove(&excluded);
+        records.extend(claimants(source, origin, PAGE_SIZE)?);
     }
     Ok(records)
 }
 
 /// Returns the records under which keys were imported for some volumes, or with an id that `device`
-/// has on one of them. Declared images identify no machine, and are skipped.
+/// has on one of them. Declared images identify no machine, and are skipped. The search stops beyond
+/// [`MAX_RELATED_DEVICES`] records.
 pub(in crate::query) fn imported_records_on(
     source: &impl Source,
     device: &Device,
@@ -84,11 +109,14 @@ pub(in crate::query) fn imported_records_on(
 
     let mut records = BTreeSet::new();
     for volume in volumes {
+        if records.len() > MAX_RELATED_DEVICES {
+            break;
+        }
         if is_cloned(source, volume)? {
             continue;
         }
-        let origin = Claim::import_of_volume(volume);
-        records.extend(claimants(source, origin, MAX_EXAMINED_LINKS + 1)?);
+
+        records.extend(claimants(source, Claim::import_of_volume(volume), PAGE_SIZE)?);
 
         // The agent escrows the password of another tool before it removes that password.
         let mut ids: BTreeSet<ProtectorId> = device.listed_key_ids_of(volume).collect();
@@ -105,8 +133,7 @@ pub(in crate::query) fn imported_records_on(
 }
 
 /// Returns the records for which a record with these imported keys may stand. The result contains
-/// every device whose [`imported_records_of`] include that record, unless one of the keys' names,
-/// ids or volumes has more than `limit` devices.
+/// all of them, unless one of the keys' names, ids or volumes has more than `limit` devices.
 pub(in crate::query) fn records_matching(
     source: &impl Source,
     record: &Device,
@@ -153,6 +180,13 @@ fn built_in_volumes(
         .filter(|volume| volume.kind != VolumeKind::RemovableData)
         .map(|volume| volume.id)
         .collect();
+
+    // The device can change the kind in its reports, but not that of a stored key.
+    for key in foreign_keys_of(source, device)? {
+        if key.volume_kind != VolumeKind::RemovableData {
+            volumes.insert(key.volume);
+        }
+    }
 
     for protector in imports_from(source, device.id, None, MAX_EXAMINED_KEYS)? {
         let key = referenced_key(source, KeyRef { protector, version: KeyVersion::IMPORTED })?;

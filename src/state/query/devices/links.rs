@@ -156,9 +156,10 @@ impl Related {
 
         related.search(source)?;
 
-        // Too many holders have already truncated the search, so the cause is the volume.
+        // Too many holders have already truncated the search, so the cause is a claim or the volume.
         if holders.is_incomplete {
-            related.truncate(Some(Link::Disk(key.volume)));
+            let claimant = holders.incomplete_at.filter(|holder| *holder != key.device);
+            related.truncate(claimant.map_or(Some(Link::Disk(key.volume)), link_to));
         }
         Ok(related)
     }

@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use holdfast_core::domain::limits::{MAX_HELD_KEYS, MAX_RELATED_DEVICES};
 use holdfast_core::domain::{DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Text, VolumeId};
 
-use crate::bounds::MAX_EXAMINED_LINKS;
-use crate::query::devices::imported_records::{imported_records_on, records_matching};
-use crate::query::devices::links::Related;
+use crate::query::devices::imported_records::{
+    ImportedRecords, imported_records_on, records_matching,
+};
 use crate::query::escrow::ownership::{claimants, claims_from};
 use crate::query::{
     DeviceCache, Source, adopted_certificate_from, all_keys_of, decode_records, device_from, heirs,
-    is_cloned, key_record, merge_family, volume_holders, volumes_of_device,
+    is_cloned, key_record, merge_family, read_record, volume_holders, volumes_of_device,
 };
-use crate::records::{Claim, Device, Extent, KeyRecord, KeyRef, keys};
+use crate::records::{Claim, Device, Extent, Inheritance, KeyRecord, KeyRef, keys};
 use crate::{StoreError, Table};
 
 /// The devices that may have a disk which a key opens.
@@ -29,6 +29,8 @@ pub(crate) struct KeyHolders {
     pub(crate) ended: BTreeSet<DeviceId>,
     /// Whether the key has more holders than the search's limit, so that some may be missing.
     pub(crate) is_incomplete: bool,
+    /// The first holder that has too many imported or earlier records, if any.
+    pub(crate) incomplete_at: Option<DeviceId>,
 }
 
 impl KeyHolders {
@@ -41,8 +43,8 @@ impl KeyHolders {
 /// Returns the holders of a key: the records that may have its disk, and the imported records that
 /// stand for one of these or for an earlier record of the same machine.
 ///
-/// The result is complete if at most `limit` other devices hold the key, have its volume, or are
-/// earlier records of a holder.
+/// The result is complete if at most `limit` other devices hold the key or have its volume, and
+/// the [`ImportedRecords`] of each holder are complete.
 pub(crate) fn key_holders(
     source: &impl Source,
     key: &KeyRecord,
@@ -61,15 +63,18 @@ pub(crate) fn key_holders(
     let owner = source.device(key.device)?;
     let is_merged = |id| owner.as_ref().is_some_and(|owner| owner.merged_from.contains(&id));
 
-    let mut search = ImportSearch { source, key, examined: BTreeSet::new(), is_incomplete: false };
     let other_holders = &holders.devices - &BTreeSet::from([key.device]);
     for holder in std::iter::once(key.device).chain(other_holders) {
-        if holders.devices.len().max(search.examined.len()) - 1 > limit {
-            search.is_incomplete = true;
+        if holders.devices.len() - 1 > limit {
             break;
         }
 
-        for record in search.records_for(holder, &holders.ended)? {
+        let imports = imported_records_for_key(source, key, holder)?;
+        if imports.is_incomplete {
+            holders.incomplete_at.get_or_insert(holder);
+        }
+
+        for record in imports.records {
             let is_decided = holders.devices.contains(&record) || holders.ended.contains(&record);
             if is_decided || is_merged(record) {
                 continue;
@@ -84,7 +89,7 @@ pub(crate) fn key_holders(
         }
     }
 
-    holders.is_incomplete |= search.is_incomplete || holders.devices.len() - 1 > limit;
+    holders.is_incomplete |= holders.incomplete_at.is_some() || holders.devices.len() - 1 > limit;
     Ok(holders)
 }
 
@@ -93,7 +98,7 @@ pub(crate) fn key_holders(
 /// or firmware UUID of any of its computers. A device that has the volume of any copy is also a
 /// holder if its report cannot show whether the key is there, and so is another installation on the
 /// machine of a copy whose reports a restore has lost.
-fn direct_holders(
+pub(crate) fn direct_holders(
     source: &impl Source,
     key: &KeyRecord,
     limit: usize,
@@ -132,53 +137,43 @@ fn direct_holders(
 
     devices.retain(|device| !ended.contains(device));
     devices.insert(key.device);
-    Ok(KeyHolders { devices, through: BTreeMap::new(), ended, is_incomplete })
+    Ok(KeyHolders { devices, through: BTreeMap::new(), ended, is_incomplete, incomplete_at: None })
 }
 
-/// A search for the imported records that stand for the holders of a key.
-struct ImportSearch<'a, S> {
-    source: &'a S,
-    key: &'a KeyRecord,
-    /// The records whose imported records have already been returned.
-    examined: BTreeSet<DeviceId>,
-    is_incomplete: bool,
-}
-
-impl<S: Source> ImportSearch<'_, S> {
-    /// Returns the imported records of a holder and of the records whose restrictions it has,
-    /// except for those of the records whose claims are `ended`.
-    fn records_for(
-        &mut self,
-        holder: DeviceId,
-        ended: &BTreeSet<DeviceId>,
-    ) -> Result<BTreeSet<DeviceId>, StoreError> {
-        let Self { source, key, .. } = *self;
-        let mut related = Related::of_device(source, holder)?;
-        if holder == key.device {
-            related = related.with_removable(source, key)?;
+/// Returns the imported records that hold a key through one of its direct holders.
+fn imported_records_for_key(
+    source: &impl Source,
+    key: &KeyRecord,
+    holder: DeviceId,
+) -> Result<ImportedRecords, StoreError> {
+    // The key of a removable drive also has the restrictions of the drive's earlier devices.
+    let mut machines = BTreeSet::from([holder]);
+    if holder == key.device && !is_cloned(source, key.volume)? {
+        let entry = keys::inheritance(holder, Extent::Volume, key.volume);
+        let inheritance: Option<Inheritance> = read_record(source, Table::Inheritances, &entry)?;
+        if let Some(inheritance) = inheritance {
+            machines.extend(inheritance.holders);
         }
-        self.is_incomplete |= related.truncated;
-
-        let mut records = BTreeSet::new();
-        for machine in related.devices {
-            let Some(device) = machine.record else { continue };
-            if (device.id != holder && ended.contains(&device.id))
-                || !self.examined.insert(device.id)
-            {
-                continue;
-            }
-
-            let machine_records = source.imported_records(device.id)?;
-            self.is_incomplete |= machine_records.len() > MAX_EXAMINED_LINKS;
-            records.extend(machine_records.iter());
-
-            // The key's own volume counts even if it is removable.
-            let mut volumes = key.volumes();
-            volumes.extend(device.volume_with(key.at.protector));
-            records.extend(imported_records_on(source, &device, volumes)?);
-        }
-        Ok(records)
     }
+
+    let mut imports = ImportedRecords::default();
+    for id in machines {
+        let Some(device) = source.device(id)? else { continue };
+        let machine_imports = source.imported_records(id)?;
+        if machine_imports.is_incomplete {
+            imports.is_incomplete = true;
+            continue;
+        }
+        imports.records.extend(&machine_imports.records);
+
+        // The key's own volume counts even if it is removable.
+        let mut volumes = key.volumes();
+        volumes.extend(device.volume_with(key.at.protector));
+        let volume_imports = imported_records_on(source, &device, volumes)?;
+        imports.is_incomplete |= volume_imports.len() > MAX_RELATED_DEVICES;
+        imports.records.extend(volume_imports);
+    }
+    Ok(imports)
 }
 
 /// Returns true if a device was registered again after a restore, and has not reported since.

@@ -123,10 +123,7 @@ pub(crate) fn deletion_blocker(
 
     // The device may be the only link between an imported record and the keys that it restricts.
     let imports = restricting_imports(source, id)?;
-    if imports.len() > limits::MAX_RELATED_DEVICES {
-        return Ok(Some(Rejection::DeletionTooManyLinks));
-    }
-    for origin in std::iter::once(id).chain(imports) {
+    for origin in std::iter::once(id).chain(imports.records) {
         let restrictions = device_restrictions(source, origin)?;
         let (_, removals) = users_and_removals(source, origin)?;
         if let Some(blocker) = dependant_blocker(source, &records, &restrictions, &removals)? {
@@ -142,7 +139,7 @@ pub(crate) fn deletion_blocker(
         }
     }
 
-    Ok(None)
+    Ok(imports.is_incomplete.then_some(Rejection::DeletionTooManyLinks))
 }
 
 /// Returns why another holder prevents the deletion of a key, or `None` if none does.

@@ -414,3 +414,45 @@ fn restore_indexes_the_imports_of_a_preview() {
     rig.accept(operator(ROOT), restore);
     assert!(restrictions(&rig, 1).lost.is_some());
 }
+
+#[test]
+fn agent_cannot_shed_an_imported_record_by_calling_its_disk_removable() {
+    let mut rig = Rig::ready();
+    let key = key_9("old", None);
+    import(&mut rig, key.clone());
+    rig.escrow(escrow_of(1, 7, 1, 0, 1));
+    report(&mut rig, 1, vec![disk(1, 9), data_disk(7, &[1])]);
+    rig.escrow(foreign_copy(1, 1, 9));
+
+    let removable = VolumeCompliance { kind: VolumeKind::RemovableData, ..disk(1, 9) };
+    report(&mut rig, 1, vec![removable, data_disk(7, &[1])]);
+
+    assert_mark_covers(&mut rig, key.device, 1);
+}
+
+#[test]
+fn claimant_with_more_than_64_imported_records_is_named_instead_of_them() {
+    let mut rig = Rig::ready();
+    enrol(&mut rig, &[1]);
+    let ids: Vec<u8> = (100..165).collect();
+    for id in &ids {
+        import(&mut rig, key_named(&format!("imported-{id}"), *id));
+    }
+
+    let mut volumes =
+        vec![data_disk(2, &[1]), data_disk(3, &ids[..32]), data_disk(4, &ids[32..63])];
+    report(&mut rig, 2, volumes.clone());
+    assert!(!restrictions(&rig, 1).truncated);
+
+    volumes.push(data_disk(5, &ids[63..]));
+    report(&mut rig, 2, volumes);
+    let sources = query::restriction_sources(rig.store(), &record(&rig, 1)).unwrap();
+    assert_eq!(sources.devices.len(), 1);
+    assert_eq!(
+        sources.truncated_at,
+        Some(query::Link::Key { id: protector(1), holder: device(2) })
+    );
+
+    rig.enact(CommandBody::EndClaim { claimant: device(2), device: Some(device(1)) });
+    assert!(!restrictions(&rig, 1).truncated);
+}
