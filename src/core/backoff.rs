@@ -70,14 +70,16 @@ impl Backoff {
 
     /// Records a failure and returns a delay drawn uniformly from zero to the nominal delay.
     ///
-    /// `retry_after` is the delay that a server requested. The random delay is added to the
-    /// requested delay, because the server has requested the same delay from other clients.
+    /// `retry_after` is the delay that a server requested. The random delay is added to it, because
+    /// the server has requested the same delay from other clients, which would otherwise all retry
+    /// at the same moment.
     pub fn next_with_full_jitter(
         &mut self,
         retry_after: Option<Duration>,
         rng: &mut impl Rng,
     ) -> Duration {
-        let jitter = self.next_delay().mul_f64(rng.random_range(0.0..=1.0));
+        let nominal = self.next_delay();
+        let jitter = nominal.mul_f64(rng.random_range(0.0..=1.0));
         let requested = retry_after.unwrap_or_default().min(self.max_requested);
         jitter.saturating_add(requested).max(self.min)
     }
@@ -85,7 +87,8 @@ impl Backoff {
     /// Records a failure and returns a delay, in whole milliseconds, from half of the nominal delay
     /// to the full nominal delay. `random` is a uniformly distributed number.
     pub fn next_with_equal_jitter(&mut self, random: u64) -> Duration {
-        let half = u64::try_from(self.next_delay().as_millis()).unwrap_or(u64::MAX) / 2;
+        let nominal = self.next_delay();
+        let half = u64::try_from(nominal.as_millis()).unwrap_or(u64::MAX) / 2;
         Duration::from_millis(half.saturating_add(random % half.saturating_add(1)))
     }
 }

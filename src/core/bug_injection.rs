@@ -80,8 +80,11 @@ fn names() -> String {
 /// Returns the injected bug called `name`.
 #[cfg(feature = "inject-bugs")]
 pub fn find(name: &str) -> Result<InjectedBug, UnknownBug> {
-    let bug = InjectedBug::ALL.iter().copied().find(|bug| bug.name() == name);
-    bug.ok_or_else(|| UnknownBug(name.to_owned()))
+    InjectedBug::ALL
+        .iter()
+        .copied()
+        .find(|bug| bug.name() == name)
+        .ok_or_else(|| UnknownBug(name.to_owned()))
 }
 
 /// Returns the injected bug that is active in this process, or `None` if none is selected.
@@ -89,12 +92,17 @@ pub fn find(name: &str) -> Result<InjectedBug, UnknownBug> {
 pub fn chosen() -> Result<Option<InjectedBug>, UnknownBug> {
     static CHOSEN: std::sync::OnceLock<Result<Option<InjectedBug>, UnknownBug>> =
         std::sync::OnceLock::new();
-    let read = || match std::env::var_os(VARIABLE) {
+
+    CHOSEN.get_or_init(read_variable).clone()
+}
+
+/// Reads the selected bug from the environment.
+#[cfg(feature = "inject-bugs")]
+fn read_variable() -> Result<Option<InjectedBug>, UnknownBug> {
+    match std::env::var_os(VARIABLE) {
         Some(name) if !name.is_empty() => find(&name.to_string_lossy()).map(Some),
         _ => Ok(None),
-    };
-
-    CHOSEN.get_or_init(read).clone()
+    }
 }
 
 /// Returns true if `bug` is the injected bug that is active in this process.

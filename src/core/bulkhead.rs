@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::faults::FaultReporter;
 use crate::runtime;
 
-/// Duration from which [`Bulkhead::run_to_end`] reports a call as a fault.
+/// [`Bulkhead::run_to_end`] reports a call as a fault if it takes longer than this.
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// A limit on the threads that wait for one dependency. Clones share the limit.
@@ -49,29 +49,35 @@ impl Bulkhead {
             return call();
         }
 
-        let finished = async {
-            let threads = Arc::clone(&self.threads);
-            let permit = threads.acquire_owned().await.map_err(io::Error::other)?;
+        let work = async {
+            let permit =
+                Arc::clone(&self.threads).acquire_owned().await.map_err(io::Error::other)?;
 
             let (sender, result) = oneshot::channel();
             std::thread::Builder::new().name(self.name.to_owned()).spawn(move || {
-                drop(sender.send(call()));
+                let outcome = call();
+
+                // Sending fails if the caller has stopped waiting. The result is then dropped here,
+                // before the permit is released, so a destructor that blocks still counts towards
+                // the limit.
+                drop(sender.send(outcome));
                 drop(permit);
             })?;
 
             result.await.map_err(|_| io::Error::other(runtime::TaskInterrupted))?
         };
 
-        tokio::time::timeout(timeout, finished).await.unwrap_or_else(|_| {
+        tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
             Err(io::Error::new(io::ErrorKind::TimedOut, format!("no response within {timeout:?}")))
         })
     }
 
-    /// Runs `call` without a timeout, and reports `subject` to `fault` once that takes longer than
-    /// 10 seconds. The caller records the result, which ends that fault.
+    /// Runs `call` without a timeout. If the call takes longer than 10 seconds, reports a fault
+    /// about `subject` to `fault`, and keeps waiting. The caller clears that fault by recording the
+    /// result.
     ///
-    /// A background task uses this instead of a timeout. On a slow file system, it would otherwise
-    /// repeat a write that has had its effect, and never make progress.
+    /// Background tasks use this instead of [`Self::run`]. With a timeout on a slow file system, a
+    /// task would keep repeating a write that has already taken effect, and never make progress.
     ///
     /// # Errors
     /// Fails if the thread cannot be started, or if `call` panics.
@@ -81,13 +87,13 @@ impl Bulkhead {
         subject: impl std::fmt::Display,
         call: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        let mut running = std::pin::pin!(self.run(Duration::MAX, move || Ok(call())));
-        if let Ok(result) = tokio::time::timeout(SLOW_CALL_THRESHOLD, &mut running).await {
+        let mut work = std::pin::pin!(self.run(Duration::MAX, move || Ok(call())));
+        if let Ok(result) = tokio::time::timeout(SLOW_CALL_THRESHOLD, &mut work).await {
             return result;
         }
 
         fault.report(format!("{subject}: no response within {SLOW_CALL_THRESHOLD:?}"));
-        running.await
+        work.await
     }
 }
 

@@ -14,8 +14,8 @@ pub trait Clock: Send + Sync + 'static {
     /// that.
     fn now(&self) -> Timestamp;
 
-    /// Returns the time that a simulated clock has let pass in addition to the monotonic clock's.
-    /// It counts as elapsed time, so that a test does not have to wait for a delay of days.
+    /// Returns how much time a simulated clock has skipped. Callers add it to the time that the
+    /// monotonic clock has measured, so that a test does not have to wait out a delay of days.
     fn skipped(&self) -> Duration {
         Duration::ZERO
     }
@@ -43,8 +43,8 @@ impl Clock for SystemClock {
         static FILE: std::sync::LazyLock<Option<std::ffi::OsString>> =
             std::sync::LazyLock::new(|| std::env::var_os("FAKETIME_SKIPPED_FILE"));
 
-        let text = FILE.as_ref().and_then(|file| std::fs::read_to_string(file).ok());
-        let seconds = text.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
-        Duration::from_secs(seconds)
+        let Some(file) = FILE.as_ref() else { return Duration::ZERO };
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        Duration::from_secs(text.trim().parse().unwrap_or(0))
     }
 }

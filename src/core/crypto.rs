@@ -42,7 +42,7 @@ mod webhook;
 
 pub use agent_ca::{AgentCaParts, AgentCaSigner, SignedDeviceCertificate};
 pub use backup::{BackupAuthority, BackupEnvelope, BackupKey, ChunkCipher, RootKeyId};
-pub use certificate::read_pem_chain;
+pub use certificate::{AnchoredLeaf, read_pem_chain};
 pub use certificate::{Authority, Leaf, Purpose, chain_not_before, escrow_signer_uri, not_after};
 pub use certificate::{FIRST_CERTIFICATE_ATTRIBUTE, Validity, first_fingerprint, validity_period};
 pub use certificate::{parse_pem_certificates, read_pem_certificates};

@@ -75,13 +75,14 @@ pub use recovery_key::{FormatError, GroupFault, RecoveryKey};
 pub use search::{MatchKind, SearchTerm, host_name_matches};
 pub use serial_number::is_firmware_placeholder;
 pub use settings::{
-    REMOVED_SETTING, REMOVED_SETTING_NOTICE, SETTINGS, SettingClass, SettingDefinition,
-    SettingEdit, SettingEdits, SettingGroup, SettingKind, Settings, SettingsVersion,
+    PendingEdits, REMOVED_SETTING, REMOVED_SETTING_NOTICE, SETTINGS, SettingClass,
+    SettingDefinition, SettingEdit, SettingEdits, SettingGroup, SettingKind, Settings,
+    SettingsVersion,
 };
 pub use shares::{ShareSet, ShareSetId};
 pub use suite::{CipherSuite, KemPublicKey, SuiteChoice};
 pub use user_domains::{SelfServiceUsers, UserDomains, may_be_same_domain};
 pub use verdict::{
-    ComplianceStatus, DevicePosture, Exemption, KeyEvidence, MAX_SILENT_DAYS, MAX_UNVERIFIED_DAYS,
-    ReasonCodes, UnlockMethodSet, Verdict, VolumeNote, VolumePosture,
+    ComplianceStatus, DevicePosture, Exemption, IndexedNote, KeyEvidence, MAX_SILENT_DAYS,
+    MAX_UNVERIFIED_DAYS, ReasonCodes, UnlockMethodSet, Verdict, VolumeNote, VolumePosture,
 };

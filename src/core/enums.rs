@@ -23,8 +23,8 @@ macro_rules! listed_enum {
     };
 }
 
-/// Defines a [`listed_enum!`] from rows of the form `Variant = "name"`. Code decides by the
-/// variant, and the name appears only when the value is displayed, serialised or parsed.
+/// Defines a [`listed_enum!`] from rows of the form `Variant = "name"`. Code matches on the
+/// variant. The name is used only when the value is displayed, serialised or parsed.
 ///
 /// The name is explicit, so that a search finds it and renaming a variant changes no format. Rows
 /// of the form `Variant = "name" => "phrase"` also give each value its wording in a sentence.

@@ -1,7 +1,7 @@
 //! The kinds of faults, and the registry in which a server's tasks report them.
 //!
 //! Code that detects a fault reports it here, and nowhere else. The servers combine their reports
-//! into the one list that the status, the console, the metric and the mail render.
+//! into one list, which the status command, the console, the metric and the mails all show.
 
 mod announcements;
 mod kinds;
@@ -15,16 +15,17 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub use announcements::{Announcements, FaultKey};
+pub use announcements::{Announcement, Announcements, FaultKey};
 pub use kinds::{Definition, FaultKind, Scope, Severity, StopEffect};
 
-/// Number of voters from which a cluster survives the failure of one.
+/// Minimum number of voters with which a cluster survives the failure of one voter.
 pub const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// Maximum length of a fault's description, in bytes. A description may quote a remote system.
 const MAX_DETAIL_BYTES: usize = 1024;
 
-/// The id of the next [`FaultReporter`]. The id 0 belongs to the methods of [`Faults`].
+/// The id of the next [`FaultReporter`]. Ids start at 1, because 0 is used for faults that are
+/// reported directly through [`Faults`].
 static NEXT_REPORTER: AtomicU64 = AtomicU64::new(1);
 
 /// A fault in a server's status report.
@@ -76,6 +77,9 @@ impl Faults {
         let is_new = {
             let mut failing = self.failing.lock();
             let reports = failing.entry(kind).or_default();
+
+            // A fault keeps its original start time when it is reported again, or by another
+            // reporter.
             let earliest = reports.values().map(|report| report.since).min();
             let since = earliest.unwrap_or_else(Instant::now);
             reports.insert(self.reporter, Report { since, detail: detail.clone() });
@@ -100,7 +104,8 @@ impl Faults {
         }
     }
 
-    /// Removes this reporter's fault. Returns its start if the kind has no other fault.
+    /// Removes this reporter's report of a fault. Returns the start of the fault if that was the
+    /// last report of this kind, which means that the fault has ended.
     fn withdraw(&self, kind: FaultKind) -> Option<Instant> {
         let mut failing = self.failing.lock();
         let reports = failing.get_mut(&kind)?;
@@ -120,7 +125,7 @@ impl Faults {
     }
 
     /// Reports the error of `result`, or clears the fault if `result` is a success.
-    pub fn record<T, E: Display>(&self, kind: FaultKind, result: &Result<T, E>) {
+    pub fn report_or_clear<T, E: Display>(&self, kind: FaultKind, result: &Result<T, E>) {
         match result {
             Ok(_) => self.clear(kind),
             Err(error) => self.report(kind, error),
@@ -134,16 +139,19 @@ impl Faults {
 
     /// Returns the current faults, ordered by kind.
     pub fn current(&self) -> Vec<Fault> {
-        let failing = self.failing.lock();
-        let faults = failing.iter().filter_map(|(kind, reports)| {
-            let Report { since, detail } = reports.values().next()?;
-            Some(Fault { duration: since.elapsed(), ..Fault::new(*kind, detail) })
-        });
-        faults.collect()
+        let mut faults = Vec::new();
+        for (kind, reports) in self.failing.lock().iter() {
+            if let Some(Report { since, detail }) = reports.values().next() {
+                faults.push(Fault { duration: since.elapsed(), ..Fault::new(*kind, detail) });
+            }
+        }
+
+        faults
     }
 }
 
-/// One task's report on one kind, which is present as long as any of its reporters has it.
+/// A handle with which one task reports one kind of fault. The fault is present as long as at least
+/// one reporter of that kind reports it.
 ///
 /// Dropping the reporter withdraws its fault, so that a removed setting leaves no fault behind.
 #[derive(Debug)]
@@ -164,8 +172,8 @@ impl FaultReporter {
     }
 
     /// Reports the error of `result`, or ends this reporter's fault if `result` is a success.
-    pub fn record<T, E: Display>(&self, result: &Result<T, E>) {
-        self.faults.record(self.kind, result);
+    pub fn report_or_clear<T, E: Display>(&self, result: &Result<T, E>) {
+        self.faults.report_or_clear(self.kind, result);
     }
 }
 
@@ -194,7 +202,7 @@ mod tests {
             }]
         );
 
-        faults.record(FaultKind::Webhook, &Ok::<(), String>(()));
+        faults.report_or_clear(FaultKind::Webhook, &Ok::<(), String>(()));
         assert_eq!(faults.current(), []);
     }
 

@@ -109,9 +109,10 @@ pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
     /// Returns the free space, in bytes, of the file system that holds `path`.
     fn available_bytes(&self, path: &Path) -> io::Result<u64>;
 
-    /// Checks that this process may write at `path` without mixing the files of two users: it owns
-    /// `path` and everything below it or, if `path` does not exist, the directory above belongs to
-    /// it or to root. A file system without Unix owners accepts every path.
+    /// Checks that this process may write at `path` without mixing the files of two users. If
+    /// `path` exists, the process's user must own it and everything below it. Otherwise the parent
+    /// directory must belong to that user or to root. A file system without Unix owners accepts
+    /// every path.
     fn check_owner(&self, _path: &Path) -> Result<(), OwnerError> {
         Ok(())
     }

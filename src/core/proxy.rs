@@ -23,24 +23,24 @@ pub struct ProxySettings {
 impl ProxySettings {
     /// Reads `HTTPS_PROXY` and `NO_PROXY`. Returns `None` if no proxy is set.
     pub fn from_env() -> Option<Self> {
-        let url = variable("HTTPS_PROXY")?;
-        Some(Self { url, no_proxy: variable("NO_PROXY").unwrap_or_default() })
+        let url = read_env_variable("HTTPS_PROXY")?;
+        Some(Self { url, no_proxy: read_env_variable("NO_PROXY").unwrap_or_default() })
     }
 
     /// Returns the proxy through which `destination` is reached; `None` if it is reached directly,
     /// or if the proxy's URL is invalid.
     pub fn proxy_for(&self, destination: &Uri) -> Option<Intercept> {
-        let matcher = Matcher::builder().https(self.url.clone()).no(self.exceptions());
-        matcher.build().intercept(destination)
+        let matcher = Matcher::builder().https(self.url.clone()).no(self.exceptions()).build();
+        matcher.intercept(destination)
     }
 
     /// Returns all destinations that are reached directly, including the loopback addresses.
     pub fn exceptions(&self) -> String {
-        let listed = format!("{LOOPBACK},{}", self.no_proxy);
-        if listed.split(',').any(|entry| entry.trim() == "*") {
-            format!("{listed},{ALL_ADDRESSES}")
+        let exceptions = format!("{LOOPBACK},{}", self.no_proxy);
+        if exceptions.split(',').any(|entry| entry.trim() == "*") {
+            format!("{exceptions},{ALL_ADDRESSES}")
         } else {
-            listed
+            exceptions
         }
     }
 }
@@ -53,8 +53,10 @@ impl fmt::Debug for ProxySettings {
 
 /// Returns an environment variable's value, or that of its lower-case form if the variable is unset
 /// or empty.
-fn variable(name: &str) -> Option<String> {
-    let mut values =
-        [name.to_owned(), name.to_lowercase()].into_iter().filter_map(std::env::var_os);
-    values.find(|value| !value.is_empty()).map(|value| value.to_string_lossy().into_owned())
+fn read_env_variable(name: &str) -> Option<String> {
+    [name.to_owned(), name.to_lowercase()]
+        .into_iter()
+        .filter_map(std::env::var_os)
+        .find(|value| !value.is_empty())
+        .map(|value| value.to_string_lossy().into_owned())
 }

@@ -57,14 +57,12 @@ pub fn random_u64() -> u64 {
 /// Returns the salt for a command. Outside a simulation it comes from a cryptographically secure
 /// generator, because an attacker who predicts it can test guesses of erased data.
 pub fn random_salt() -> crate::domain::Salt {
-    crate::domain::Salt(SIMULATION_RNG.with_borrow_mut(|rng| {
-        let mut bytes = [0; 16];
-        match rng {
-            Some(rng) => rng.fill_bytes(&mut bytes),
-            None => rand::rng().fill_bytes(&mut bytes),
-        }
-        bytes
-    }))
+    let mut bytes = [0; 16];
+    SIMULATION_RNG.with_borrow_mut(|rng| match rng {
+        Some(rng) => rng.fill_bytes(&mut bytes),
+        None => rand::rng().fill_bytes(&mut bytes),
+    });
+    crate::domain::Salt(bytes)
 }
 
 /// Returns a random UUID (version 4).
@@ -83,9 +81,9 @@ pub struct TaskInterrupted;
 /// Runs blocking work off the async worker threads, and waits for it. In a simulation the work runs
 /// inline.
 ///
-/// If the runtime's shutdown cancels the work, the future never completes, and the runtime drops
-/// the waiting task. A client then sees a closed connection and tries another server, which it
-/// would not do after an internal error.
+/// If the runtime's shutdown cancels the work, this future never completes, and the runtime later
+/// drops the waiting task. This is deliberate: the client then sees a closed connection and tries
+/// another server, whereas an error would reach it as an internal error, which it does not retry.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, TaskInterrupted> {

@@ -119,8 +119,11 @@ pub fn required<T>(key: &'static str, value: Option<T>) -> Result<T, ConfigError
 pub fn is_host_and_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
 
-    let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-    let host_fits = match bare {
+    let in_brackets = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+
+    // An IPv6 address is written in brackets. Any other host is a DNS name, which has at most 253
+    // characters, or an IPv4 address.
+    let host_fits = match in_brackets {
         Some(inner) => inner.parse::<std::net::Ipv6Addr>().is_ok(),
         None => {
             (1..=253).contains(&host.len())
@@ -132,15 +135,14 @@ pub fn is_host_and_port(text: &str) -> bool {
 }
 
 /// Returns the configured path after checking that it is a readable file.
-pub fn readable(key: &'static str, value: Option<PathBuf>) -> Result<PathBuf, ConfigError> {
+pub fn require_readable(key: &'static str, value: Option<PathBuf>) -> Result<PathBuf, ConfigError> {
     let path = required(key, value)?;
     check_readable(key, &path)?;
     Ok(path)
 }
 
 fn check_readable(key: &'static str, path: &Path) -> Result<(), ConfigError> {
-    let opened = std::fs::File::open(path).and_then(|file| file.metadata());
-    match opened {
+    match std::fs::File::open(path).and_then(|file| file.metadata()) {
         Ok(metadata) if metadata.is_file() => Ok(()),
         Ok(_) => Err(invalid_setting(key, format!("{} is not a file", path.display()))),
         Err(error) => Err(invalid_setting(key, format!("{}: {error}", path.display()))),

@@ -41,8 +41,8 @@ pub enum SlotLimit {
 impl<K: Ord + Clone> Slots<K> {
     /// Creates a limiter with `total` slots, of which one key may hold at most `per_key`.
     pub fn new(total: usize, per_key: usize) -> Self {
-        let taken = SlotCounts { total: 0, by_key: BTreeMap::new() };
-        Self { total, per_key, taken: Arc::new(Mutex::new(taken)) }
+        let counts = SlotCounts { total: 0, by_key: BTreeMap::new() };
+        Self { total, per_key, taken: Arc::new(Mutex::new(counts)) }
     }
 
     /// Takes a slot for `key`.
@@ -58,18 +58,18 @@ impl<K: Ord + Clone> Slots<K> {
     /// # Errors
     /// Fails if that limit or the total limit is reached.
     pub(crate) fn take_up_to(&self, key: K, per_key: usize) -> Result<Slot<K>, SlotLimit> {
-        let mut taken = self.taken.lock();
-        let others = taken.by_key.get(&key).copied().unwrap_or_default();
+        let mut counts = self.taken.lock();
+        let others = counts.by_key.get(&key).copied().unwrap_or_default();
         if others >= per_key {
             return Err(SlotLimit::PerKey);
         }
-        if taken.total >= self.total {
+        if counts.total >= self.total {
             return Err(SlotLimit::Total);
         }
 
-        taken.total = taken.total.saturating_add(1);
-        taken.by_key.insert(key.clone(), others.saturating_add(1));
-        drop(taken);
+        counts.total = counts.total.saturating_add(1);
+        counts.by_key.insert(key.clone(), others.saturating_add(1));
+        drop(counts);
 
         Ok(Slot { key, others, taken: Arc::clone(&self.taken) })
     }
@@ -77,13 +77,13 @@ impl<K: Ord + Clone> Slots<K> {
 
 impl<K: Ord> Drop for Slot<K> {
     fn drop(&mut self) {
-        let mut taken = self.taken.lock();
-        taken.total = taken.total.saturating_sub(1);
+        let mut counts = self.taken.lock();
+        counts.total = counts.total.saturating_sub(1);
 
-        let Some(left) = taken.by_key.get_mut(&self.key) else { return };
-        *left = left.saturating_sub(1);
-        if *left == 0 {
-            taken.by_key.remove(&self.key);
+        let Some(held_slots) = counts.by_key.get_mut(&self.key) else { return };
+        *held_slots = held_slots.saturating_sub(1);
+        if *held_slots == 0 {
+            counts.by_key.remove(&self.key);
         }
     }
 }

@@ -67,25 +67,31 @@ pub enum TelemetryError {
     Installed(String),
 }
 
-/// Builds the log filter. A bare level applies to Holdfast's own lines, and libraries that are too
-/// verbose for operators are then limited by `quieter`. A full filter is used unchanged.
-fn filter(level: &str, quieter: &str) -> Result<EnvFilter, FilterError> {
-    let is_invalid = |word: &&str| {
-        !word.contains('=') && (word.is_empty() || word.parse::<LevelFilter>().is_err())
-    };
-    if let Some(word) = level.split(',').map(str::trim).find(is_invalid) {
+/// Builds the log filter. If `level` is a bare level such as `info`, the directives in `quieter`
+/// are appended to limit libraries that are too verbose for operators. If `level` is a full filter,
+/// it is used unchanged.
+fn build_filter(level: &str, quieter: &str) -> Result<EnvFilter, FilterError> {
+    if let Some(word) = level.split(',').map(str::trim).find(|word| is_invalid_level(word)) {
         return Err(FilterError::Level(word.to_owned()));
     }
 
-    let bare = level.parse::<LevelFilter>().is_ok_and(|level| level >= LevelFilter::WARN);
-    let text = if bare { format!("{level},{quieter}") } else { level.to_owned() };
+    // `>= WARN` means at least as verbose as `warn`. The levels `error` and `off` are used without
+    // `quieter`.
+    let is_bare_level = level.parse::<LevelFilter>().is_ok_and(|level| level >= LevelFilter::WARN);
+    let text = if is_bare_level { format!("{level},{quieter}") } else { level.to_owned() };
     EnvFilter::try_new(text).map_err(FilterError::Syntax)
+}
+
+/// Returns true if a part of a log filter is a bare word that is not a log level.
+fn is_invalid_level(word: &str) -> bool {
+    !word.contains('=') && (word.is_empty() || word.parse::<LevelFilter>().is_err())
 }
 
 /// Validates a log level such as `info`, or a log filter such as
 /// `info,holdfast_replication::raft=debug`.
 pub fn check_filter(level: &str) -> Result<(), FilterError> {
-    filter(level, "").map(drop)
+    build_filter(level, "")?;
+    Ok(())
 }
 
 /// Sends the logs of the whole process to stderr. Call this once. `quieter` is a filter for
@@ -113,14 +119,14 @@ pub fn init_to(
     level: &str,
     quieter: &str,
 ) -> Result<(), TelemetryError> {
-    let filter = filter(level, quieter)?;
+    let filter = build_filter(level, quieter)?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer);
-    let installed = match format {
+    let result = match format {
         LogFormat::Text => builder.with_ansi(false).try_init(),
         LogFormat::Json => builder.json().flatten_event(true).with_current_span(true).try_init(),
     };
 
-    installed.map_err(|error| TelemetryError::Installed(error.to_string()))
+    result.map_err(|error| TelemetryError::Installed(error.to_string()))
 }
 
 /// Set once the final log line is being written. Output of other threads is dropped from then on.
@@ -145,8 +151,8 @@ struct FinalLineWriter<W>(W);
 
 impl<W: Write> Write for FinalLineWriter<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let ending = FINAL_LINE_STARTED.lock();
-        if *ending && !WRITES_FINAL_LINE.get() {
+        let final_line_started = FINAL_LINE_STARTED.lock();
+        if *final_line_started && !WRITES_FINAL_LINE.get() {
             return Ok(line.len());
         }
 
@@ -186,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_bare_level_quiets_libraries_and_a_filter_is_taken_as_it_is() {
-        let filtered = |level| filter(level, "openraft=error").unwrap().to_string();
+        let filtered = |level| build_filter(level, "openraft=error").unwrap().to_string();
         assert_eq!(filtered("info"), "openraft=error,info");
         assert_eq!(filtered("warn"), "openraft=error,warn");
         assert_eq!(filtered("error"), "error");

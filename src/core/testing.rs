@@ -27,8 +27,9 @@ pub fn cases(total: u32) -> u32 {
     if is_thorough() { total } else { total.div_ceil(8) }
 }
 
-/// Returns all items in a thorough run, and otherwise every seventh, beginning with the first. An
-/// even step could miss every second operation of a script, such as all its syncs.
+/// Returns all items in a thorough run, and otherwise every seventh, beginning with the first. The
+/// step is odd on purpose: if a script alternates between two operations, such as writes and syncs,
+/// an even step would skip one of them entirely.
 pub fn sample<T>(items: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
     items.into_iter().step_by(if is_thorough() { 1 } else { 7 })
 }
@@ -54,29 +55,29 @@ impl Mutation {
         // One past the end is also a valid offset.
         let offsets = bytes.len() + 1;
         match self {
-            Self::Flip(at, mask) if !bytes.is_empty() => {
-                let at = at.index(bytes.len());
-                bytes.get_mut(at).into_iter().for_each(|byte| *byte ^= *mask);
+            Self::Flip(position, mask) if !bytes.is_empty() => {
+                let offset = position.index(bytes.len());
+                bytes[offset] ^= *mask;
             }
             Self::Flip(..) => {}
-            Self::Cut(at) => bytes.truncate(at.index(offsets)),
-            Self::Insert(at, more) => {
-                let at = at.index(offsets);
-                bytes.splice(at..at, more.iter().copied());
+            Self::Cut(position) => bytes.truncate(position.index(offsets)),
+            Self::Insert(position, more) => {
+                let offset = position.index(offsets);
+                bytes.splice(offset..offset, more.iter().copied());
             }
-            Self::Copy(from, to, at) => {
-                let from = from.index(offsets);
-                let to = to.index(offsets);
-                let part = bytes.get(from.min(to)..from.max(to)).unwrap_or_default().to_vec();
+            Self::Copy(start, end, position) => {
+                let start = start.index(offsets);
+                let end = end.index(offsets);
+                let part = bytes.get(start.min(end)..start.max(end)).unwrap_or_default().to_vec();
 
-                let at = at.index(offsets);
-                bytes.splice(at..at, part);
+                let offset = position.index(offsets);
+                bytes.splice(offset..offset, part);
             }
         }
     }
 }
 
-fn damage() -> impl Strategy<Value = Mutation> {
+fn mutation_strategy() -> impl Strategy<Value = Mutation> {
     let index = any::<prop::sample::Index>;
     prop_oneof![
         4 => (index(), 1_u8..).prop_map(|(at, mask)| Mutation::Flip(at, mask)),
@@ -89,12 +90,13 @@ fn damage() -> impl Strategy<Value = Mutation> {
 
 /// Generates arbitrary bytes, or one of the `valid` messages with a few mutations.
 pub fn hostile(valid: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
-    let damaged = (prop::sample::select(valid), prop::collection::vec(damage(), 0..4)).prop_map(
-        |(mut bytes, damage)| {
-            damage.iter().for_each(|damage| damage.apply(&mut bytes));
+    let damaged = (prop::sample::select(valid), prop::collection::vec(mutation_strategy(), 0..4))
+        .prop_map(|(mut bytes, mutations)| {
+            for mutation in &mutations {
+                mutation.apply(&mut bytes);
+            }
             bytes
-        },
-    );
+        });
 
     prop_oneof![1 => prop::collection::vec(any::<u8>(), 0..200), 4 => damaged]
 }

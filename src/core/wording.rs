@@ -1,6 +1,7 @@
 //! The English in which mail, pages, terminals and CSV files name people, servers and events.
 //!
-//! Formats for programs have the recorded values instead. This text is never stored or parsed.
+//! Machine-readable formats contain the recorded values instead. The text from this module is never
+//! stored or parsed.
 
 mod codes;
 mod event;
@@ -29,8 +30,8 @@ pub enum Form {
 #[derive(Debug, Clone, Default)]
 pub struct Wording {
     pub form: Form,
-    /// The names by recorded value: the display name of a login, the address of a
-    /// server, or the label of a setting or an RPC. A value without a name is shown as it is.
+    /// A map from a recorded value to its readable name: the display name of a login, the address
+    /// of a server, or the label of a setting or an RPC. A value without a name is shown as it is.
     pub names: BTreeMap<String, String>,
 }
 
@@ -64,15 +65,16 @@ pub fn may_have_name(identity: &str) -> bool {
 /// Returns a person's name with their identity beside it, or only the identity if the name is
 /// empty.
 pub fn named(name: &str, identity: &str, form: Form) -> String {
-    // People may be able to choose their name, so it must not imitate the identity that follows.
+    // People may be able to choose their own name. Angle and square brackets in it are replaced, so
+    // that the name cannot imitate the bracketed identity that follows it.
     let name = name.replace(['<', '['], "(").replace(['>', ']'], ")");
     match form {
         Form::Exact if name.is_empty() => identity.to_owned(),
         Form::Exact => format!("{name} <{identity}>"),
-        Form::Short => match (name.is_empty(), id_beside(&name, identity)) {
-            (true, _) => short_identity(identity).to_owned(),
-            (false, None) => name,
-            (false, Some(id)) => format!("{name} [{id}]"),
+        Form::Short if name.is_empty() => short_identity(identity).to_owned(),
+        Form::Short => match id_beside(&name, identity) {
+            Some(id) => format!("{name} [{id}]"),
+            None => name,
         },
     }
 }
@@ -80,10 +82,15 @@ pub fn named(name: &str, identity: &str, form: Form) -> String {
 /// Returns the short identity to show beside a name, or `None` if the name ends with it already.
 pub fn id_beside<'a>(name: &str, identity: &'a str) -> Option<&'a str> {
     let id = short_identity(identity);
-    (name != id && !name.ends_with(&format!("({id})"))).then_some(id)
+    if name == id || name.ends_with(&format!("({id})")) {
+        return None;
+    }
+
+    Some(id)
 }
 
-/// Returns the name in a certificate, the SID or the provider's ID of a person, without its prefix.
+/// Returns an identity without its prefix. What remains is the name in a certificate, a SID, or the
+/// ID that an OIDC provider gave to a person.
 pub fn short_identity(identity: &str) -> &str {
     match identity.strip_prefix("oidc/").and_then(|rest| rest.split_once('#')) {
         Some((_, subject)) => subject,
@@ -104,8 +111,13 @@ pub fn server(id: u64, address: &str) -> String {
 
 /// Formats a time in UTC with a pattern of `strftime`.
 pub fn formatted_time(ms: u64, pattern: &str) -> String {
-    let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    time.map_or_else(|| ms.to_string(), |time| time.strftime(pattern).to_string())
+    if let Ok(millis) = i64::try_from(ms)
+        && let Ok(time) = jiff::Timestamp::from_millisecond(millis)
+    {
+        return time.strftime(pattern).to_string();
+    }
+
+    ms.to_string()
 }
 
 /// Formats an exact time, as in `29 Dec 2026, 08:00:00 UTC`.

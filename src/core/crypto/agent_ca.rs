@@ -51,7 +51,7 @@ impl AgentCaParts {
         let key = IssuerKey::from_pkcs8(&pkcs8)?;
 
         let end = now.as_millis().saturating_add(CA_VALIDITY_DAYS.saturating_mul(DAY_MS));
-        let mut params = params(now, Timestamp::from_millis(end), rng);
+        let mut params = base_params(now, Timestamp::from_millis(end), rng);
         let name = format!("Holdfast agent CA {cluster} {number}");
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -97,13 +97,16 @@ impl AgentCaSigner {
         cluster: ClusterId,
         parts: &AgentCaParts,
     ) -> Result<Self, CryptoError> {
-        let damaged = || CryptoError::DamagedKeyring(KEY_DESCRIPTION);
-        let key = root.unwrap(WrapPurpose::AgentCa(parts.number), cluster, &parts.private_key)?;
-        let key = IssuerKey::from_pkcs8(&key.ok_or_else(damaged)?).map_err(|_| damaged())?;
+        let damaged_error = || CryptoError::DamagedKeyring(KEY_DESCRIPTION);
+        let pkcs8 = root
+            .unwrap(WrapPurpose::AgentCa(parts.number), cluster, &parts.private_key)?
+            .ok_or_else(damaged_error)?;
+        let key = IssuerKey::from_pkcs8(&pkcs8).map_err(|_| damaged_error())?;
+        drop(pkcs8);
 
         let certificate = CertificateDer::from(parts.certificate.to_vec());
-        let end = ca_not_after(&certificate, key.der_bytes()).map_err(|_| damaged())?;
-        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(|_| damaged())?;
+        let end = ca_not_after(&certificate, key.der_bytes()).map_err(|_| damaged_error())?;
+        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(|_| damaged_error())?;
 
         Ok(Self { cluster, number: parts.number, end, issuer })
     }
@@ -130,7 +133,7 @@ impl AgentCaSigner {
         let days = u64::from(limits::AGENT_CERTIFICATE_DAYS);
         let end = now.as_millis().saturating_add(days.saturating_mul(DAY_MS));
 
-        let mut params = params(now, self.end.min(Timestamp::from_millis(end)), rng);
+        let mut params = base_params(now, self.end.min(Timestamp::from_millis(end)), rng);
         params.distinguished_name.push(DnType::CommonName, actor.to_string());
         let uri = actor.spiffe_uri(self.cluster).try_into().map_err(library_error)?;
         params.subject_alt_names = vec![SanType::URI(uri)];
@@ -159,7 +162,7 @@ impl fmt::Debug for AgentCaSigner {
 
 /// Returns the parameters common to all certificates: the validity period and a random serial
 /// number, positive and of full length (RFC 5280, 4.1.2.2).
-fn params(
+fn base_params(
     now: Timestamp,
     end: Timestamp,
     rng: &mut (impl CryptoRng + ?Sized),
@@ -168,6 +171,8 @@ fn params(
     let mut serial = [0; 16];
     rng.fill_bytes(&mut serial);
     if let Some(first) = serial.first_mut() {
+        // Clearing the top bit makes the number positive. Setting the next bit prevents a leading
+        // zero byte, which DER would drop.
         *first = (*first & 0x7f) | 0x40;
     }
 

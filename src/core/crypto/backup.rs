@@ -2,9 +2,9 @@
 //!
 //! Two key pairs are derived from the root key: an X-Wing key to which backups are encrypted, and
 //! an Ed25519 key that certifies the signing key of each node. A node stores only its own signing
-//! key and public values, so it can write a backup while it is sealed, and cannot read one. No
-//! certificate of a CA and no clock is involved, so a backup is valid for as long as its root key
-//! exists.
+//! key and public values. It can therefore write a backup while it is sealed, but cannot read a
+//! backup. Verification uses neither a CA's certificate nor a clock, so a backup is valid for as
+//! long as its root key exists.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -27,7 +27,8 @@ const CERTIFYING_KEY_LABEL: &[u8] = b"holdfast backup certifying key v1\0";
 const CERTIFICATE_LABEL: &[u8] = b"holdfast backup certificate v1\0";
 const FILE_KEY_LABEL: &[u8] = b"holdfast backup file key v1\0";
 const SIGNATURE_LABEL: &[u8] = b"holdfast backup v2\0";
-/// Backups always use the strongest suite, so that they are never weaker than an epoch.
+/// Backups always use the strongest cipher suite, so that a backup is never less protected than the
+/// escrow key of any epoch.
 const SUITE: CipherSuite = CipherSuite::XWing;
 /// Length of an Ed25519 seed or public key, and of a file key, in bytes.
 const KEY_BYTES: usize = 32;
@@ -64,8 +65,8 @@ impl FromStr for RootKeyId {
     }
 }
 
-/// The public values that one root key gives one cluster. They suffice to verify that a backup is
-/// authentic.
+/// The public values that are derived from a root key and a cluster id. They suffice to verify that
+/// a backup is authentic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupAuthority {
     cluster: ClusterId,
@@ -83,7 +84,7 @@ struct DerivedKeys {
 
 impl DerivedKeys {
     fn new(root: &RootKey, cluster: ClusterId) -> Result<Self, CryptoError> {
-        let certifying_key = key_pair(&*root.derive(CERTIFYING_KEY_LABEL, cluster)?)?;
+        let certifying_key = derive_certifying_key(root, cluster)?;
         let seed = root.derive(DECRYPTION_KEY_LABEL, cluster)?;
         let decryption_key = PrivateKey::from_slice(SUITE, seed.as_ref())?;
 
@@ -164,7 +165,8 @@ impl BackupKey {
         let mut seed = Zeroizing::new([0; KEY_BYTES]);
         rng.fill_bytes(seed.as_mut());
 
-        let statement = authority.certificate_statement(node, &public_key(&key_pair(&seed)?)?);
+        let signing_key = public_key(&key_pair_from_seed(&seed)?)?;
+        let statement = authority.certificate_statement(node, &signing_key);
         let certificate = sign(&certifying_key, &statement)?;
         Ok(Self { authority, node, seed, certificate })
     }
@@ -191,7 +193,7 @@ impl BackupKey {
         let encryption_key = KemPublicKey::new("encryption_key", SUITE, rest).ok()?;
         let authority = BackupAuthority { cluster, root_check, certifying_key, encryption_key };
 
-        let signing_key = public_key(&key_pair(seed).ok()?).ok()?;
+        let signing_key = public_key(&key_pair_from_seed(seed).ok()?).ok()?;
         let statement = authority.certificate_statement(node, &signing_key);
         verify(&certifying_key, &statement, &certificate).ok()?;
 
@@ -224,7 +226,7 @@ impl BackupKey {
         rng.fill_bytes(&mut buffer);
         let cipher = ChunkCipher::new(&buffer)?;
 
-        let pair = key_pair(&self.seed)?;
+        let pair = key_pair_from_seed(&self.seed)?;
         let info = hpke_info(manifest);
         let encapsulated = encrypt(&self.authority.encryption_key, &mut buffer, &info, &[], rng)?;
 
@@ -328,16 +330,17 @@ impl ChunkCipher {
     pub const OVERHEAD_BYTES: usize = TAG_BYTES;
 
     fn new(key: &[u8]) -> Result<Self, CryptoError> {
-        let key = UnboundKey::new(&AES_256_GCM, key);
-        let key = key.map_err(|_| CryptoError::Library("AES-256-GCM"))?;
+        let key =
+            UnboundKey::new(&AES_256_GCM, key).map_err(|_| CryptoError::Library("AES-256-GCM"))?;
         Ok(Self { key: LessSafeKey::new(key), next_chunk: 0 })
     }
 
     /// Encrypts the next chunk in place.
     pub fn encrypt(&mut self, chunk: &mut Vec<u8>, is_last: bool) -> Result<(), CryptoError> {
         let nonce = self.next_nonce(is_last)?;
-        let sealed = self.key.seal_in_place_append_tag(nonce, Aad::empty(), chunk);
-        sealed.map_err(|_| CryptoError::Library("AES-256-GCM"))
+        self.key
+            .seal_in_place_append_tag(nonce, Aad::empty(), chunk)
+            .map_err(|_| CryptoError::Library("AES-256-GCM"))
     }
 
     /// Decrypts the next chunk in place.
@@ -346,8 +349,11 @@ impl ChunkCipher {
     /// Returns [`CryptoError::DecryptionFailed`] if the chunk was modified or is out of place.
     pub fn decrypt(&mut self, chunk: &mut Vec<u8>, is_last: bool) -> Result<(), CryptoError> {
         let nonce = self.next_nonce(is_last)?;
-        let opened = self.key.open_in_place(nonce, Aad::empty(), chunk);
-        let length = opened.map_err(|_| CryptoError::DecryptionFailed)?.len();
+        let length = self
+            .key
+            .open_in_place(nonce, Aad::empty(), chunk)
+            .map_err(|_| CryptoError::DecryptionFailed)?
+            .len();
         chunk.truncate(length);
         Ok(())
     }
@@ -356,26 +362,37 @@ impl ChunkCipher {
         let [a, b, c, d, e, f, g, h] = self.next_chunk.to_be_bytes();
         let nonce: [u8; NONCE_LEN] = [0, 0, 0, a, b, c, d, e, f, g, h, is_last.into()];
 
-        let next = self.next_chunk.checked_add(1);
-        self.next_chunk = next.ok_or(CryptoError::Library("counting chunks"))?;
+        self.next_chunk =
+            self.next_chunk.checked_add(1).ok_or(CryptoError::Library("counting chunks"))?;
         Ok(Nonce::assume_unique_for_key(nonce))
     }
 }
 
-/// Signs a labelled statement with the certifying key, whose public key even a sealed node has.
+/// Signs a labelled statement with the certifying key. Even a sealed node can verify the signature,
+/// because every node stores the public certifying key.
 pub(super) fn sign_as_root(
     root: &RootKey,
     cluster: ClusterId,
     statement: &[u8],
 ) -> Result<[u8; SIGNATURE_BYTES], CryptoError> {
-    sign(&key_pair(&*root.derive(CERTIFYING_KEY_LABEL, cluster)?)?, statement)
+    let certifying_key = derive_certifying_key(root, cluster)?;
+    sign(&certifying_key, statement)
+}
+
+/// Derives the key pair that certifies the backup keys of a cluster's nodes.
+fn derive_certifying_key(
+    root: &RootKey,
+    cluster: ClusterId,
+) -> Result<Ed25519KeyPair, CryptoError> {
+    let seed = root.derive(CERTIFYING_KEY_LABEL, cluster)?;
+    key_pair_from_seed(&seed)
 }
 
 fn hpke_info(manifest: &[u8]) -> Vec<u8> {
     [FILE_KEY_LABEL, &Sha256::digest(manifest)].concat()
 }
 
-fn key_pair(seed: &[u8; KEY_BYTES]) -> Result<Ed25519KeyPair, CryptoError> {
+fn key_pair_from_seed(seed: &[u8; KEY_BYTES]) -> Result<Ed25519KeyPair, CryptoError> {
     Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| CryptoError::Library("Ed25519"))
 }
 
@@ -389,8 +406,9 @@ fn sign(pair: &Ed25519KeyPair, statement: &[u8]) -> Result<[u8; SIGNATURE_BYTES]
 }
 
 fn verify(key: &[u8; KEY_BYTES], statement: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
-    let verified = UnparsedPublicKey::new(&ED25519, key).verify(statement, signature);
-    verified.map_err(|_| CryptoError::BadSignature)
+    UnparsedPublicKey::new(&ED25519, key)
+        .verify(statement, signature)
+        .map_err(|_| CryptoError::BadSignature)
 }
 
 #[cfg(test)]

@@ -31,8 +31,8 @@ const SERVER_AUTH: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 1];
 /// accept it.
 const DOCUMENT_SIGNING: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 36];
 
-/// The subject attribute (dnQualifier) in which a renewed certificate of a server or a user has the
-/// fingerprint of the first certificate.
+/// The subject attribute (dnQualifier) that links a renewed certificate of a server or a user to
+/// the holder's first certificate. Its value is the fingerprint of that first certificate.
 pub const FIRST_CERTIFICATE_ATTRIBUTE: [u64; 4] = [2, 5, 4, 46];
 
 /// The extended key usage that a certificate must have.
@@ -95,8 +95,8 @@ impl Leaf {
     pub fn read(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = parse(der)?;
 
-        let names = certificate.subject_alternative_name();
-        let names = names.map_err(|_| CertificateError::Malformed)?;
+        let names =
+            certificate.subject_alternative_name().map_err(|_| CertificateError::Malformed)?;
         let uris: Vec<&str> = names
             .iter()
             .flat_map(|names| &names.value.general_names)
@@ -123,10 +123,11 @@ fn renewed_certificate(certificate: &X509Certificate<'_>) -> Option<Fingerprint>
     attribute.as_str().ok()?.parse().ok()
 }
 
-/// Returns the fingerprint that identifies a certificate together with its renewals: that of the
-/// first certificate.
+/// Returns the fingerprint of the holder's first certificate, which stays the same across renewals.
+/// For a certificate that is not a renewal, this is its own fingerprint.
 pub fn first_fingerprint(der: &[u8]) -> Result<Fingerprint, CertificateError> {
-    Ok(renewed_certificate(&parse(der)?).unwrap_or_else(|| Fingerprint::of(der)))
+    let certificate = parse(der)?;
+    Ok(renewed_certificate(&certificate).unwrap_or_else(|| Fingerprint::of(der)))
 }
 
 /// Returns the time from which all certificates of a chain are valid. The value is untrusted until
@@ -202,16 +203,18 @@ impl Authority {
 
     /// Creates a set of trust anchors from CA certificates in PEM.
     pub fn from_pem(name: &'static str, text: &[u8]) -> Result<Self, CertificateError> {
-        let certificates = pem::read(text, &[pem::CERTIFICATE]);
-        Self::from_der(name, certificates.map_err(|_| CertificateError::Malformed)?)
+        let certificates =
+            pem::read(text, &[pem::CERTIFICATE]).map_err(|_| CertificateError::Malformed)?;
+        Self::from_der(name, certificates)
     }
 
     /// Creates a set of trust anchors from the CA certificates in a PEM file.
     pub fn from_pem_file(name: &'static str, path: &Path) -> Result<Self, CertificateError> {
-        let file_error =
-            |problem: String| CertificateError::File { path: path.to_owned(), problem };
         let certificates = read_pem_certificates(path)?;
-        Self::from_der(name, certificates).map_err(|error| file_error(error.to_string()))
+        Self::from_der(name, certificates).map_err(|error| CertificateError::File {
+            path: path.to_owned(),
+            problem: error.to_string(),
+        })
     }
 
     pub fn certificates(&self) -> &[CertificateDer<'static>] {
@@ -229,13 +232,10 @@ impl Authority {
 
     /// Returns true if the two authorities share a public key, which makes them indistinguishable.
     pub fn overlaps(&self, other: &Self) -> bool {
-        let shared = |anchor: &TrustAnchor<'_>| {
-            other
-                .anchors
-                .iter()
-                .any(|theirs| theirs.subject_public_key_info == anchor.subject_public_key_info)
-        };
-        self.anchors.iter().any(shared)
+        self.anchors.iter().any(|ours| {
+            let key = &ours.subject_public_key_info;
+            other.anchors.iter().any(|theirs| theirs.subject_public_key_info == *key)
+        })
     }
 
     /// Verifies that a chain (end-entity certificate first) ends at this CA, is valid at `now` and
@@ -246,7 +246,7 @@ impl Authority {
         purpose: Purpose,
         now: Timestamp,
     ) -> Result<Leaf, CertificateError> {
-        self.verify_with_anchor(chain, purpose, now).map(|(leaf, _)| leaf)
+        self.verify_with_anchor(chain, purpose, now).map(|anchored| anchored.leaf)
     }
 
     /// Verifies a chain like [`Authority::verify`], and also returns the index of its CA in
@@ -256,8 +256,9 @@ impl Authority {
         chain: &[impl AsRef<[u8]>],
         purpose: Purpose,
         now: Timestamp,
-    ) -> Result<(Leaf, usize), CertificateError> {
-        self.verify_path(chain, purpose, now).map(|path| (path.leaf, path.anchor_index))
+    ) -> Result<AnchoredLeaf, CertificateError> {
+        let VerifiedPath { leaf, anchor_index, .. } = self.verify_path(chain, purpose, now)?;
+        Ok(AnchoredLeaf { leaf, anchor_index })
     }
 
     /// Verifies a chain that will be stored and passed on. It must contain no unused certificates,
@@ -294,16 +295,17 @@ impl Authority {
             EndEntityCert::try_from(&first).map_err(|_| CertificateError::Malformed)?;
 
         let time = UnixTime::since_unix_epoch(Duration::from_millis(now.as_millis()));
-        let path = end_entity.verify_for_usage(
-            &[webpki::aws_lc_rs::ECDSA_P256_SHA256],
-            &self.anchors,
-            &intermediates,
-            time,
-            purpose.usage(),
-            None,
-            None,
-        );
-        let path = path.map_err(|error| self.explain(error))?;
+        let path = end_entity
+            .verify_for_usage(
+                &[webpki::aws_lc_rs::ECDSA_P256_SHA256],
+                &self.anchors,
+                &intermediates,
+                time,
+                purpose.usage(),
+                None,
+                None,
+            )
+            .map_err(|error| self.convert_webpki_error(error))?;
 
         let key = &path.anchor().subject_public_key_info;
         let anchor_index =
@@ -316,7 +318,9 @@ impl Authority {
 
         let mut length = 1;
         for issuer in path.intermediate_certificates() {
-            leaf.not_after = leaf.not_after.min(validity(&parse(&issuer.der())?).not_after);
+            // A chain is valid only while all its certificates are, so the earliest expiry counts.
+            let issuer_expiry = not_after(&issuer.der())?;
+            leaf.not_after = leaf.not_after.min(issuer_expiry);
             length += 1;
         }
 
@@ -324,7 +328,7 @@ impl Authority {
         Ok(VerifiedPath { leaf, anchor_index: anchor_index.unwrap_or_default(), length })
     }
 
-    fn explain(&self, error: webpki::Error) -> CertificateError {
+    fn convert_webpki_error(&self, error: webpki::Error) -> CertificateError {
         use webpki::Error;
         match error {
             Error::CertExpired { .. } => CertificateError::Expired,
@@ -340,6 +344,14 @@ impl Authority {
             other => CertificateError::Invalid(other.to_string()),
         }
     }
+}
+
+/// A verified certificate, and the CA at which its chain ends.
+#[derive(Debug)]
+pub struct AnchoredLeaf {
+    pub leaf: Leaf,
+    /// Index of the CA in [`Authority::certificates`].
+    pub anchor_index: usize,
 }
 
 /// A verified path from a certificate to a CA.
@@ -381,8 +393,9 @@ fn read_pem(
     let file_error = |problem: String| CertificateError::File { path: path.to_owned(), problem };
 
     // The buffer is zeroised afterwards, because it may contain a private key.
-    let bytes = File::open(path).and_then(|file| read_secret(file, MAX_PEM_BYTES));
-    let bytes = bytes.map_err(|error| file_error(error.to_string()))?;
+    let bytes = File::open(path)
+        .and_then(|file| read_secret(file, MAX_PEM_BYTES))
+        .map_err(|error| file_error(error.to_string()))?;
 
     let certificates: Vec<CertificateDer<'static>> =
         pem::read(&bytes, allowed_labels).map_err(|fault| file_error(fault.to_string()))?;
@@ -414,14 +427,14 @@ pub struct Validity {
 }
 
 fn validity(certificate: &X509Certificate<'_>) -> Validity {
-    let millis = |seconds: i64| {
+    let timestamp_from_seconds = |seconds: i64| {
         Timestamp::from_millis(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
     };
 
     let validity = certificate.validity();
     Validity {
-        not_before: millis(validity.not_before.timestamp()),
-        not_after: millis(validity.not_after.timestamp()),
+        not_before: timestamp_from_seconds(validity.not_before.timestamp()),
+        not_after: timestamp_from_seconds(validity.not_after.timestamp()),
     }
 }
 

@@ -64,9 +64,11 @@ pub fn read_csr(der: &[u8], uri: &str) -> Result<CertificateKey, CsrError> {
         return Err(CsrError::Malformed);
     }
 
-    let public_key = certified_key(&info.subject_pki)
-        .filter(|_| is_ecdsa_sha256(&request.signature_algorithm))
-        .ok_or(CsrError::KeyType)?;
+    let public_key = certified_key(&info.subject_pki).ok_or(CsrError::KeyType)?;
+    if !is_ecdsa_sha256(&request.signature_algorithm) {
+        return Err(CsrError::KeyType);
+    }
+
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, public_key)
         .verify(info.raw, request.signature_value.data.as_ref())
         .map_err(|_| CsrError::Signature)?;
@@ -80,20 +82,20 @@ pub fn read_csr(der: &[u8], uri: &str) -> Result<CertificateKey, CsrError> {
 fn check_extensions(request: &X509CertificationRequest<'_>, uri: &str) -> Result<(), CsrError> {
     let mut attributes = request.certification_request_info.iter_attributes();
     let Some(first) = attributes.next() else { return Ok(()) };
-    let ParsedCriAttribute::ExtensionRequest(requested) = first.parsed_attribute() else {
+    let ParsedCriAttribute::ExtensionRequest(extension_request) = first.parsed_attribute() else {
         return Err(CsrError::Extension);
     };
 
-    let mut requested = requested.extensions.iter();
+    let mut extensions = extension_request.extensions.iter();
     if attributes.next().is_some() {
         return Err(CsrError::Extension);
     }
 
-    let Some(extension) = requested.next() else { return Ok(()) };
+    let Some(extension) = extensions.next() else { return Ok(()) };
     let ParsedExtension::SubjectAlternativeName(names) = extension.parsed_extension() else {
         return Err(CsrError::Extension);
     };
-    if requested.next().is_some() {
+    if extensions.next().is_some() {
         return Err(CsrError::Extension);
     }
 

@@ -25,12 +25,14 @@ impl DeviceKey {
 
     /// Parses a device's private key from the content of its PEM file.
     pub fn from_pem(pem: &[u8]) -> Result<Self, CryptoError> {
-        Self::from_pkcs8(pem::read_private_key(pem).map_err(|_| CryptoError::BadPrivateKey)?)
+        let pkcs8 = pem::read_private_key(pem).map_err(|_| CryptoError::BadPrivateKey)?;
+        Self::from_pkcs8(pkcs8)
     }
 
     fn from_pkcs8(pkcs8: Secret) -> Result<Self, CryptoError> {
-        let public_key = key_pair(&pkcs8)?.der_bytes().try_into();
-        Ok(Self { public_key: public_key.map_err(|_| CryptoError::BadPrivateKey)?, pkcs8 })
+        let public_key =
+            key_pair(&pkcs8)?.der_bytes().try_into().map_err(|_| CryptoError::BadPrivateKey)?;
+        Ok(Self { public_key, pkcs8 })
     }
 
     pub const fn public_key(&self) -> &CertificateKey {
@@ -57,11 +59,12 @@ impl DeviceKey {
         Ok(request.der().to_vec())
     }
 
-    /// Signs the renewal of this key's expired certificate with the CSR of its successor. Returns
-    /// the signature in DER.
+    /// Signs a request to renew this key's expired certificate. `expired` is the fingerprint of
+    /// that certificate, and `csr` is the CSR for the new one. Returns the signature in DER.
     pub fn sign_renewal(&self, expired: Fingerprint, csr: &[u8]) -> Result<Vec<u8>, CryptoError> {
-        let signature = key_pair(&self.pkcs8)?.sign(&renewal_statement(expired, csr));
-        signature.map_err(|_| CryptoError::Library("signing a renewal"))
+        key_pair(&self.pkcs8)?
+            .sign(&renewal_statement(expired, csr))
+            .map_err(|_| CryptoError::Library("signing a renewal"))
     }
 }
 

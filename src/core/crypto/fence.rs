@@ -17,15 +17,17 @@ const MAX_ORDER_BYTES: usize = 8192;
 /// The signed fields of a fence order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FenceFields {
-    /// The random id by which a server recognises an order that was undone. A hash of the order
-    /// would not do, because anyone can turn an ECDSA signature into a second valid one.
+    /// A random id. A server uses it to recognise an order that has since been undone. A hash of
+    /// the order could not serve as the id, because anyone can turn an ECDSA signature into a
+    /// second valid one and so change the hash.
     pub id: RequestId,
     pub cluster: ClusterId,
     /// The data directory of the server to stop.
     pub incarnation: Incarnation,
     /// The server to stop.
     pub node: NodeId,
-    /// The generation of the restored cluster. Only a server of an earlier one obeys the order.
+    /// The generation of the restored cluster. A server obeys the order only if its own generation
+    /// is lower.
     pub generation: u64,
     /// The term of the last log entry in the restored backup.
     pub backup_term: u64,
@@ -37,7 +39,8 @@ pub struct FenceFields {
     pub signed_at: Timestamp,
 }
 
-/// A well-formed fence order, whose two signatures only its recipient can judge.
+/// A well-formed fence order. Its two signatures are not verified yet; the recipient must verify
+/// them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FenceOrder {
     fields: FenceFields,
@@ -55,7 +58,7 @@ impl FenceOrder {
         chain: Vec<Bytes>,
         private_key: &[u8],
     ) -> Result<Self, CryptoError> {
-        let statement = statement(&fields, &chain);
+        let statement = encode_statement(&fields, &chain);
         let root_signature = sign_as_root(root, fields.cluster, &statement)?.to_vec().into();
         let user_signature = Signer::new(&chain, private_key)?.sign(&statement)?;
         Ok(Self { fields, chain, root_signature, user_signature })
@@ -63,14 +66,17 @@ impl FenceOrder {
 
     /// Parses an order without verifying it.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, FieldError> {
-        let parsed = if bytes.len() <= MAX_ORDER_BYTES { parse(bytes) } else { None };
-        parsed
-            .ok_or_else(|| FieldError::new("order", "must be a fence order of at most 8192 bytes"))
+        if bytes.len() <= MAX_ORDER_BYTES
+            && let Some(order) = parse(bytes)
+        {
+            return Ok(order);
+        }
+        Err(FieldError::new("order", "must be a fence order of at most 8192 bytes"))
     }
 
     /// Encodes the order.
     pub fn to_bytes(&self) -> Bytes {
-        let statement = statement(&self.fields, &self.chain);
+        let statement = encode_statement(&self.fields, &self.chain);
         [statement.as_slice(), &self.root_signature, &self.user_signature].concat().into()
     }
 
@@ -81,19 +87,19 @@ impl FenceOrder {
 
     /// Verifies that the holder of the root key of `authority` has signed the order.
     pub fn verify_root_key(&self, authority: &BackupAuthority) -> Result<(), CryptoError> {
-        authority.verify_root(&statement(&self.fields, &self.chain), &self.root_signature)
+        authority.verify_root(&encode_statement(&self.fields, &self.chain), &self.root_signature)
     }
 
     /// Verifies the user's signature, and returns that user's certificate chain, which the caller
     /// must authenticate and authorise.
-    pub fn signer(&self) -> Result<&[Bytes], CryptoError> {
+    pub fn verify_user_signature(&self) -> Result<&[Bytes], CryptoError> {
         let leaf = Leaf::read(self.chain.first().ok_or(CertificateError::Missing)?)?;
-        verify(&leaf, &statement(&self.fields, &self.chain), &self.user_signature)?;
+        verify(&leaf, &encode_statement(&self.fields, &self.chain), &self.user_signature)?;
         Ok(&self.chain)
     }
 }
 
-fn statement(fields: &FenceFields, chain: &[Bytes]) -> Vec<u8> {
+fn encode_statement(fields: &FenceFields, chain: &[Bytes]) -> Vec<u8> {
     let ids = [*fields.id.as_bytes(), *fields.cluster.as_bytes(), *fields.incarnation.as_bytes()];
     let numbers = [
         fields.node.get(),
@@ -118,30 +124,33 @@ fn parse(bytes: &[u8]) -> Option<FenceOrder> {
         rest.split_off(..N)?.try_into().ok()
     }
 
+    fn take_number(rest: &mut &[u8]) -> Option<u64> {
+        take(rest).map(u64::from_be_bytes)
+    }
+
     let (bytes, user_signature) = bytes.split_last_chunk::<SIGNATURE_BYTES>()?;
     let (bytes, root_signature) = bytes.split_last_chunk::<SIGNATURE_BYTES>()?;
     let rest = &mut bytes.strip_prefix(LABEL)?;
 
-    let number = |rest: &mut &[u8]| take(rest).map(u64::from_be_bytes);
     let fields = FenceFields {
         id: RequestId::from_bytes(take(rest)?),
         cluster: ClusterId::from_bytes(take(rest)?),
         incarnation: Incarnation::from_bytes(take(rest)?),
-        node: NodeId::new(number(rest)?),
-        generation: number(rest)?,
-        backup_term: number(rest)?,
-        backup_index: number(rest)?,
-        backup_time: Timestamp::from_millis(number(rest)?),
-        signed_at: Timestamp::from_millis(number(rest)?),
+        node: NodeId::new(take_number(rest)?),
+        generation: take_number(rest)?,
+        backup_term: take_number(rest)?,
+        backup_index: take_number(rest)?,
+        backup_time: Timestamp::from_millis(take_number(rest)?),
+        signed_at: Timestamp::from_millis(take_number(rest)?),
     };
 
     let mut chain = Vec::new();
     while !rest.is_empty() {
-        let length = usize::try_from(number(rest)?).ok()?;
+        let length = usize::try_from(take_number(rest)?).ok()?;
         chain.push(Bytes::copy_from_slice(rest.split_off(..length)?));
     }
 
-    let [root_signature, user_signature] =
-        [root_signature, user_signature].map(|signature| Bytes::copy_from_slice(signature));
+    let root_signature = Bytes::copy_from_slice(root_signature);
+    let user_signature = Bytes::copy_from_slice(user_signature);
     Some(FenceOrder { fields, chain, root_signature, user_signature })
 }

@@ -30,12 +30,12 @@ const fn binding() -> Binding {
 /// Decrypts the input as an encapsulated key followed by a ciphertext. A plaintext is then parsed
 /// as a recovery key, as in a disclosure. Decryption with a changed binding must fail.
 pub fn sealed_key(bytes: &[u8]) -> bool {
-    CipherSuite::ALL.into_iter().any(|suite| sealed_key_of(suite, bytes))
+    CipherSuite::ALL.into_iter().any(|suite| fuzz_sealed_key(suite, bytes))
 }
 
-fn sealed_key_of(suite: CipherSuite, bytes: &[u8]) -> bool {
-    let parts = bytes.split_at_checked(suite.encapsulated_key_bytes());
-    let (encapsulated, ciphertext) = parts.unwrap_or((bytes, &[]));
+fn fuzz_sealed_key(suite: CipherSuite, bytes: &[u8]) -> bool {
+    let (encapsulated, ciphertext) =
+        bytes.split_at_checked(suite.encapsulated_key_bytes()).unwrap_or((bytes, &[]));
     let sealed = Sealed::new(
         "sealed_key",
         Epoch::new(1),
@@ -47,14 +47,15 @@ fn sealed_key_of(suite: CipherSuite, bytes: &[u8]) -> bool {
         return false;
     };
 
-    let opened = [Part::Key, Part::Package].map(|part| open(&key, &binding(), part, &sealed));
+    let plaintexts = [Part::Key, Part::Package].map(|part| open(&key, &binding(), part, &sealed));
 
-    let moved = Binding { version: KeyVersion::new(2), ..binding() };
-    let moved = open(&key, &moved, Part::Key, &sealed);
-    assert!(matches!(moved, Err(CryptoError::DecryptionFailed)), "another version's key opens");
+    let other_version = Binding { version: KeyVersion::new(2), ..binding() };
+    let result = open(&key, &other_version, Part::Key, &sealed);
+    assert!(matches!(result, Err(CryptoError::DecryptionFailed)), "another version's key opens");
 
-    let ([Ok(secret), _] | [_, Ok(secret)]) = &opened else { return false };
-    // Only a seed or an equivalent input decrypts, because the fuzzer cannot forge a tag.
+    let ([Ok(secret), _] | [_, Ok(secret)]) = &plaintexts else { return false };
+    // The fuzzer cannot forge an authentication tag, so only a seed input, or an input equivalent
+    // to one, gets this far.
     assert!(secret.expose_secret().len() <= KEY_PLAINTEXT_BYTES.max(ciphertext.len()));
     if let Ok(text) = std::str::from_utf8(secret.expose_secret()) {
         check_typed_key(text);
@@ -71,8 +72,10 @@ pub(crate) fn wrapped_key(bytes: &[u8]) -> bool {
     let unwrapped = purposes.map(|purpose| root.unwrap(purpose, CLUSTER, bytes));
     assert!(unwrapped.iter().all(Result::is_ok), "the library refuses");
 
-    let opened = unwrapped.into_iter().flatten().flatten();
-    let keys: Vec<_> = opened
+    let keys: Vec<_> = unwrapped
+        .into_iter()
+        .flatten()
+        .flatten()
         .map(|secret| PrivateKey::from_slice(CipherSuite::X25519, secret.expose_secret()))
         .collect();
     assert!(keys.len() <= 1, "one purpose's key opens for the other");
@@ -86,7 +89,8 @@ pub fn recovery_key(bytes: &[u8]) -> bool {
 }
 
 fn check_typed_key(text: &str) -> bool {
-    let parsed = ProtectorKind::ALL.map(|kind| {
+    let mut is_key = false;
+    for kind in ProtectorKind::ALL {
         let strict = RecoveryKey::parse(kind, text);
         let lenient = RecoveryKey::parse_lenient(kind, text);
 
@@ -94,22 +98,18 @@ fn check_typed_key(text: &str) -> bool {
             assert!(lenient.as_ref() == Ok(strict), "read leniently it is another key");
         }
 
-        lenient.is_ok_and(|key| {
-            assert!(RecoveryKey::parse(kind, key.expose_secret()).as_ref() == Ok(&key));
-            assert_eq!(
-                key.bitlocker_key().is_some(),
-                kind == ProtectorKind::BitLockerRecoveryPassword
-            );
-            true
-        })
-    });
+        let Ok(key) = lenient else { continue };
+        assert!(RecoveryKey::parse(kind, key.expose_secret()).as_ref() == Ok(&key));
+        assert_eq!(key.bitlocker_key().is_some(), kind == ProtectorKind::BitLockerRecoveryPassword);
+        is_key = true;
+    }
 
-    parsed.contains(&true)
+    is_key
 }
 
-/// Parses the input as a CSR, and again as CSR content signed with a known test key, because only
-/// the key's holder can get past the signature check. An accepted CSR must yield the key that
-/// signed it.
+/// Parses the input as a CSR. Then treats the input as the content of a CSR, signs it with a test
+/// key and parses the result, because the fuzzer cannot produce a valid signature itself. An
+/// accepted CSR must yield the key that signed it.
 pub fn csr(bytes: &[u8]) -> bool {
     let unmodified = read_csr(bytes, &uri());
 
@@ -159,8 +159,10 @@ pub(crate) fn enrolment_token(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     match text.parse::<EnrolmentToken>() {
         Ok(token) => {
-            let reparsed = token.expose_text().parse::<EnrolmentToken>();
-            let reparsed = reparsed.map(|reparsed| (reparsed.id(), reparsed.digest()));
+            let reparsed = token
+                .expose_text()
+                .parse::<EnrolmentToken>()
+                .map(|reparsed| (reparsed.id(), reparsed.digest()));
             assert_eq!(reparsed, Ok((token.id(), token.digest())));
             true
         }
@@ -173,8 +175,9 @@ pub(crate) fn enrolment_token(bytes: &[u8]) -> bool {
 
 /// Parses the input as a key share, and again as a share's payload with a valid checksum appended.
 pub fn share(bytes: &[u8]) -> bool {
-    let unmodified = check_share(bytes);
-    check_share(super::shares::with_checksum(bytes).as_bytes()) || unmodified
+    let is_share = check_share(bytes);
+    let is_payload = check_share(super::shares::with_checksum(bytes).as_bytes());
+    is_share || is_payload
 }
 
 /// Checks that a parsed share round-trips, and that it yields no key alone or when given twice.
@@ -299,11 +302,16 @@ fn credential_seeds() -> Vec<crate::fuzzing::Seed> {
 
         let digits = text.trim_start_matches(super::SHARE_PREFIX).replace('-', "");
         let mut content = hex::decode(digits).unwrap();
+
+        // Remove the checksum at the end, because the fuzz target appends a valid one.
         content.truncate(content.len() - 5);
         seeds.push(("share", format!("{name}-content"), content));
 
-        let typed = text.to_uppercase().replace("HOLDFAST-SHARE-V1:", "holdfast-share-v1:");
-        let typed = typed.replace('-', " ").replace("holdfast share v1:", " holdfast-share-v1: ");
+        let typed = text
+            .to_uppercase()
+            .replace("HOLDFAST-SHARE-V1:", "holdfast-share-v1:")
+            .replace('-', " ")
+            .replace("holdfast share v1:", " holdfast-share-v1: ");
         seeds.push(("share", format!("{name}-typed"), typed.into_bytes()));
     }
 

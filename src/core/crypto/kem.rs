@@ -7,8 +7,8 @@ use bytes::Bytes;
 use hpke::aead::{AeadTag, AesGcm256};
 use hpke::inout::InOutBuf;
 use hpke::kdf::HkdfSha256;
-// Both KEMs reject an X25519 shared secret of zero. The crate's plain `XWing` does not, and is
-// announced to change its behaviour with the RFC.
+// Both of these KEMs reject an X25519 shared secret of zero. The crate's plain `XWing` is not used:
+// it accepts that secret, and its behaviour is announced to change with the RFC.
 use hpke::kem::{X25519HkdfSha256 as X25519, XWingRejectNonContrib as XWing};
 use hpke::{Deserializable as _, HpkeError, Kem, OpModeR, OpModeS, Serializable as _};
 use rand::CryptoRng;
@@ -78,19 +78,19 @@ impl PrivateKey {
         sealed: &[u8],
     ) -> bool {
         use rustls::crypto::aws_lc_rs::hpke::DH_KEM_X25519_HKDF_SHA256_AES_256 as SUITE;
-        use rustls::crypto::hpke::{EncapsulatedSecret, Hpke as _};
+        use rustls::crypto::hpke::{EncapsulatedSecret, Hpke as _, HpkePrivateKey};
 
-        // Only inputs with the lengths that both libraries accept take the faster path.
+        // The faster path is only for X25519, and only for an encapsulated key of the exact length
+        // that both libraries accept. Everything else goes through `decrypt`.
         if !matches!(self.0, SuiteKey::X25519(_))
             || encapsulated_key.len() != CipherSuite::X25519.encapsulated_key_bytes()
         {
             return decrypt(self, encapsulated_key, info, &[], sealed).is_ok();
         }
 
-        let encapsulated = encapsulated_key.to_vec();
-        let key = self.expose_secret().to_vec();
-        let opened = SUITE.open(&EncapsulatedSecret(encapsulated), info, &[], sealed, &key.into());
-        opened.map(Zeroizing::new).is_ok()
+        let encapsulated = EncapsulatedSecret(encapsulated_key.to_vec());
+        let key = HpkePrivateKey::from(self.expose_secret().to_vec());
+        SUITE.open(&encapsulated, info, &[], sealed, &key).map(Zeroizing::new).is_ok()
     }
 
     pub(super) fn expose_secret(&self) -> Zeroizing<[u8; PRIVATE_KEY_BYTES]> {
@@ -155,11 +155,11 @@ pub(super) fn decrypt(
     aad: &[u8],
     sealed: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, CryptoError> {
-    let opened = match &private_key.0 {
+    let plaintext = match &private_key.0 {
         SuiteKey::X25519(key) => decrypt_with::<X25519>(key, encapsulated_key, info, aad, sealed),
         SuiteKey::XWing(key) => decrypt_with::<XWing>(key, encapsulated_key, info, aad, sealed),
     };
-    opened.map_err(|_| CryptoError::DecryptionFailed)
+    plaintext.map_err(|_| CryptoError::DecryptionFailed)
 }
 
 fn decrypt_with<K: Kem>(

@@ -95,7 +95,8 @@ pub(super) fn certified_key(info: &SubjectPublicKeyInfo<'_>) -> Option<Certifica
     let key = CertificateKey::try_from(info.subject_public_key.data.as_ref()).ok()?;
 
     let is_p256 = info.algorithm.algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY && curve == OID_EC_P256;
-    Some(key).filter(|key| is_p256 && key.first() == Some(&UNCOMPRESSED))
+    let is_uncompressed = key.first() == Some(&UNCOMPRESSED);
+    (is_p256 && is_uncompressed).then_some(key)
 }
 
 /// Returns true if the signature algorithm is ECDSA with SHA-256.
@@ -125,12 +126,14 @@ pub(super) fn is_low_s(signature: &[u8]) -> bool {
         return false;
     };
 
-    let digits = s.as_ref();
-    let digits = digits.iter().position(|digit| *digit != 0).and_then(|start| digits.get(start..));
-    digits.is_some_and(|digits| {
-        digits.len() < HALF_ORDER.len()
-            || (digits.len() == HALF_ORDER.len() && *digits <= HALF_ORDER[..])
-    })
+    // `s` is a big-endian integer. Without its leading zeros, it can be compared with `HALF_ORDER`
+    // first by length and then byte by byte.
+    let padded = s.as_ref();
+    let Some(start) = padded.iter().position(|digit| *digit != 0) else { return false };
+    let Some(digits) = padded.get(start..) else { return false };
+
+    digits.len() < HALF_ORDER.len()
+        || (digits.len() == HALF_ORDER.len() && *digits <= HALF_ORDER[..])
 }
 
 /// A CA's private key. It produces only low-S signatures.
@@ -145,11 +148,12 @@ impl IssuerKey {
     /// Returns the private scalar, which is the same in every encoding of the key.
     pub(super) fn scalar(&self) -> Result<Secret, CryptoError> {
         let pkcs8 = self.0.serialized_der();
-        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8);
-        let pair = pair.map_err(|_| CryptoError::BadPrivateKey)?;
+        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8)
+            .map_err(|_| CryptoError::BadPrivateKey)?;
 
-        let scalar = AsBigEndian::<EcPrivateKeyBin<'_>>::as_be_bytes(&pair.private_key());
-        Ok(Secret::new(scalar.map_err(|_| CryptoError::BadPrivateKey)?.as_ref().to_vec()))
+        let scalar = AsBigEndian::<EcPrivateKeyBin<'_>>::as_be_bytes(&pair.private_key())
+            .map_err(|_| CryptoError::BadPrivateKey)?;
+        Ok(Secret::new(scalar.as_ref().to_vec()))
     }
 }
 
@@ -183,6 +187,7 @@ impl PublicKeyData for IssuerKey {
 
 impl SigningKey for IssuerKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        // ECDSA signing is randomised, so sign again until the signature is low-S.
         for _ in 0..MAX_SIGNING_ATTEMPTS {
             let signature = self.0.sign(message)?;
             if is_low_s(&signature) {

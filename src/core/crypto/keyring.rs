@@ -119,12 +119,16 @@ impl KeyringParts {
 
         let last = self.epochs.last().ok_or(CryptoError::BadEpochs)?;
         let suite = suite.unwrap_or(last.public_key.suite());
-        let last = last.epoch.max(above);
-        let next = last.get().checked_add(1).map(Epoch::new);
-        let next = next.ok_or(CryptoError::EpochsExhausted(last))?;
+        let highest = last.epoch.max(above);
+        let next = highest
+            .get()
+            .checked_add(1)
+            .map(Epoch::new)
+            .ok_or(CryptoError::EpochsExhausted(highest))?;
 
-        let key = root.unwrap(WrapPurpose::Signer, cluster, &self.signer.private_key)?;
-        let key = key.ok_or(CryptoError::DamagedKeyring("the signer's private key"))?;
+        let key = root
+            .unwrap(WrapPurpose::Signer, cluster, &self.signer.private_key)?
+            .ok_or(CryptoError::DamagedKeyring("the signer's private key"))?;
         let signer = Signer::new(&self.signer.chain, key.expose_secret())?;
 
         generate_epoch(root, cluster, &signer, next, suite, rng)
@@ -141,8 +145,9 @@ impl KeyringParts {
         root.check(cluster, &self.root_check)?;
 
         let mut rewrap_key = |purpose, wrapped: &Bytes, description| {
-            let secret = root.unwrap(purpose, cluster, wrapped)?;
-            let secret = secret.ok_or(CryptoError::DamagedKeyring(description))?;
+            let secret = root
+                .unwrap(purpose, cluster, wrapped)?
+                .ok_or(CryptoError::DamagedKeyring(description))?;
             new.wrap(purpose, cluster, secret.expose_secret(), rng)
         };
 
@@ -187,15 +192,16 @@ fn generate_epoch(
 
     let statement =
         escrow_key_statement(&EscrowPublicKey { cluster, epoch, key: public_key.clone() });
-    Ok(EpochParts { epoch, public_key, private_key: wrapped, signature: signer.sign(&statement)? })
+    let signature = signer.sign(&statement)?;
+    Ok(EpochParts { epoch, public_key, private_key: wrapped, signature })
 }
 
 /// The keyring's private keys, in the memory of an unsealed node. Never printed.
 pub struct UnlockedKeyring {
     cluster: ClusterId,
     epochs: BTreeMap<Epoch, PrivateKey>,
-    /// The newest agent CA; older ones no longer sign. A CA that fails to unlock must not block
-    /// disclosures.
+    /// The newest agent CA; older ones no longer sign. If the CA fails to unlock, the error is
+    /// stored here instead of failing the whole keyring, so that disclosures still work.
     agent_ca: Option<Result<AgentCaSigner, CryptoError>>,
 }
 
@@ -218,13 +224,11 @@ impl UnlockedKeyring {
 
         let mut epochs = BTreeMap::new();
         for part in &parts.epochs {
-            let wrapped = root.unwrap(
-                WrapPurpose::Epoch(part.epoch, part.public_key.suite()),
-                cluster,
-                &part.private_key,
-            )?;
-            let key = wrapped.ok_or(CryptoError::DamagedKeyring("an epoch's private key"))?;
-            let key = PrivateKey::from_slice(part.public_key.suite(), key.expose_secret())
+            let suite = part.public_key.suite();
+            let secret = root
+                .unwrap(WrapPurpose::Epoch(part.epoch, suite), cluster, &part.private_key)?
+                .ok_or(CryptoError::DamagedKeyring("an epoch's private key"))?;
+            let key = PrivateKey::from_slice(suite, secret.expose_secret())
                 .map_err(|_| CryptoError::DamagedKeyring("an epoch's private key"))?;
 
             let public =
@@ -233,8 +237,7 @@ impl UnlockedKeyring {
             epochs.insert(part.epoch, key);
         }
 
-        let agent_ca = parts.agent_cas.last();
-        let agent_ca = agent_ca.map(|ca| AgentCaSigner::unlock(root, cluster, ca));
+        let agent_ca = parts.agent_cas.last().map(|ca| AgentCaSigner::unlock(root, cluster, ca));
         Ok(Self { cluster, epochs, agent_ca })
     }
 
@@ -257,11 +260,13 @@ impl UnlockedKeyring {
     /// secrets remain in freed memory, so only a short-lived process that has the root key may call
     /// this function.
     pub fn opens_offline(&self, binding: &Binding, part: Part, sealed: &Sealed) -> bool {
-        let key = self.epochs.get(&sealed.epoch).filter(|_| binding.cluster == self.cluster);
+        if binding.cluster != self.cluster {
+            return false;
+        }
+
+        let Some(key) = self.epochs.get(&sealed.epoch) else { return false };
         let info = seal::hpke_info(binding, sealed.epoch, part);
-        key.is_some_and(|key| {
-            key.opens_offline(&sealed.encapsulated_key, &info, &sealed.ciphertext)
-        })
+        key.opens_offline(&sealed.encapsulated_key, &info, &sealed.ciphertext)
     }
 
     /// Decrypts the value of the secret setting `name`.
@@ -312,7 +317,8 @@ impl UnlockedKeyring {
         let secret = self.open(binding, part, sealed)?;
         let resealed = seal::seal(to, binding, part, secret.expose_secret(), rng)?;
 
-        // Verify the new ciphertext: one that cannot be decrypted must not replace one that can.
+        // Decrypt the new ciphertext as a check, so that a working ciphertext is never replaced by
+        // a broken one.
         let reopened = self.open(binding, part, &resealed)?;
         if reopened.expose_secret() == secret.expose_secret() {
             Ok(resealed)
@@ -328,8 +334,12 @@ impl UnlockedKeyring {
         key: &EscrowPublicKey,
         rng: &mut (impl CryptoRng + ?Sized),
     ) -> bool {
-        let private = self.epochs.get(&key.epoch).filter(|_| key.cluster == self.cluster);
-        private.is_some_and(|private| self_test(key, private, rng).is_ok())
+        if key.cluster != self.cluster {
+            return false;
+        }
+
+        let Some(private_key) = self.epochs.get(&key.epoch) else { return false };
+        self_test(key, private_key, rng).is_ok()
     }
 
     /// Returns the CA that signs device certificates, if there is one.
@@ -367,7 +377,7 @@ fn self_test(
 
     let sealed = seal::seal(public, &binding, Part::Key, CANARY, rng)?;
     match seal::open(key, &binding, Part::Key, &sealed) {
-        Ok(opened) if opened.expose_secret() == CANARY => Ok(()),
+        Ok(plaintext) if plaintext.expose_secret() == CANARY => Ok(()),
         Ok(_) | Err(_) => Err(CryptoError::SelfTest(public.epoch)),
     }
 }

@@ -97,16 +97,16 @@ pub(crate) fn read<T: PemObject>(
     allowed_labels: &[&str],
 ) -> Result<Vec<T>, PemFault> {
     let text = decode_text(bytes)?;
-    let blocks = blocks(&text, allowed_labels)?;
 
     // Parse each block separately, so that an error can name the corrupt one.
-    blocks
-        .into_iter()
-        .filter_map(|(line, block)| {
-            let mut objects = T::pem_slice_iter(block.as_bytes());
-            Some(objects.next()?.map_err(|_| PemFault::Content(line)))
-        })
-        .collect()
+    let mut objects = Vec::new();
+    for block in split_blocks(&text, allowed_labels)? {
+        if let Some(object) = T::pem_slice_iter(block.text.as_bytes()).next() {
+            objects.push(object.map_err(|_| PemFault::Content(block.line))?);
+        }
+    }
+
+    Ok(objects)
 }
 
 /// Decodes the block of a key file that has `label`, which is one of Holdfast's own. Returns `None`
@@ -118,15 +118,20 @@ pub(super) fn read_key_file_block<T>(
 ) -> Result<Option<T>, PemFault> {
     let text = decode_text(bytes)?;
     let begin = format!("-----BEGIN {label}-----");
-    let mut blocks = blocks(&text, &KEY_FILE_LABELS)?.into_iter();
-    let Some((line, block)) = blocks.find(|(_, block)| block.starts_with(&begin)) else {
+    let blocks = split_blocks(&text, &KEY_FILE_LABELS)?;
+    let Some(block) = blocks.iter().find(|block| block.text.starts_with(&begin)) else {
         return Ok(None);
     };
 
-    let mut digits = Zeroizing::new(String::with_capacity(block.len()));
-    digits.extend(block.lines().filter(|line| !line.starts_with('-')).map(str::trim));
-    let content = STANDARD.decode(digits.as_bytes()).ok().map(Zeroizing::new);
-    content.and_then(|content| decode(&content)).map(Some).ok_or(PemFault::Content(line))
+    let mut digits = Zeroizing::new(String::with_capacity(block.text.len()));
+    digits.extend(block.text.lines().filter(|line| !line.starts_with('-')).map(str::trim));
+
+    let content = STANDARD
+        .decode(digits.as_bytes())
+        .map(Zeroizing::new)
+        .map_err(|_| PemFault::Content(block.line))?;
+    let value = decode(&content).ok_or(PemFault::Content(block.line))?;
+    Ok(Some(value))
 }
 
 /// Encodes `content` as one block.
@@ -134,7 +139,8 @@ pub(super) fn write(label: &str, content: &[u8]) -> Zeroizing<String> {
     let digits = Zeroizing::new(STANDARD.encode(content));
 
     // Allocate the full capacity up front: a reallocation would leave copies of the secret in
-    // memory.
+    // memory. Each line needs a newline, the label appears twice, and 64 bytes cover the rest of
+    // the BEGIN and END lines.
     let lines = digits.len().div_ceil(LINE_LEN);
     let mut text = String::with_capacity(digits.len() + lines + 2 * label.len() + 64);
 
@@ -154,6 +160,7 @@ fn decode_text(bytes: &[u8]) -> Result<Zeroizing<String>, PemFault> {
         // Text around blocks may be in a legacy encoding, such as the names that `openssl pkcs12`
         // writes. The blocks themselves are ASCII.
         Err(NotText::Encoding(_)) if !bytes.contains(&0) => {
+            // Each byte becomes one Latin-1 character, which takes at most two bytes in UTF-8.
             let mut text = Zeroizing::new(String::with_capacity(bytes.len().saturating_mul(2)));
             text.extend(bytes.iter().copied().map(char::from));
             Ok(text)
@@ -162,8 +169,8 @@ fn decode_text(bytes: &[u8]) -> Result<Zeroizing<String>, PemFault> {
     }
 }
 
-/// Splits PEM text into blocks, and returns each with the number of its first line, starting at 1.
-fn blocks<'a>(text: &'a str, allowed_labels: &[&str]) -> Result<Vec<(usize, &'a str)>, PemFault> {
+/// Splits PEM text into blocks.
+fn split_blocks<'a>(text: &'a str, allowed_labels: &[&str]) -> Result<Vec<Block<'a>>, PemFault> {
     let mut blocks = Vec::new();
     let mut open: Option<OpenBlock<'a>> = None;
     let mut offset = 0_usize;
@@ -172,7 +179,7 @@ fn blocks<'a>(text: &'a str, allowed_labels: &[&str]) -> Result<Vec<(usize, &'a 
         let line = raw_line.trim_end();
         let end = offset.saturating_add(line.len());
 
-        match (marker(line), open) {
+        match (parse_marker(line), open) {
             (Some(Marker::Begin(name)), None) => {
                 if !allowed_labels.contains(&name) {
                     let label = name.to_owned();
@@ -183,7 +190,10 @@ fn blocks<'a>(text: &'a str, allowed_labels: &[&str]) -> Result<Vec<(usize, &'a 
                 open = Some(OpenBlock { line: number, offset, label: name });
             }
             (Some(Marker::End(name)), Some(block)) if name == block.label => {
-                blocks.push((block.line, text.get(block.offset..end).unwrap_or_default()));
+                // The range is always valid, because both offsets are line boundaries within
+                // `text`.
+                let block_text = text.get(block.offset..end).unwrap_or_default();
+                blocks.push(Block { line: block.line, text: block_text });
                 open = None;
             }
             (Some(Marker::Begin(_) | Marker::End(_)), Some(block)) => {
@@ -203,6 +213,14 @@ fn blocks<'a>(text: &'a str, allowed_labels: &[&str]) -> Result<Vec<(usize, &'a 
     }
 }
 
+/// A complete block.
+struct Block<'a> {
+    /// Number of the BEGIN line, starting at 1.
+    line: usize,
+    /// The block's text, including its BEGIN and END lines.
+    text: &'a str,
+}
+
 /// A block whose END line has not been reached yet.
 #[derive(Clone, Copy)]
 struct OpenBlock<'a> {
@@ -219,16 +237,16 @@ enum Marker<'a> {
     Damaged,
 }
 
-fn marker(line: &str) -> Option<Marker<'_>> {
-    let name = |begin: &str| {
-        let name = line.strip_prefix(begin)?.strip_suffix("-----")?;
+fn parse_marker(line: &str) -> Option<Marker<'_>> {
+    let label_after = |prefix: &str| {
+        let name = line.strip_prefix(prefix)?.strip_suffix("-----")?;
         (!name.contains('-')).then_some(name)
     };
 
-    if let Some(name) = name("-----BEGIN ") {
+    if let Some(name) = label_after("-----BEGIN ") {
         return Some(Marker::Begin(name));
     }
-    if let Some(name) = name("-----END ") {
+    if let Some(name) = label_after("-----END ") {
         return Some(Marker::End(name));
     }
 

@@ -1,7 +1,8 @@
 //! Proof that a device holds the private key of an expired certificate, which TLS rejects.
 //!
-//! The device signs the certificate's fingerprint and the request for its successor. A replayed
-//! proof therefore obtains only a certificate for a key that the device itself has generated.
+//! The device signs the fingerprint of the expired certificate together with the CSR for the new
+//! one. An attacker who replays the proof therefore obtains only a certificate for the key in that
+//! CSR, which the device itself has generated.
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 
@@ -23,7 +24,8 @@ pub fn verify_renewal(certificate: &[u8], csr: &[u8], signature: &[u8]) -> Optio
     let leaf = Leaf::read(certificate).ok()?;
     let statement = renewal_statement(Fingerprint::of(certificate), csr);
     let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, leaf.public_key);
-    key.verify(&statement, signature).is_ok().then_some(leaf)
+    key.verify(&statement, signature).ok()?;
+    Some(leaf)
 }
 
 #[cfg(test)]

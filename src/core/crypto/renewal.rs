@@ -1,12 +1,13 @@
 //! Certificate renewal without the CA's key.
 //!
-//! With a server's or a user's first certificate, the CA signs one successor for each period of 30
-//! days until the CA expires, and encrypts each with its own *renewal key*. The holder stores the
-//! encrypted certificates, and obtains the key of the current period from a server.
+//! When the CA issues the first certificate of a server or a user, it also signs all later ones in
+//! advance: one successor for each period of 30 days until the CA expires. It encrypts each
+//! successor with its own *renewal key*. The holder stores the encrypted certificates, and obtains
+//! the key of the current period from a server.
 //!
 //! A server can derive the renewal keys of every user and of every *other* server, but not its own.
-//! A server that the others have shut out therefore loses its certificate, and no server can sign
-//! one. `docs/reference/formats-sealing.md` specifies the bytes.
+//! A server that the others have shut out therefore cannot renew its certificate. No server can
+//! sign a certificate either. `docs/reference/formats-sealing.md` specifies the bytes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -70,8 +71,8 @@ impl RenewalKey {
     /// Returns the cipher and the nonce. The nonce can be constant, because a key encrypts exactly
     /// one certificate.
     fn cipher(&self) -> Result<(LessSafeKey, Nonce), CryptoError> {
-        let key = UnboundKey::new(&AES_256_GCM, &self.bytes);
-        let key = key.map_err(|_| CryptoError::Library("AES-256-GCM"))?;
+        let key = UnboundKey::new(&AES_256_GCM, &self.bytes)
+            .map_err(|_| CryptoError::Library("AES-256-GCM"))?;
         Ok((LessSafeKey::new(key), Nonce::assume_unique_for_key([0; NONCE_LEN])))
     }
 }
@@ -118,7 +119,11 @@ impl RenewalSecret {
 
     /// Follows the path of `node` from this secret, which is at `depth`, to the leaf.
     fn descend(&self, node: NodeId, depth: u32) -> Self {
-        (depth..TREE_DEPTH).fold(self.clone(), |secret, depth| secret.child(bit(node, depth)))
+        let mut secret = self.clone();
+        for level in depth..TREE_DEPTH {
+            secret = secret.child(bit(node, level));
+        }
+        secret
     }
 }
 
@@ -130,8 +135,8 @@ const fn bit(node: NodeId, depth: u32) -> bool {
 /// The secrets with which one server derives the renewal keys of users and of all other servers.
 ///
 /// The servers' secrets are the leaves of a GGM tree (Goldreich, Goldwasser and Micali). A server
-/// has the sibling of each tree node on the path to its own leaf. These cover every other node id,
-/// so a server needs no update when another one joins.
+/// has the sibling of each tree node on the path to its own leaf. The subtrees below these siblings
+/// contain the leaf of every other node id, so a server needs no update when another server joins.
 pub struct ServerSecrets {
     node: NodeId,
     operators: RenewalSecret,
@@ -154,6 +159,9 @@ impl ServerSecrets {
 
     /// Returns the secret of another server, or `None` for the server that holds these secrets.
     pub fn of_node(&self, other: NodeId) -> Option<RenewalSecret> {
+        // The two paths part at the first bit in which the ids differ, so the sibling at that depth
+        // is an ancestor of the leaf of `other`. For the server's own id, all 64 bits are equal and
+        // there is no sibling at that index.
         let common_bits = (self.node.get() ^ other.get()).leading_zeros();
         let sibling = self.siblings.get(usize::try_from(common_bits).ok()?)?;
         Some(sibling.descend(other, common_bits + 1))
@@ -182,11 +190,11 @@ impl ServerSecrets {
             return None;
         }
 
-        let secret = |bytes: &[u8; SECRET_BYTES]| RenewalSecret(Zeroizing::new(*bytes));
+        let to_secret = |bytes: &[u8; SECRET_BYTES]| RenewalSecret(Zeroizing::new(*bytes));
         Some(Self {
             node: NodeId::new(u64::from_be_bytes(*node)),
-            operators: secret(operators),
-            siblings: siblings.iter().map(secret).collect(),
+            operators: to_secret(operators),
+            siblings: siblings.iter().map(to_secret).collect(),
         })
     }
 }
@@ -197,7 +205,7 @@ struct EncryptedCertificate {
     ciphertext: Vec<u8>,
 }
 
-/// The part of a key file that serves renewal. It is empty for a device's key.
+/// The part of a key file that is used for certificate renewal. It is empty for a device's key.
 #[derive(Default)]
 pub struct Renewals {
     /// The successors of the holder's certificate; none if it was issued for a fixed term.
@@ -249,12 +257,16 @@ impl Renewals {
             bytes.extend_from_slice(ciphertext);
         }
 
-        let certificates = (!bytes.is_empty()).then(|| pem::write(pem::RENEWALS, &bytes));
-        let secrets = self.secrets.as_ref();
-        let secrets = secrets.map(|secrets| pem::write(pem::RENEWAL_SECRETS, &secrets.encode()));
+        let mut blocks = Vec::new();
+        if let Some(secrets) = &self.secrets {
+            blocks.push(pem::write(pem::RENEWAL_SECRETS, &secrets.encode()));
+        }
+        if !bytes.is_empty() {
+            blocks.push(pem::write(pem::RENEWALS, &bytes));
+        }
 
-        let blocks = secrets.iter().chain(&certificates).map(|block| block.as_str());
-        Zeroizing::new(blocks.collect::<Vec<_>>().concat())
+        let texts: Vec<_> = blocks.iter().map(|block| block.as_str()).collect();
+        Zeroizing::new(texts.concat())
     }
 
     /// Reads the renewal blocks of a key file.

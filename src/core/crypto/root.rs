@@ -149,12 +149,13 @@ impl RootKey {
         };
 
         let mut secret = Zeroizing::new(ciphertext.to_vec());
-        let opened = self.wrapping_key(cluster)?.open_in_place(
-            Nonce::assume_unique_for_key(*nonce),
-            Aad::from(wrap_associated_data(purpose, cluster)),
-            secret.as_mut_slice(),
-        );
-        let Ok(length) = opened.map(|plain| plain.len()) else { return Ok(None) };
+        let key = self.wrapping_key(cluster)?;
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let aad = Aad::from(wrap_associated_data(purpose, cluster));
+        let Ok(plaintext) = key.open_in_place(nonce, aad, secret.as_mut_slice()) else {
+            return Ok(None);
+        };
+        let length = plaintext.len();
 
         let mut secret = Secret::new(std::mem::take(&mut *secret));
         secret.truncate(length);
@@ -162,9 +163,10 @@ impl RootKey {
     }
 
     fn wrapping_key(&self, cluster: ClusterId) -> Result<LessSafeKey, CryptoError> {
-        let key = self.derive(WRAPPING_KEY_LABEL, cluster)?;
-        let key = UnboundKey::new(&AES_256_GCM, key.as_ref());
-        key.map(LessSafeKey::new).map_err(|_| CryptoError::Library("AES-256-GCM"))
+        let bytes = self.derive(WRAPPING_KEY_LABEL, cluster)?;
+        UnboundKey::new(&AES_256_GCM, bytes.as_ref())
+            .map(LessSafeKey::new)
+            .map_err(|_| CryptoError::Library("AES-256-GCM"))
     }
 
     /// Derives a key with HKDF-Expand (RFC 5869). The root key is uniformly random, so the extract
@@ -197,6 +199,7 @@ fn wrap_associated_data(purpose: WrapPurpose, cluster: ClusterId) -> Vec<u8> {
         WrapPurpose::SettingSecrets => (4, 0),
     };
 
+    // After the label come at most 23 bytes: tag (1), cluster id (16), number (4) and KEM id (2).
     let mut bytes = Vec::with_capacity(WRAP_LABEL.len().saturating_add(23));
     bytes.extend_from_slice(WRAP_LABEL);
     bytes.push(tag);

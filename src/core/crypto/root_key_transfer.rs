@@ -37,8 +37,9 @@ pub struct SealedRootKey {
 }
 
 impl RootKeyTransfer {
-    /// The cipher suite of the requesting node's key. The root key opens every epoch, so it is
-    /// always the strongest suite. Nothing is stored, so a change to the draft would lose no data.
+    /// The cipher suite of the requesting node's key. The root key unlocks every epoch, so its
+    /// transfer always uses the strongest suite. X-Wing is still a draft, but the ciphertext is
+    /// never stored, so a change to the draft would lose no data.
     pub const SUITE: CipherSuite = CipherSuite::XWing;
 
     /// Encrypts the root key to the public key of the requesting node.
@@ -69,9 +70,9 @@ impl RootKeyTransfer {
         sealed: &SealedRootKey,
     ) -> Result<RootKey, CryptoError> {
         let aad = self.associated_data();
-        let opened =
+        let plaintext =
             decrypt(private_key, &sealed.encapsulated_key, INFO, &aad, &sealed.ciphertext)?;
-        RootKey::from_slice(&opened).ok_or(CryptoError::DecryptionFailed)
+        RootKey::from_slice(&plaintext).ok_or(CryptoError::DecryptionFailed)
     }
 
     fn associated_data(&self) -> Vec<u8> {

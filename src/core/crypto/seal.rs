@@ -2,8 +2,8 @@
 //! suite of the escrow key's epoch.
 //!
 //! The identity of the key is part of HPKE's `info`, so a ciphertext that is moved to another
-//! record fails to decrypt. It is not associated data, which the single-shot interfaces of several
-//! HPKE libraries lack.
+//! record fails to decrypt. The identity is not passed as associated data, because the single-shot
+//! interfaces of several HPKE libraries do not support associated data.
 
 use bytes::Bytes;
 use rand::CryptoRng;
@@ -26,7 +26,8 @@ const INFO_LABEL: &[u8] = b"holdfast seal v1";
 pub const KEY_PLAINTEXT_BYTES: usize = 128;
 /// Maximum plaintext size of a key package, in bytes.
 const MAX_PACKAGE_BYTES: usize = limits::MAX_SEALED_PACKAGE_BYTES - TAG_BYTES;
-/// Length in bytes of HPKE's `info`, which binds a ciphertext to its key record.
+/// Length in bytes of HPKE's `info`, which binds a ciphertext to its key record: the label, four
+/// ids, the protector kind, the version, the epoch and the part.
 const INFO_BYTES: usize = INFO_LABEL.len() + 4 * 16 + 1 + 4 + 4 + 1;
 
 /// The public key to which recovery keys are encrypted.
@@ -73,7 +74,7 @@ pub fn seal(
     secret: &[u8],
     rng: &mut (impl CryptoRng + ?Sized),
 ) -> Result<Sealed, CryptoError> {
-    let mut buffer = plaintext(escrow_key, binding, part, secret)?;
+    let mut buffer = pad_plaintext(escrow_key, binding, part, secret)?;
 
     let info = hpke_info(binding, escrow_key.epoch, part);
     let encapsulated_key = encrypt(&escrow_key.key, &mut buffer, &info, &[], rng)?;
@@ -83,8 +84,8 @@ pub fn seal(
 
 /// Encrypts like [`seal`] in half the time, for bulk imports of a million keys. It uses the HPKE of
 /// rustls, with X25519 from AWS-LC. That implementation does not zeroise its shared secrets, so it
-/// is only for imports, which have already read all keys from a file or a database. It has no
-/// X-Wing, for which this function calls [`seal`].
+/// is only for imports, which have already read all keys from a file or a database. rustls does not
+/// support X-Wing, so for an X-Wing key this function falls back to [`seal`].
 pub fn seal_imported(
     escrow_key: &EscrowPublicKey,
     binding: &Binding,
@@ -98,12 +99,12 @@ pub fn seal_imported(
         return seal(escrow_key, binding, part, secret, &mut system_rng());
     }
 
-    let plaintext = plaintext(escrow_key, binding, part, secret)?;
+    let plaintext = pad_plaintext(escrow_key, binding, part, secret)?;
     let info = hpke_info(binding, escrow_key.epoch, part);
 
-    let sealed =
-        SUITE.seal(&info, &[], &plaintext, &HpkePublicKey(escrow_key.key.bytes().to_vec()));
-    let (encapsulated, ciphertext) = sealed.map_err(|_| CryptoError::BadPublicKey)?;
+    let public_key = HpkePublicKey(escrow_key.key.bytes().to_vec());
+    let (encapsulated, ciphertext) =
+        SUITE.seal(&info, &[], &plaintext, &public_key).map_err(|_| CryptoError::BadPublicKey)?;
 
     let encapsulated_key = encapsulated.0.into();
     Ok(Sealed { epoch: escrow_key.epoch, encapsulated_key, ciphertext: ciphertext.into() })
@@ -122,7 +123,7 @@ pub fn seal_package(
 }
 
 /// Validates a secret and returns the padded plaintext.
-fn plaintext(
+fn pad_plaintext(
     escrow_key: &EscrowPublicKey,
     binding: &Binding,
     part: Part,
@@ -180,6 +181,8 @@ fn check_plaintext(part: Part, secret: &[u8]) -> Result<(), CryptoError> {
             allowed,
         });
     }
+
+    // `open` strips trailing zero bytes as padding, so it would shorten a key that ends in one.
     if part == Part::Key && secret.last() == Some(&0) {
         return Err(CryptoError::TrailingZeroByte);
     }

@@ -1,8 +1,9 @@
 //! Encryption of the secrets among the replicated settings, such as the password for SMTP.
 //!
 //! In the replicated state, a secret is encrypted to an epoch of the escrow key, so it is restored
-//! with a backup and needs no attention when the root key is replaced. Each server also keeps a
-//! copy under a key that it derives from its own private key, for the times when it is sealed.
+//! with a backup and needs no attention when the root key is replaced. A sealed server cannot
+//! decrypt that value, so each server also keeps a copy under a key that it derives from its own
+//! private key.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,14 +12,15 @@ use rand::CryptoRng;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-use crate::domain::{ClusterId, Epoch};
+use crate::domain::{ClusterId, Epoch, Sealed};
 
 use super::kem::{PrivateKey, TAG_BYTES, decrypt, encrypt};
 use super::root::{RootKey, WrapPurpose};
 use super::seal::EscrowPublicKey;
 use super::{CryptoError, Secret};
 
-/// HPKE's `info` parameter. It differs from that of recovery keys, so neither opens as the other.
+/// HPKE's `info` parameter. It differs from the `info` of recovery keys, so a setting cannot be
+/// decrypted as a recovery key, or the reverse.
 const INFO: &[u8] = b"holdfast setting secret v1";
 const COPY_KEY_LABEL: &[u8] = b"holdfast setting secrets copy v1\0";
 
@@ -55,24 +57,24 @@ pub(super) fn open<'a>(
     name: &str,
     sealed: &str,
 ) -> Result<Zeroizing<String>, CryptoError> {
-    let parse = || {
-        let (epoch, rest) = sealed.split_once('.')?;
-        let (encapsulated_key, ciphertext) = rest.split_once('.')?;
-        let epoch = Epoch::new(epoch.parse().ok()?);
-        Some((epoch, STANDARD.decode(encapsulated_key).ok()?, STANDARD.decode(ciphertext).ok()?))
-    };
-    let (epoch, encapsulated_key, ciphertext) = parse().ok_or(CryptoError::DecryptionFailed)?;
+    let sealed = parse_sealed(sealed).ok_or(CryptoError::DecryptionFailed)?;
+    let private_key = key_of(sealed.epoch).ok_or(CryptoError::UnknownEpoch(sealed.epoch))?;
 
-    let private_key = key_of(epoch).ok_or(CryptoError::UnknownEpoch(epoch))?;
-    let opened = decrypt(
-        private_key,
-        &encapsulated_key,
-        INFO,
-        &associated_data(cluster, name),
-        &ciphertext,
-    )?;
-    let text = std::str::from_utf8(&opened).map_err(|_| CryptoError::DecryptionFailed)?;
+    let aad = associated_data(cluster, name);
+    let plaintext = decrypt(private_key, &sealed.encapsulated_key, INFO, &aad, &sealed.ciphertext)?;
+    let text = std::str::from_utf8(&plaintext).map_err(|_| CryptoError::DecryptionFailed)?;
     Ok(Zeroizing::new(text.to_owned()))
+}
+
+/// Parses the output of [`seal_setting`] into its three parts.
+fn parse_sealed(text: &str) -> Option<Sealed> {
+    let (epoch, rest) = text.split_once('.')?;
+    let (encapsulated_key, ciphertext) = rest.split_once('.')?;
+    Some(Sealed {
+        epoch: Epoch::new(epoch.parse().ok()?),
+        encapsulated_key: STANDARD.decode(encapsulated_key).ok()?.into(),
+        ciphertext: STANDARD.decode(ciphertext).ok()?.into(),
+    })
 }
 
 /// The key under which a server stores its copy of the settings' secrets.
@@ -86,9 +88,10 @@ impl SecretCopyKey {
     /// Derives the key from the private key of the server's certificate, which is stored outside
     /// the data directory and stays the same when the certificate is renewed.
     pub fn derive(cluster: ClusterId, private_key: &Secret) -> Self {
-        let digest =
-            Sha256::new_with_prefix(COPY_KEY_LABEL).chain_update(private_key.expose_secret());
-        Self { cluster, key: RootKey::from_bytes(digest.finalize().into()) }
+        let digest = Sha256::new_with_prefix(COPY_KEY_LABEL)
+            .chain_update(private_key.expose_secret())
+            .finalize();
+        Self { cluster, key: RootKey::from_bytes(digest.into()) }
     }
 
     /// Encrypts a copy.
@@ -105,8 +108,11 @@ impl SecretCopyKey {
     /// # Errors
     /// Fails if the copy is damaged or was encrypted under another private key.
     pub fn open(&self, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, CryptoError> {
-        let opened = self.key.unwrap(WrapPurpose::SettingSecrets, self.cluster, sealed)?;
-        Ok(opened.ok_or(CryptoError::DecryptionFailed)?.expose_secret().to_vec().into())
+        let copy = self
+            .key
+            .unwrap(WrapPurpose::SettingSecrets, self.cluster, sealed)?
+            .ok_or(CryptoError::DecryptionFailed)?;
+        Ok(copy.expose_secret().to_vec().into())
     }
 }
 

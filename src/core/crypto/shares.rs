@@ -84,14 +84,14 @@ impl Share {
         let set = ShareSet::new(ShareSetId::from_bytes(id), shares, threshold)
             .map_err(CryptoError::InvalidShareParameters)?;
 
-        let dealer = Sharks(threshold).dealer_rng(root.bytes(), &mut rng);
-        dealer
+        Sharks(threshold)
+            .dealer_rng(root.bytes(), &mut rng)
             .zip(1..=shares)
-            .map(|(dealt, number)| Self::dealt(&dealt, cluster, set, number))
+            .map(|(dealt, number)| Self::from_dealt(&dealt, cluster, set, number))
             .collect()
     }
 
-    fn dealt(
+    fn from_dealt(
         dealt: &blahaj::Share,
         cluster: ClusterId,
         set: ShareSet,
@@ -121,27 +121,28 @@ impl Share {
         numbers.sort_unstable();
         numbers.dedup();
 
-        let is_same_set =
-            |share: &&Self| share.label.cluster == first.cluster && share.label.set == first.set;
-        if numbers.len() != shares.len()
-            || numbers.len() < usize::from(first.set.threshold())
-            || !shares.iter().all(is_same_set)
-        {
+        let are_distinct = numbers.len() == shares.len();
+        let are_enough = numbers.len() >= usize::from(first.set.threshold());
+        let are_of_one_set = shares
+            .iter()
+            .all(|share| share.label.cluster == first.cluster && share.label.set == first.set);
+        if !(are_distinct && are_enough && are_of_one_set) {
             return Err(CryptoError::IncompatibleShares);
         }
 
-        let dealt = shares.iter().map(|share| {
+        let library_error = |_| CryptoError::Library("secret sharing");
+        let mut points = Vec::new();
+        for share in shares {
             let mut bytes = Zeroizing::new([0; ROOT_KEY_BYTES + 1]);
             let [x, y @ ..] = &mut *bytes;
             *x = share.label.number;
             y.copy_from_slice(&*share.value);
-            blahaj::Share::try_from(bytes.as_slice())
-        });
-        let library_error = |_| CryptoError::Library("secret sharing");
-        let dealt = dealt.collect::<Result<Vec<_>, _>>().map_err(library_error)?;
+            let point = blahaj::Share::try_from(bytes.as_slice()).map_err(library_error)?;
+            points.push(point);
+        }
 
         let sharks = Sharks(first.set.threshold());
-        let secret = Zeroizing::new(sharks.recover(&dealt).map_err(library_error)?);
+        let secret = Zeroizing::new(sharks.recover(&points).map_err(library_error)?);
         RootKey::from_slice(&secret).ok_or(CryptoError::Library("secret sharing"))
     }
 
@@ -155,8 +156,8 @@ impl Share {
     /// # Errors
     /// The error contains none of the text.
     pub fn parse(text: &[u8]) -> Result<Self, ShareFault> {
-        let digits = text.trim_ascii();
-        let digits = digits.strip_prefix(SHARE_PREFIX.as_bytes()).ok_or(ShareFault::NotAShare)?;
+        let digits =
+            text.trim_ascii().strip_prefix(SHARE_PREFIX.as_bytes()).ok_or(ShareFault::NotAShare)?;
         if digits.len() > MAX_TEXT_BYTES {
             return Err(ShareFault::Length(digits.len()));
         }
@@ -209,6 +210,9 @@ impl Share {
         bytes.extend_from_slice(&checksum);
 
         let mut digits = Zeroizing::new([0; 2 * SHARE_BYTES]);
+
+        // Three characters per byte are enough for its two digits and the dashes. A reallocation
+        // would leave a copy of the share in memory.
         let mut text = Zeroizing::new(String::with_capacity(SHARE_PREFIX.len() + 3 * SHARE_BYTES));
         text.push_str(SHARE_PREFIX);
         if hex::encode_to_slice(bytes.as_slice(), digits.as_mut()).is_ok() {

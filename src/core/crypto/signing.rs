@@ -31,8 +31,9 @@ use super::{CryptoError, EscrowPublicKey};
 const MAX_CACHED_CHAINS: usize = 64;
 /// Maximum number of receipts per signature that a verifier accepts.
 const MAX_VERIFIED_BATCH: usize = 16;
-/// Maximum number of receipts per signature when signing. More hashes would push a response past
-/// 1,024 bytes, from which size h2 sends each one separately; that costs as much as a signature.
+/// Maximum number of receipts per signature when signing. Each receipt carries the hashes of the
+/// others in its batch, so a larger batch would push a response past 1,024 bytes. From that size
+/// on, h2 sends each response separately, which costs as much as a signature.
 const SIGNING_BATCH_SIZE: usize = 5;
 
 /// An ECDSA key pair that signs statements, with its parsed certificate.
@@ -47,7 +48,7 @@ impl Signer {
     pub(super) fn new(chain: &[Bytes], private_key: &[u8]) -> Result<Self, CryptoError> {
         let first = chain.first().ok_or(super::CertificateError::Missing)?;
         let leaf = Leaf::read(first)?;
-        Ok(Self { pair: pair_of(&leaf, private_key)?, leaf })
+        Ok(Self { pair: parse_matching_key_pair(&leaf, private_key)?, leaf })
     }
 
     pub(super) fn expect_uri(&self, expected: &str) -> Result<(), CryptoError> {
@@ -57,14 +58,16 @@ impl Signer {
     /// Signs a statement. Signing is randomised: two signatures of one statement differ, and both
     /// are valid.
     pub(super) fn sign(&self, statement: &[u8]) -> Result<Bytes, CryptoError> {
-        let signature = self.pair.sign(&SystemRandom::new(), statement);
-        let signature = signature.map_err(|_| CryptoError::Library("signing"))?;
+        let signature = self
+            .pair
+            .sign(&SystemRandom::new(), statement)
+            .map_err(|_| CryptoError::Library("signing"))?;
         Ok(Bytes::copy_from_slice(signature.as_ref()))
     }
 }
 
 /// Parses a private key (PKCS #8, DER) and checks that it matches the certificate.
-fn pair_of(leaf: &Leaf, private_key: &[u8]) -> Result<EcdsaKeyPair, CryptoError> {
+fn parse_matching_key_pair(leaf: &Leaf, private_key: &[u8]) -> Result<EcdsaKeyPair, CryptoError> {
     let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, private_key)
         .map_err(|_| CryptoError::BadPrivateKey)?;
     let keys_match = pair.public_key().as_ref() == leaf.public_key;
@@ -73,7 +76,8 @@ fn pair_of(leaf: &Leaf, private_key: &[u8]) -> Result<EcdsaKeyPair, CryptoError>
 
 /// Checks that a private key (PKCS #8, DER) matches a certificate.
 pub fn check_pair(leaf: &Leaf, private_key: &[u8]) -> Result<(), CryptoError> {
-    pair_of(leaf, private_key).map(drop)
+    parse_matching_key_pair(leaf, private_key)?;
+    Ok(())
 }
 
 /// A signer of receipts, checkpoints and evidence that uses a node's own key.
@@ -123,19 +127,25 @@ impl NodeSigner {
         let mut signatures = Vec::with_capacity(receipts.len());
         for batch in receipts.chunks(SIGNING_BATCH_SIZE) {
             if let [receipt] = batch {
-                signatures.push(self.sign_receipt(receipt)?);
+                let signature = self.sign_receipt(receipt)?;
+                signatures.push(signature);
                 continue;
             }
 
-            let hash = |fields| sha256(&receipt_statement(self.cluster, fields, self.node));
-            let hashes: Vec<[u8; 32]> = batch.iter().map(hash).collect();
+            let hashes: Vec<[u8; 32]> = batch
+                .iter()
+                .map(|fields| sha256(&receipt_statement(self.cluster, fields, self.node)))
+                .collect();
             let shared = self.signer.sign(&receipt_batch_statement(&hashes))?;
 
-            signatures.extend((0..hashes.len()).map(|index| {
+            for index in 0..hashes.len() {
                 let (before, rest) = hashes.split_at(index);
+
+                // `rest` is never empty, because `index` is less than the number of hashes.
                 let after = rest.get(1..).unwrap_or_default();
-                Bytes::from([&shared, before.as_flattened(), after.as_flattened()].concat())
-            }));
+                let signature = [&shared, before.as_flattened(), after.as_flattened()].concat();
+                signatures.push(Bytes::from(signature));
+            }
         }
 
         Ok(signatures)
@@ -184,7 +194,7 @@ impl StatementVerifier {
     ///
     /// # Errors
     /// After an error, the key must not be used.
-    pub fn escrow_key(
+    pub fn verify_escrow_key(
         &self,
         key: &EscrowPublicKey,
         chain: &[impl AsRef<[u8]>],
@@ -195,7 +205,7 @@ impl StatementVerifier {
             return Err(CryptoError::ForeignCluster);
         }
 
-        let leaf = self.leaf(chain, Purpose::EscrowSigner, now)?;
+        let leaf = self.verify_chain(chain, Purpose::EscrowSigner, now)?;
         expect_uri(&leaf, &escrow_signer_uri(self.cluster))?;
         verify(&leaf, &escrow_key_statement(key), signature)
     }
@@ -205,7 +215,7 @@ impl StatementVerifier {
     ///
     /// # Errors
     /// After an error, the escrowed key must not be used.
-    pub fn receipt(
+    pub fn verify_receipt(
         &self,
         fields: &ReceiptFields,
         node: NodeId,
@@ -213,10 +223,14 @@ impl StatementVerifier {
         signature: &[u8],
         now: Timestamp,
     ) -> Result<(), CryptoError> {
-        let leaf = self.leaf(chain, Purpose::Server, now)?;
+        let leaf = self.verify_chain(chain, Purpose::Server, now)?;
         expect_uri(&leaf, &Actor::Node(node).spiffe_uri(self.cluster))?;
 
         let statement = receipt_statement(self.cluster, fields, node);
+
+        // The first 64 bytes are the ECDSA signature. If the receipt was signed in a batch, the
+        // hashes of the batch's other receipts follow. The batch statement sorts the hashes, so the
+        // position of this receipt's hash does not matter.
         let (shared, others) = signature.split_at_checked(64).ok_or(CryptoError::BadSignature)?;
         match others.as_chunks() {
             ([], []) => verify(&leaf, &statement, shared),
@@ -233,7 +247,7 @@ impl StatementVerifier {
     ///
     /// # Errors
     /// After an error, the checkpoint is not evidence of anything.
-    pub fn checkpoint(
+    pub fn verify_checkpoint(
         &self,
         fields: &CheckpointFields,
         node: NodeId,
@@ -241,26 +255,26 @@ impl StatementVerifier {
         signature: &[u8],
         when: Timestamp,
     ) -> Result<(), CryptoError> {
-        let leaf = self.leaf(chain, Purpose::Server, when)?;
+        let leaf = self.verify_chain(chain, Purpose::Server, when)?;
         expect_uri(&leaf, &Actor::Node(node).spiffe_uri(self.cluster))?;
         verify(&leaf, &checkpoint_statement(self.cluster, fields, node), signature)
     }
 
     /// Verifies that `node` of this cluster signed this evidence about a device, with a certificate
     /// that was valid at the time of signing.
-    pub fn evidence(
+    pub fn verify_evidence(
         &self,
         fields: &EvidenceFields,
         node: NodeId,
         chain: &[impl AsRef<[u8]>],
         signature: &[u8],
     ) -> Result<(), CryptoError> {
-        let leaf = self.leaf(chain, Purpose::Server, fields.time)?;
+        let leaf = self.verify_chain(chain, Purpose::Server, fields.time)?;
         expect_uri(&leaf, &Actor::Node(node).spiffe_uri(self.cluster))?;
         verify(&leaf, &evidence_statement(self.cluster, fields, node), signature)
     }
 
-    fn leaf(
+    fn verify_chain(
         &self,
         chain: &[impl AsRef<[u8]>],
         purpose: Purpose,
@@ -300,6 +314,9 @@ pub(super) fn verify(leaf: &Leaf, statement: &[u8], signature: &[u8]) -> Result<
 
 fn chain_digest(chain: &[impl AsRef<[u8]>], purpose: Purpose) -> [u8; 32] {
     let mut hash = Sha256::new();
+
+    // The purpose is part of the cache key, so that a chain verified for a server is not accepted
+    // for the escrow signer, or the reverse.
     hash.update([u8::from(purpose == Purpose::EscrowSigner)]);
     for der in chain {
         let der = der.as_ref();

@@ -16,6 +16,11 @@ const RECEIPT_BATCH: &[u8] = b"holdfast receipt batch v1\0";
 const CHECKPOINT: &[u8] = b"holdfast audit checkpoint v1\0";
 const DEVICE_EVIDENCE: &[u8] = b"holdfast device evidence v1\0";
 
+// Total length in bytes of the fields that follow the label in each statement.
+const RECEIPT_FIELDS_BYTES: usize = 172;
+const CHECKPOINT_FIELDS_BYTES: usize = 88;
+const EVIDENCE_FIELDS_BYTES: usize = 120;
+
 /// The signed fields of a receipt, by which a node attests that the cluster stores an escrowed key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReceiptFields {
@@ -80,7 +85,7 @@ pub fn escrow_key_statement(key: &EscrowPublicKey) -> Vec<u8> {
 
 /// Returns the statement by which a node attests that the cluster stores a key.
 pub fn receipt_statement(cluster: ClusterId, fields: &ReceiptFields, node: NodeId) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(RECEIPT.len().saturating_add(172));
+    let mut bytes = Vec::with_capacity(RECEIPT.len().saturating_add(RECEIPT_FIELDS_BYTES));
     bytes.extend_from_slice(RECEIPT);
     bytes.extend_from_slice(cluster.as_bytes());
     bytes.extend_from_slice(fields.device.as_bytes());
@@ -111,7 +116,7 @@ pub fn checkpoint_statement(
     fields: &CheckpointFields,
     node: NodeId,
 ) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(CHECKPOINT.len().saturating_add(88));
+    let mut bytes = Vec::with_capacity(CHECKPOINT.len().saturating_add(CHECKPOINT_FIELDS_BYTES));
     bytes.extend_from_slice(CHECKPOINT);
     bytes.extend_from_slice(cluster.as_bytes());
     bytes.extend_from_slice(&fields.head.sequence.to_be_bytes());
@@ -125,7 +130,7 @@ pub fn checkpoint_statement(
 
 /// Returns the statement by which a node attests a text about a device.
 pub fn evidence_statement(cluster: ClusterId, fields: &EvidenceFields, node: NodeId) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(DEVICE_EVIDENCE.len().saturating_add(120));
+    let mut bytes = Vec::with_capacity(DEVICE_EVIDENCE.len().saturating_add(EVIDENCE_FIELDS_BYTES));
     bytes.extend_from_slice(DEVICE_EVIDENCE);
     bytes.extend_from_slice(cluster.as_bytes());
     bytes.extend_from_slice(fields.device.as_bytes());

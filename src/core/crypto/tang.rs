@@ -62,19 +62,24 @@ impl Point {
 
     /// Returns the uncompressed encoding of SEC 1, which has 65 bytes.
     pub fn to_sec1(&self) -> Vec<u8> {
-        self.0.to_sec1_point(false).as_bytes().to_vec()
+        let compress = false;
+        self.0.to_sec1_point(compress).as_bytes().to_vec()
     }
 
     /// Parses a JWK (RFC 7518, section 6.2.1).
     pub fn from_jwk(json: &[u8]) -> Result<Self, TangError> {
-        let jwk = serde_json::from_slice::<Jwk>(json).ok();
-        let jwk = jwk.filter(|jwk| jwk.kty == "EC" && jwk.crv == "P-256").ok_or(TangError::Jwk)?;
+        let jwk: Jwk = serde_json::from_slice(json).map_err(|_| TangError::Jwk)?;
+        if jwk.kty != "EC" || jwk.crv != "P-256" {
+            return Err(TangError::Jwk);
+        }
 
         let mut sec1 = vec![UNCOMPRESSED];
         for coordinate in [jwk.x, jwk.y] {
-            let bytes = URL_SAFE_NO_PAD.decode(coordinate).ok();
-            let bytes = bytes.filter(|bytes| bytes.len() == COORDINATE_BYTES);
-            sec1.extend(bytes.ok_or(TangError::Jwk)?);
+            let bytes = URL_SAFE_NO_PAD.decode(coordinate).map_err(|_| TangError::Jwk)?;
+            if bytes.len() != COORDINATE_BYTES {
+                return Err(TangError::Jwk);
+            }
+            sec1.extend(bytes);
         }
 
         Self::from_sec1(&sec1)
@@ -86,14 +91,16 @@ impl Point {
         format!(r#"{{"crv":"P-256","kty":"EC","x":"{x}","y":"{y}"}}"#)
     }
 
-    /// Returns the id of the binding whose public exchange key this is.
+    /// Returns the JWK thumbprint (RFC 7638) of the point. The thumbprint of a public exchange key
+    /// is the id of its binding.
     pub fn thumbprint(&self) -> BindingId {
         BindingId::from_bytes(Sha256::digest(self.to_jwk()).into())
     }
 
     /// Returns x and y in base64url.
     fn coordinates(&self) -> [String; 2] {
-        let point = self.0.to_sec1_point(false);
+        let compress = false;
+        let point = self.0.to_sec1_point(compress);
         [point.x(), point.y()].map(|coordinate| {
             coordinate.map(|bytes| URL_SAFE_NO_PAD.encode(bytes)).unwrap_or_default()
         })
@@ -112,12 +119,14 @@ pub struct ExchangeRequest {
 impl ExchangeRequest {
     /// Parses the path and the body of a POST request.
     pub fn parse(path: &str, body: &[u8]) -> Result<Self, TangError> {
-        let parse_ids = || {
-            let (device, kid) = path.strip_prefix('/')?.split_once("/rec/")?;
-            let binding = BindingId::from_slice(&URL_SAFE_NO_PAD.decode(kid).ok()?).ok()?;
-            Some((device.parse().ok()?, binding))
-        };
-        let (device, binding) = parse_ids().ok_or(TangError::Path)?;
+        let (device, kid) = path
+            .strip_prefix('/')
+            .and_then(|path| path.split_once("/rec/"))
+            .ok_or(TangError::Path)?;
+        let kid = URL_SAFE_NO_PAD.decode(kid).map_err(|_| TangError::Path)?;
+        let binding = BindingId::from_slice(&kid).map_err(|_| TangError::Path)?;
+        let device = device.parse::<DeviceId>().map_err(|_| TangError::Path)?;
+
         Ok(Self { device, binding, point: Point::from_jwk(body)? })
     }
 
@@ -146,7 +155,8 @@ impl ExchangeKey {
             .and_then(|okm| okm.fill(scalar.as_mut()))
             .map_err(|_| CryptoError::Library("HKDF"))?;
 
-        // One nonce in 2^32 gives no valid scalar. Such a binding is never created.
+        // For one nonce in 2^32, the derived bytes are not a valid scalar. The derivation then
+        // fails, so no binding is ever created with that nonce.
         SecretKey::from_slice(scalar.as_ref()).map(Self).map_err(|_| CryptoError::BadPrivateKey)
     }
 

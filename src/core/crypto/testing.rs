@@ -34,7 +34,8 @@ use super::{
 
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([0xc1; 16]);
 pub const DEVICE: DeviceId = DeviceId::from_bytes([0xd1; 16]);
-/// The generator of P-256, as clevis would post it. The answer to it is the public exchange key.
+/// The generator of P-256, as clevis would post it. The server multiplies a posted point by its
+/// private exchange key, so the answer to this point is the public exchange key.
 pub const TANG_GENERATOR: &str = concat!(
     r#"{"alg":"ECMR","crv":"P-256","kty":"EC","#,
     r#""x":"axfR8uEsQkf4vOblY6RA8ncDfYEt6zOg9KE5RdiYwpY","#,
@@ -116,7 +117,8 @@ impl KnownKey {
     /// Creates the key whose 32 bytes all equal `fill`.
     pub fn new(fill: u8) -> Self {
         let key = p256::ecdsa::SigningKey::from_slice(&[fill; 32]).unwrap();
-        let public_key = key.verifying_key().to_sec1_point(false).as_bytes().try_into().unwrap();
+        let compress = false;
+        let public_key = key.verifying_key().to_sec1_point(compress).as_bytes().try_into().unwrap();
         Self { key, public_key }
     }
 
@@ -124,14 +126,14 @@ impl KnownKey {
         &self.public_key
     }
 
-    fn signature(&self, message: &[u8]) -> p256::ecdsa::Signature {
+    fn sign_low_s(&self, message: &[u8]) -> p256::ecdsa::Signature {
         use p256::ecdsa::signature::Signer as _;
         let signature: p256::ecdsa::Signature = self.key.sign(message);
         signature.normalize_s()
     }
 
     pub(crate) fn sign_statement(&self, statement: &[u8]) -> Bytes {
-        Bytes::copy_from_slice(&self.signature(statement).to_bytes())
+        Bytes::copy_from_slice(&self.sign_low_s(statement).to_bytes())
     }
 }
 
@@ -147,7 +149,7 @@ impl PublicKeyData for KnownKey {
 
 impl SigningKey for KnownKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-        Ok(self.signature(message).to_der().as_bytes().to_vec())
+        Ok(self.sign_low_s(message).to_der().as_bytes().to_vec())
     }
 }
 
@@ -170,6 +172,7 @@ impl CertificateSpec {
     }
 
     pub fn escrow_signer() -> Self {
+        // The OID of id-kp-documentSigning (RFC 9336).
         let usage = ExtendedKeyUsagePurpose::Other(vec![1, 3, 6, 1, 5, 5, 7, 3, 36]);
         Self { usages: vec![usage], ..Self::uris(&[&escrow_signer_uri(CLUSTER)]) }
     }
@@ -252,8 +255,8 @@ impl TestCa {
         key: &impl PublicKeyData,
     ) -> CertificateDer<'static> {
         let mut params = params("leaf", spec.valid_from, spec.valid_to);
-        let uris = spec.uris.iter().map(|uri| SanType::URI(uri.as_str().try_into().unwrap()));
-        params.subject_alt_names = uris.collect();
+        params.subject_alt_names =
+            spec.uris.iter().map(|uri| SanType::URI(uri.as_str().try_into().unwrap())).collect();
         params.subject_alt_names.push(SanType::DnsName("localhost".try_into().unwrap()));
         params.subject_alt_names.push(SanType::IpAddress([127, 0, 0, 1].into()));
         params.extended_key_usages = spec.usages.clone();

@@ -64,12 +64,12 @@ impl FromStr for EnrolmentToken {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let malformed =
+        let malformed_error =
             || FieldError::new("token", "must be holdfast-enrol-v1: and 96 hexadecimal digits");
 
-        let digits = text.strip_prefix(TOKEN_PREFIX).ok_or_else(malformed)?;
+        let digits = text.strip_prefix(TOKEN_PREFIX).ok_or_else(malformed_error)?;
         let mut bytes = Zeroizing::new([0; TOKEN_BYTES]);
-        hex::decode_to_slice(digits, bytes.as_mut()).map_err(|_| malformed())?;
+        hex::decode_to_slice(digits, bytes.as_mut()).map_err(|_| malformed_error())?;
         Ok(Self(bytes))
     }
 }

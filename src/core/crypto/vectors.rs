@@ -74,16 +74,18 @@ impl TryRng for CountingBytes {
 
 impl TryCryptoRng for CountingBytes {}
 
-fn check(block: &str) {
+fn assert_documented(block: &str) {
     assert!(DOCUMENT.contains(block), "not in docs/reference/formats-sealing.md:\n{block}");
 }
 
-fn seal_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) -> String {
-    sealed_vector(kind, part, plaintext, seed).1
+/// An encrypted test vector.
+struct SealVector {
+    sealed: Sealed,
+    /// The vector's text in the document.
+    block: String,
 }
 
-/// Returns an encrypted test vector and its text in the document.
-fn sealed_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) -> (Sealed, String) {
+fn seal_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) -> SealVector {
     let private_key = PrivateKey::from_slice(CipherSuite::X25519, &[0x42; 32]).unwrap();
     let epoch = Epoch::new(1);
     let public_key = EscrowPublicKey { cluster: CLUSTER, epoch, key: private_key.public_key() };
@@ -101,17 +103,17 @@ fn sealed_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) ->
     assert_eq!(opened.expose_secret(), plaintext);
 
     let mut block = String::new();
-    let mut line = |name: &str, value: &str| writeln!(block, "{name:<17} {value}").unwrap();
+    let mut write_line = |name: &str, value: &str| writeln!(block, "{name:<17} {value}").unwrap();
     match part {
-        Part::Key => line("plaintext", std::str::from_utf8(plaintext).unwrap()),
-        Part::Package => line("plaintext (hex)", &hex::encode(plaintext)),
+        Part::Key => write_line("plaintext", std::str::from_utf8(plaintext).unwrap()),
+        Part::Package => write_line("plaintext (hex)", &hex::encode(plaintext)),
     }
-    line("ephemeral seed", &hex::encode([seed; 32]));
-    line("info", &hex::encode(hpke_info(&binding, epoch, part)));
-    line("encapsulated key", &hex::encode(&sealed.encapsulated_key));
-    line("ciphertext", &hex::encode(&sealed.ciphertext));
+    write_line("ephemeral seed", &hex::encode([seed; 32]));
+    write_line("info", &hex::encode(hpke_info(&binding, epoch, part)));
+    write_line("encapsulated key", &hex::encode(&sealed.encapsulated_key));
+    write_line("ciphertext", &hex::encode(&sealed.ciphertext));
 
-    (sealed, block)
+    SealVector { sealed, block }
 }
 
 #[test]
@@ -126,7 +128,7 @@ fn documented_keys_of_the_encryption_vectors_match_the_code() {
     writeln!(block, "volume            {VOLUME}").unwrap();
     writeln!(block, "key id            {PROTECTOR}").unwrap();
 
-    check(&block);
+    assert_documented(&block);
 }
 
 #[test]
@@ -141,14 +143,16 @@ fn documented_encryption_vectors_match_the_code() {
 
     for (text, seed) in published.into_iter().zip(1..) {
         let key = RecoveryKey::parse(kind, text).unwrap();
-        check(&seal_vector(kind, Part::Key, key.expose_secret().as_bytes(), seed));
+        assert_documented(
+            &seal_vector(kind, Part::Key, key.expose_secret().as_bytes(), seed).block,
+        );
     }
-    check(&seal_vector(kind, Part::Package, &[0, 1, 2, 3, 0], 5));
+    assert_documented(&seal_vector(kind, Part::Package, &[0, 1, 2, 3, 0], 5).block);
 
     let kind = ProtectorKind::Luks2RecoveryKey;
     let text = "cbdefghi-jklnrtuv-cbdefghi-jklnrtuv-vutrnlkj-ihgfedbc-vutrnlkj-ihgfedbc";
     let key = RecoveryKey::parse(kind, text).unwrap();
-    check(&seal_vector(kind, Part::Key, key.expose_secret().as_bytes(), 6));
+    assert_documented(&seal_vector(kind, Part::Key, key.expose_secret().as_bytes(), 6).block);
 }
 
 #[test]
@@ -170,33 +174,33 @@ fn documented_x_wing_vectors_match_the_code() {
     let signature = KnownKey::new(0x51).sign_statement(&escrow_key_statement(&key));
 
     let mut block = String::new();
-    let mut line = |name: &str, value: &str| writeln!(block, "{name:<17} {value}").unwrap();
-    line("private seed", &hex::encode(private_key.expose_secret()));
-    line("public key", &hex::encode(key.key.bytes()));
-    line("key's signature", &hex::encode(signature));
-    line("plaintext", text);
-    line("randomness", &hex::encode((0..64).collect::<Vec<u8>>()));
-    line("info", &hex::encode(hpke_info(&binding, epoch, Part::Key)));
-    line("encapsulated key", &hex::encode(&sealed.encapsulated_key));
-    line("ciphertext", &hex::encode(&sealed.ciphertext));
-    line("digest", &hex::encode(sealed_digest(&sealed, None)));
+    let mut write_line = |name: &str, value: &str| writeln!(block, "{name:<17} {value}").unwrap();
+    write_line("private seed", &hex::encode(private_key.expose_secret()));
+    write_line("public key", &hex::encode(key.key.bytes()));
+    write_line("key's signature", &hex::encode(signature));
+    write_line("plaintext", text);
+    write_line("randomness", &hex::encode((0..64).collect::<Vec<u8>>()));
+    write_line("info", &hex::encode(hpke_info(&binding, epoch, Part::Key)));
+    write_line("encapsulated key", &hex::encode(&sealed.encapsulated_key));
+    write_line("ciphertext", &hex::encode(&sealed.ciphertext));
+    write_line("digest", &hex::encode(sealed_digest(&sealed, None)));
 
-    check(&block);
+    assert_documented(&block);
 }
 
 #[test]
 fn documented_digests_match_the_code() {
     let kind = ProtectorKind::BitLockerRecoveryPassword;
     let text = b"471207-278498-422125-177177-561902-537405-468006-693451";
-    let (key, _) = sealed_vector(kind, Part::Key, text, 1);
-    let (package, _) = sealed_vector(kind, Part::Package, &[0, 1, 2, 3, 0], 5);
+    let key = seal_vector(kind, Part::Key, text, 1).sealed;
+    let package = seal_vector(kind, Part::Package, &[0, 1, 2, 3, 0], 5).sealed;
 
     let mut block = String::new();
     writeln!(block, "key alone         {}", hex::encode(sealed_digest(&key, None))).unwrap();
     let both = sealed_digest(&key, Some(&package));
     writeln!(block, "key and package   {}", hex::encode(both)).unwrap();
 
-    check(&block);
+    assert_documented(&block);
 }
 
 #[test]
@@ -236,7 +240,7 @@ fn documented_statements_match_the_code() {
     let signature = [&pair.sign_statement(&batch)[..], &[0xff; 32], &[0; 32]].concat();
     writeln!(block, "signature         {}", hex::encode(signature)).unwrap();
 
-    check(&block);
+    assert_documented(&block);
 }
 
 #[test]
@@ -294,7 +298,7 @@ fn documented_shares_match_the_code_and_reconstruct_the_root_key() {
         let number = share.label().number;
         writeln!(block, "share {number}           {}", share.expose_text().as_str()).unwrap();
     }
-    check(&block);
+    assert_documented(&block);
 
     let combined = Share::combine(&shown).unwrap();
     combined.check(CLUSTER, &root.check_value(CLUSTER).unwrap()).unwrap();
@@ -313,5 +317,5 @@ fn documented_root_key_vectors_match_the_code() {
     writeln!(block, "secret            {}", hex::encode([0x42; 32])).unwrap();
     writeln!(block, "wrapped           {}", hex::encode(&wrapped)).unwrap();
 
-    check(&block);
+    assert_documented(&block);
 }

@@ -19,7 +19,8 @@ pub struct WebhookKey(hmac::Key);
 
 impl WebhookKey {
     /// Returns whether `text` may contain a signing secret, even one that is malformed or is
-    /// surrounded by other characters. This holds for every text that [`Self::parse`] accepts.
+    /// surrounded by other characters. The result is true for every text that [`Self::parse`]
+    /// accepts.
     pub fn may_be_in(text: &str) -> bool {
         text.contains(PREFIX)
     }
@@ -29,11 +30,13 @@ impl WebhookKey {
     /// # Errors
     /// The error contains none of the input.
     pub fn parse(text: &[u8]) -> Result<Self, FieldError> {
-        let fault = || FieldError::new("secret", "must be whsec_ and 24 to 64 bytes in base64");
-        let encoded = text.trim_ascii().strip_prefix(PREFIX.as_bytes()).ok_or_else(fault)?;
-        let secret = Zeroizing::new(STANDARD.decode(encoded).map_err(|_| fault())?);
+        let malformed_error =
+            || FieldError::new("secret", "must be whsec_ and 24 to 64 bytes in base64");
+        let encoded =
+            text.trim_ascii().strip_prefix(PREFIX.as_bytes()).ok_or_else(malformed_error)?;
+        let secret = Zeroizing::new(STANDARD.decode(encoded).map_err(|_| malformed_error())?);
         if !SECRET_BYTES.contains(&secret.len()) {
-            return Err(fault());
+            return Err(malformed_error());
         }
 
         Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, &secret)))

@@ -119,7 +119,7 @@ impl Right {
     }
 
     /// Returns whether the permission discloses a key, approves something or changes the cluster.
-    /// Such a permission needs the second factor, if the settings require one.
+    /// If the settings require a second factor, a user needs it to use a sensitive permission.
     pub const fn is_sensitive(self) -> bool {
         !matches!(
             self,

@@ -15,10 +15,12 @@ pub enum Actor {
     Agent(DeviceId),
     /// A user with an operator certificate.
     Operator(OperatorName),
-    /// A user who has logged in at an OIDC provider or with Active Directory. Only a link makes
-    /// this the same person as the holder of a certificate, whatever name the provider asserts.
+    /// A user who has logged in at an OIDC provider or with Active Directory. The user counts as
+    /// the same person as a certificate holder only if the two identities are linked. A matching
+    /// name from the provider is not enough.
     Oidc(OidcSubject),
-    /// A program with a token that the cluster has stored. It is not a person, so it has no links.
+    /// A program that authenticates with a token which the cluster has stored. It is not a person,
+    /// so it cannot be linked to other identities.
     Service(OperatorName),
 }
 
@@ -40,8 +42,9 @@ impl Actor {
         matches!(self, Self::Operator(_) | Self::Oidc(_))
     }
 
-    /// Returns whether a role can give this kind of actor the permission. This is the one limit of
-    /// service accounts: they change nothing, and neither give nor request an approval.
+    /// Returns whether a role can give this kind of actor the permission. This is the only place
+    /// that restricts service accounts: whatever their roles, they cannot change anything, and
+    /// cannot give or request an approval.
     pub const fn can_hold(&self, right: Right) -> bool {
         match self {
             Self::Operator(_) | Self::Oidc(_) => true,
@@ -77,7 +80,8 @@ impl Actor {
         let uri_cluster: ClusterId = domain.parse().map_err(|_| SpiffeError::Malformed)?;
         let actor: Self = path.parse().map_err(|_| SpiffeError::Malformed)?;
 
-        // A CA can authenticate neither a login nor a service account.
+        // Users who log in and service accounts have no certificates, so a URI must not name them.
+        // The comparison with the rebuilt URI rejects any spelling other than the canonical one.
         if matches!(actor, Self::Oidc(_) | Self::Service(_)) || actor.spiffe_uri(uri_cluster) != uri
         {
             return Err(SpiffeError::Malformed);
@@ -104,24 +108,24 @@ impl FromStr for Actor {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let malformed = || {
+        let malformed_error = || {
             let problem = "must be node/<id>, agent/<device>, operator/<name>, service/<name>, \
                            oidc/<issuer>#<subject> or ad/<SID>";
             FieldError::new("actor", problem)
         };
 
-        let (kind, name) = text.split_once('/').ok_or_else(malformed)?;
+        let (kind, name) = text.split_once('/').ok_or_else(malformed_error)?;
         match kind {
             "node" => {
-                let id: u64 = name.parse().map_err(|_| malformed())?;
-                if id == 0 { Err(malformed()) } else { Ok(Self::Node(NodeId::new(id))) }
+                let id: u64 = name.parse().map_err(|_| malformed_error())?;
+                if id == 0 { Err(malformed_error()) } else { Ok(Self::Node(NodeId::new(id))) }
             }
-            "agent" => name.parse().map(Self::Agent).map_err(|_| malformed()),
-            "operator" => name.parse().map(Self::Operator).map_err(|_| malformed()),
-            "service" => name.parse().map(Self::Service).map_err(|_| malformed()),
-            "oidc" => name.parse().map(Self::Oidc).map_err(|_| malformed()),
-            "ad" => OidcSubject::of_directory(name).map(Self::Oidc).map_err(|_| malformed()),
-            _ => Err(malformed()),
+            "agent" => name.parse().map(Self::Agent).map_err(|_| malformed_error()),
+            "operator" => name.parse().map(Self::Operator).map_err(|_| malformed_error()),
+            "service" => name.parse().map(Self::Service).map_err(|_| malformed_error()),
+            "oidc" => name.parse().map(Self::Oidc).map_err(|_| malformed_error()),
+            "ad" => OidcSubject::of_directory(name).map(Self::Oidc).map_err(|_| malformed_error()),
+            _ => Err(malformed_error()),
         }
     }
 }

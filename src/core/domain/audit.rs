@@ -136,7 +136,7 @@ impl AuditRecord {
         });
         let details: Vec<u8> = self
             .details
-            .hashed(false)
+            .hashed_non_personal()
             .flat_map(|text| length_prefix(text).into_iter().chain(text.iter().copied()))
             .collect();
 
@@ -159,7 +159,7 @@ impl AuditRecord {
         }
 
         for part in PersonalPart::ALL {
-            out.extend_from_slice(&self.digest(part));
+            out.extend_from_slice(&self.personal_part_digest(part));
         }
 
         out
@@ -176,7 +176,7 @@ impl AuditRecord {
     /// Removes the fields and the salt of a personal part, and keeps its digest. `by` is the
     /// sequence number of the `erasure` record that lists the part.
     pub fn erase(&mut self, part: PersonalPart, by: u64) {
-        let erased = Commitment::Erased { digest: self.digest(part), by };
+        let erased = Commitment::Erased { digest: self.personal_part_digest(part), by };
         match part {
             PersonalPart::Caller => {
                 self.caller = erased;
@@ -195,7 +195,8 @@ impl AuditRecord {
         }
     }
 
-    /// Returns true if an erased part has a field that is not empty. No hash covers such a field.
+    /// Returns true if an erased part has a field that is not empty. The hash covers only the
+    /// stored digest of an erased part, so that field could be forged without breaking the chain.
     fn has_unhashed_fields(&self) -> bool {
         PersonalPart::ALL.into_iter().any(|part| {
             self.commitment(part).is_erased()
@@ -204,7 +205,7 @@ impl AuditRecord {
     }
 
     /// Returns the salted digest of a personal part.
-    fn digest(&self, part: PersonalPart) -> [u8; 32] {
+    fn personal_part_digest(&self, part: PersonalPart) -> [u8; 32] {
         let salt = match self.commitment(part) {
             Commitment::Salted(salt) => salt,
             Commitment::Erased { digest, .. } => return digest,
@@ -244,8 +245,12 @@ impl AuditRecord {
                     self.reason.as_ref().map_or("", Reason::text),
                     self.ticket.as_str(),
                 ];
-                let fields = texts.map(str::as_bytes).into_iter().chain(self.details.hashed(true));
-                read(&fields.collect::<Vec<_>>())
+                let fields: Vec<_> = texts
+                    .map(str::as_bytes)
+                    .into_iter()
+                    .chain(self.details.hashed_personal())
+                    .collect();
+                read(&fields)
             }
         }
     }

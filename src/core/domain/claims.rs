@@ -10,18 +10,19 @@ use super::{Fingerprint, ProviderGroup, Text, Timestamp, TokenId, limits};
 pub struct LoginClaims {
     /// The person's groups. A server keeps only those that have a grant.
     pub groups: BTreeSet<ProviderGroup>,
-    /// The name with which the person logs in; may be empty. Like the display name, it is a label.
+    /// The name with which the person logs in; may be empty. Like the display name, it is only a
+    /// label and does not identify the person.
     pub account_name: Text,
     /// The person's name for readers of the audit log; may be empty. Many providers let people
     /// change their own name, so no rule may depend on it.
     pub display_name: Text,
     /// Whether the settings require a second factor that this login did not use.
     pub lacks_second_factor: bool,
-    /// Whether the person logged in at the self-service port, which may face the internet. Such a
-    /// caller has no roles, whatever is granted to the person.
+    /// Whether the person logged in at the self-service port, which may face the internet. If so,
+    /// the caller has no roles, whatever is granted to the person.
     pub is_self_service_only: bool,
-    /// Whether the caller used a login link instead of presenting the certificate. Such a caller
-    /// cannot obtain another credential.
+    /// Whether the caller used a login link instead of presenting the certificate. If so, the
+    /// caller cannot obtain another credential.
     pub is_from_login_link: bool,
     /// The token that a service account has presented. Once it is revoked, the caller has no roles.
     pub service_token: Option<TokenId>,
@@ -33,7 +34,8 @@ pub struct LoginClaims {
 /// The facts about a user's certificate on which a login link and its session depend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UserCertificate {
-    /// The fingerprint of the user's first certificate, by which its renewals are known too.
+    /// The fingerprint of the user's first certificate. It also identifies all renewals of that
+    /// certificate.
     pub first: Fingerprint,
     /// The certificate's own fingerprint, if it is a renewal.
     pub renewal: Option<Fingerprint>,
@@ -44,8 +46,8 @@ pub struct UserCertificate {
 }
 
 impl LoginClaims {
-    /// Creates the claims of a login with these names and groups. Groups whose names no grant can
-    /// have are left out.
+    /// Creates the claims of a login with these names and groups. A group whose name is not a valid
+    /// `ProviderGroup` is left out, because no grant can name it.
     pub fn new<'a>(
         full_name: &str,
         account_name: &str,
@@ -63,26 +65,33 @@ impl LoginClaims {
 /// Returns `Full Name (account)`, or the one of the two that is not empty. Characters that could
 /// hide or reorder text are removed, and each part is shortened so that the result fits.
 pub fn display_name(full_name: &str, account: &str) -> Text {
-    let clean = |text: &str| {
-        let is_invisible = |c: char| {
-            matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}')
-                || matches!(c, '\u{2060}'..='\u{2069}' | '\u{feff}')
-        };
-
-        let mut text: String =
-            text.trim().chars().filter(|c| !c.is_control() && !is_invisible(*c)).collect();
-        text.truncate(text.floor_char_boundary((limits::MAX_NAME_BYTES - " ()".len()) / 2));
-        text
-    };
-
-    let name = match (clean(full_name), clean(account)) {
-        (name, account) if account.is_empty() || name == account => name,
-        (name, account) if name.is_empty() => account,
-        (name, account) => format!("{name} ({account})"),
+    let full_name = clean_name(full_name);
+    let account = clean_name(account);
+    let name = if account.is_empty() || full_name == account {
+        full_name
+    } else if full_name.is_empty() {
+        account
+    } else {
+        format!("{full_name} ({account})")
     };
 
     // The name is short enough and has no control characters, so it is always valid.
     Text::name("display_name", name).unwrap_or_default()
+}
+
+/// Removes control and invisible characters, and shortens the text to half the maximum length of a
+/// display name, so that two names fit into `Full Name (account)`.
+fn clean_name(text: &str) -> String {
+    let mut name: String =
+        text.trim().chars().filter(|c| !c.is_control() && !hides_or_reorders(*c)).collect();
+    name.truncate(name.floor_char_boundary((limits::MAX_NAME_BYTES - " ()".len()) / 2));
+    name
+}
+
+/// Returns true if the character can hide or reorder text.
+fn hides_or_reorders(c: char) -> bool {
+    matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}')
+        || matches!(c, '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 
 #[cfg(test)]

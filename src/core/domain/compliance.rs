@@ -63,7 +63,9 @@ impl CipherStrength {
     /// Returns the weakest cipher that meets both requirements.
     #[must_use]
     pub const fn combine(self, other: Self) -> Self {
-        match (self.bits() == 256 || other.bits() == 256, self.is_xts() || other.is_xts()) {
+        let needs_256_bits = self.bits() == 256 || other.bits() == 256;
+        let needs_xts = self.is_xts() || other.is_xts();
+        match (needs_256_bits, needs_xts) {
             (false, false) => Self::Aes128,
             (true, false) => Self::Aes256,
             (false, true) => Self::XtsAes128,
@@ -142,25 +144,27 @@ pub struct VolumeFailure {
 
 impl VolumeFailure {
     /// Creates a failure from untrusted text. Every character that could break a line, reorder the
-    /// text or hide in it becomes a space, and the text is cut at [`limits::MAX_NAME_BYTES`]. An
-    /// odd description must not cost a device its whole report.
+    /// text or hide in it becomes a space, and the text is cut at [`limits::MAX_NAME_BYTES`]. The
+    /// text is repaired instead of rejected, so that a bad description does not invalidate the
+    /// device's whole report.
     pub fn lossy(code: u32, text: &str) -> Self {
-        let mut kept = String::new();
+        let mut safe_text = String::new();
         for letter in text.chars() {
             let is_safe = letter.is_ascii_graphic() || letter.is_alphanumeric();
             let letter = if is_safe { letter } else { ' ' };
-            if kept.len().saturating_add(letter.len_utf8()) > limits::MAX_NAME_BYTES {
+            if safe_text.len().saturating_add(letter.len_utf8()) > limits::MAX_NAME_BYTES {
                 break;
             }
-            kept.push(letter);
+            safe_text.push(letter);
         }
 
-        Self { code, text: Text::name("failure", kept.trim()).unwrap_or_default() }
+        Self { code, text: Text::name("failure", safe_text.trim()).unwrap_or_default() }
     }
 
     /// Returns the code as Microsoft writes it, such as `0x803100A5`; empty if there is none.
     pub fn code_text(&self) -> String {
-        if self.code == 0 { String::new() } else { format!("{:#010X}", self.code) }
+        let has_code = self.code != 0;
+        if has_code { format!("{:#010X}", self.code) } else { String::new() }
     }
 }
 
@@ -168,6 +172,8 @@ impl std::fmt::Display for VolumeFailure {
     /// Writes the description, and the code unless the description contains it.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let code = self.code_text();
+
+        // Every text contains the empty string, so a failure without a code also takes this branch.
         if self.text.as_str().contains(&code) {
             write!(f, "{}", self.text)
         } else {
@@ -181,11 +187,12 @@ impl std::fmt::Display for VolumeFailure {
 pub struct Finding {
     /// An opaque number that stays the same for as long as the cause does.
     pub id: u64,
-    /// An exposed key, a known password, or what an unexamined method declares itself to be.
+    /// The kind of method: an exposed key, a known password or, for a method that the agent could
+    /// not examine, the kind that the method declares.
     pub method: UnlockMethod,
     /// The name by which the policy can accept an unexamined method; empty if it cannot.
     pub name: Text,
-    /// True if the agent can no longer see the cause, which has not been repaired either.
+    /// True if the cause has not been repaired, but the agent can no longer observe it.
     pub is_remembered: bool,
 }
 
@@ -218,8 +225,8 @@ pub struct VolumeCompliance {
     /// The details of the exposed keys, known passwords and unexamined methods in `unlocks`. An
     /// agent of 0.1.0 sends none.
     pub findings: Vec<Finding>,
-    /// A hash of the digest of a LUKS2 volume key; 0 if unknown. An attacker with it can make the
-    /// volume appear cloned, so it is never displayed or exported.
+    /// A hash of the digest of a LUKS2 volume key; 0 if unknown. An attacker who knows this hash
+    /// can make the volume appear cloned, so it is never displayed or exported.
     pub volume_key_hash: u64,
     /// The escrowed key that was verified to unlock the volume, if any.
     pub verified_key: Option<VerifiedKey>,

@@ -49,15 +49,16 @@ impl fmt::Display for Fingerprint {
     }
 }
 
-/// Parses the displayed form. As other tools print it, it may have colons and upper-case digits.
+/// Parses the displayed form. Colons and upper-case digits are also accepted, because other tools
+/// print fingerprints that way.
 impl FromStr for Fingerprint {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let digits = text.strip_prefix(FINGERPRINT_PREFIX);
-        let bytes = digits.and_then(|digits| hex::decode(digits.replace(':', "")).ok());
-        let parsed = bytes.and_then(|bytes| Self::from_slice(&bytes).ok());
-        parsed.ok_or_else(|| FieldError::new("certificate", "must be sha256:<64 hex digits>"))
+        text.strip_prefix(FINGERPRINT_PREFIX)
+            .and_then(|digits| hex::decode(digits.replace(':', "")).ok())
+            .and_then(|bytes| Self::from_slice(&bytes).ok())
+            .ok_or_else(|| FieldError::new("certificate", "must be sha256:<64 hex digits>"))
     }
 }
 
@@ -123,7 +124,7 @@ impl FromStr for DenialSubject {
     /// Parses a deny-list subject in exactly its displayed form, except that a fingerprint may have
     /// colons between its bytes and upper-case digits, as other tools print it.
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let malformed = || {
+        let malformed_error = || {
             let problem = "must be node/<id>, agent/<device>, operator/<name>, service/<name>, \
                            oidc/<issuer>#<subject>, ad/<SID>, agent-ca/<number> or \
                            sha256:<64 hex digits>";
@@ -131,22 +132,24 @@ impl FromStr for DenialSubject {
         };
 
         if let Some(number) = text.strip_prefix(AGENT_CA_PREFIX) {
-            let parsed = number.parse().ok().filter(|parsed: &u32| parsed.to_string() == number);
-            return parsed.map(Self::AgentCa).ok_or_else(malformed);
-        }
-
-        if !text.starts_with(FINGERPRINT_PREFIX) {
-            let actor: Actor = text.parse().map_err(|_| malformed())?;
-            // Accept only the canonical spelling: an entry that can never match would give a false
-            // sense of security.
-            return if actor.to_string() == text {
-                Ok(Self::Identity(actor))
-            } else {
-                Err(malformed())
+            return match number.parse::<u32>() {
+                Ok(agent_ca) if agent_ca.to_string() == number => Ok(Self::AgentCa(agent_ca)),
+                _ => Err(malformed_error()),
             };
         }
 
-        text.parse().map(Self::Certificate).map_err(|_| malformed())
+        if text.starts_with(FINGERPRINT_PREFIX) {
+            return text.parse().map(Self::Certificate).map_err(|_| malformed_error());
+        }
+
+        let actor: Actor = text.parse().map_err(|_| malformed_error())?;
+        // Accept only the canonical spelling. An entry in another spelling could never match a
+        // caller, and would give a false sense of security.
+        if actor.to_string() != text {
+            return Err(malformed_error());
+        }
+
+        Ok(Self::Identity(actor))
     }
 }
 

@@ -20,7 +20,7 @@ crate::named_enum! {
 }
 
 impl Mode {
-    /// Converts the flag by which messages and records state the mode.
+    /// Creates a mode from the boolean flag that represents it in messages and records.
     pub const fn from_flag(is_two_person: bool) -> Self {
         if is_two_person { Self::TwoPerson } else { Self::Standard }
     }

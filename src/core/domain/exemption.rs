@@ -2,8 +2,8 @@
 
 use super::{User, VolumeId};
 
-/// What an exemption releases from the compliance policy. A command or record with a device or a
-/// volume as its subject names the device in a separate field.
+/// What an exemption releases from the compliance policy. If the subject is a device or a volume,
+/// the device's id is not part of this value: the command or record has it in a separate field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExemptionSubject {
     /// A user. A device is exempt if all its users are.

@@ -1,4 +1,5 @@
-//! When the expiry of a server's, a portal's or a user's certificate needs a person.
+//! Decides when a person must be warned that a server's, a portal's or a user's certificate
+//! expires.
 
 use super::{DAY_MS, Timestamp};
 
@@ -15,8 +16,10 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// Returns the expiry of an end-entity certificate. It is due 30 days ahead, but not before the
-    /// last quarter of its lifetime: ACME clients renew short-lived certificates in the last third.
+    /// Returns the expiry of an end-entity certificate. Warnings begin 30 days before it expires,
+    /// but not before the last quarter of its lifetime. ACME clients renew a short-lived
+    /// certificate when its last third begins, so a certificate that is renewed automatically
+    /// causes no warning.
     pub fn of_leaf(not_before: Timestamp, not_after: Timestamp) -> Self {
         let lifetime = not_after.as_millis().saturating_sub(not_before.as_millis());
         let window = WARNING_WINDOW_MS.min(lifetime / 4);

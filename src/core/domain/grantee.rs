@@ -92,8 +92,13 @@ impl FromStr for Grantee {
             return group.parse().map(Self::Group);
         }
 
-        let credential = text.parse().ok().and_then(|actor| Self::of(&actor));
-        credential.or_else(|| text.parse().ok().map(Self::Operator)).ok_or_else(|| {
+        if let Ok(actor) = text.parse::<Actor>()
+            && let Some(grantee) = Self::of(&actor)
+        {
+            return Ok(grantee);
+        }
+
+        text.parse().map(Self::Operator).map_err(|_| {
             let problem = "must be operator/NAME, oidc/ISSUER#SUBJECT, ad/SID, group/NAME or \
                            service/NAME; the name of a certificate or a service account has \
                            1 to 256 ASCII letters, digits or any of . - _ @ +";

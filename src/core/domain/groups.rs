@@ -28,8 +28,9 @@ impl FromStr for GroupName {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
-        if (1..=limits::MAX_GROUP_NAME_BYTES).contains(&text.len()) && text.bytes().all(is_allowed)
+        let has_valid_length = (1..=limits::MAX_GROUP_NAME_BYTES).contains(&text.len());
+        if has_valid_length
+            && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
         {
             Ok(Self(text.to_owned()))
         } else {
@@ -87,7 +88,11 @@ impl DeviceScope {
 
     /// Returns whether this scope includes every device that `other` includes.
     pub fn contains(&self, other: &Self) -> bool {
-        !self.is_limited() || other.is_limited() && other.groups().all(|group| self.includes(group))
+        if !self.is_limited() {
+            return true;
+        }
+
+        other.is_limited() && other.groups().all(|group| self.includes(group))
     }
 
     /// Returns the union of both scopes.
@@ -168,11 +173,13 @@ impl From<Role> for Grants {
 /// Lists the roles, such as `help-desk (devices of berlin), auditor`.
 impl fmt::Display for Grants {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let descriptions = self.iter().map(|(role, scope)| match scope.is_limited() {
-            true => format!("{role} ({scope})"),
-            false => role.to_string(),
-        });
-        f.write_str(&descriptions.collect::<Vec<_>>().join(", "))
+        let descriptions: Vec<_> =
+            self.iter()
+                .map(|(role, scope)| {
+                    if scope.is_limited() { format!("{role} ({scope})") } else { role.to_string() }
+                })
+                .collect();
+        f.write_str(&descriptions.join(", "))
     }
 }
 

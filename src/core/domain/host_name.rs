@@ -11,7 +11,11 @@ const BLANK_LETTERS: [char; 4] = ['\u{115f}', '\u{1160}', '\u{3164}', '\u{ffa0}'
 
 fn is_allowed(character: char) -> bool {
     matches!(character, '-' | '_')
-        || character.is_alphanumeric() && !BLANK_LETTERS.contains(&character)
+        || (character.is_alphanumeric() && !BLANK_LETTERS.contains(&character))
+}
+
+fn is_label(label: &str) -> bool {
+    (1..=limits::MAX_HOST_LABEL_BYTES).contains(&label.len()) && label.chars().all(is_allowed)
 }
 
 impl Text {
@@ -24,14 +28,9 @@ impl Text {
     /// [`limits::MAX_HOST_NAME_BYTES`].
     pub fn host_name(field: &'static str, text: impl Into<String>) -> Result<Self, FieldError> {
         let text = text.into();
-        let is_label = |label: &str| {
-            (1..=limits::MAX_HOST_LABEL_BYTES).contains(&label.len())
-                && label.chars().all(is_allowed)
-        };
-
-        if text.is_empty()
-            || text.len() <= limits::MAX_HOST_NAME_BYTES && text.split('.').all(is_label)
-        {
+        let is_host_name =
+            text.len() <= limits::MAX_HOST_NAME_BYTES && text.split('.').all(is_label);
+        if text.is_empty() || is_host_name {
             return Self::name(field, text);
         }
 
@@ -47,19 +46,20 @@ impl Text {
     /// Returns the nearest name that [`Text::host_name`] accepts: other characters become `-`,
     /// empty labels are dropped, and what is too long is cut off.
     pub fn host_name_lossy(text: &str) -> Self {
-        let cut = |mut text: String, bytes: usize| {
-            text.truncate(text.floor_char_boundary(bytes));
-            text
-        };
+        let labels: Vec<_> =
+            text.split('.').filter(|label| !label.is_empty()).map(sanitise_label).collect();
 
-        let labels = text.split('.').filter(|label| !label.is_empty()).map(|label| {
-            let label = label.chars().map(|c| if is_allowed(c) { c } else { '-' });
-            cut(label.collect(), limits::MAX_HOST_LABEL_BYTES)
-        });
-
-        let name = cut(labels.collect::<Vec<_>>().join("."), limits::MAX_HOST_NAME_BYTES);
+        let mut name = labels.join(".");
+        name.truncate(name.floor_char_boundary(limits::MAX_HOST_NAME_BYTES));
         Self::host_name("host_name", name.trim_end_matches('.')).unwrap_or_default()
     }
+}
+
+/// Replaces the characters that a label cannot have by `-`, and cuts off what is too long.
+fn sanitise_label(text: &str) -> String {
+    let mut label: String = text.chars().map(|c| if is_allowed(c) { c } else { '-' }).collect();
+    label.truncate(label.floor_char_boundary(limits::MAX_HOST_LABEL_BYTES));
+    label
 }
 
 #[cfg(test)]

@@ -130,7 +130,8 @@ impl FirmwareUuid {
         if is_placeholder { None } else { Some(self) }
     }
 
-    /// Returns the UUID as the id of a built-in volume, as which it passes on restrictions.
+    /// Returns the UUID as a volume id. The firmware UUID is treated like a volume built into the
+    /// machine, so that restrictions are inherited through it as they are through a real volume.
     pub const fn as_volume(self) -> VolumeId {
         VolumeId::new(self.0)
     }
@@ -140,8 +141,9 @@ impl DeviceId {
     /// Returns the id of a machine that an import knows only by its host name (with its domain, if
     /// there is one). ASCII case is ignored, so every import of the machine gives the same id.
     ///
-    /// The id is a version 8 UUID with a fixed suffix. An attacker could compute it, so the suffix
-    /// reserves it: no agent can use such an id, either before or after the import.
+    /// The id is a version 8 UUID with a fixed suffix. An attacker could compute the id from the
+    /// host name, so all ids with this suffix are reserved: no agent can use one, either before or
+    /// after the import.
     pub fn of_name(host_name: &str) -> Self {
         let mut hash = Sha256::new();
         hash.update("holdfast imported device v1\0");
@@ -152,13 +154,13 @@ impl DeviceId {
     /// Returns the id of the device that enrols with this token and public key. A retry gets the
     /// same id from any server, and no caller can choose the result.
     pub fn assigned(token: TokenId, public_key: &CertificateKey) -> Self {
-        let hash = Sha256::new_with_prefix("holdfast enrolled device v1\0");
-        Self::reserved(
-            hash.chain_update(token.as_bytes()).chain_update(public_key),
-            ASSIGNED_SUFFIX,
-        )
+        let hash = Sha256::new_with_prefix("holdfast enrolled device v1\0")
+            .chain_update(token.as_bytes())
+            .chain_update(public_key);
+        Self::reserved(hash, ASSIGNED_SUFFIX)
     }
 
+    /// Builds a version 8 UUID from the first 12 bytes of `hash` and the suffix of a reserved range.
     fn reserved(hash: Sha256, suffix: [u8; 4]) -> Self {
         let mut bytes = [0; 16];
         let source = hash.finalize().into_iter().take(12).chain(suffix);
@@ -211,19 +213,34 @@ impl KeyIdPrefix {
     /// Returns the prefixes that a caller may have meant if this one was misheard: those that
     /// differ by one similar-sounding digit.
     pub fn misheard(self) -> Vec<Self> {
-        let digits = self.to_string();
-        let substitutions = digits.char_indices().flat_map(|(position, digit)| {
-            let alike = SOUND_ALIKE.into_iter().filter(move |alike| alike.contains(digit));
-            let similar = alike.flat_map(str::chars).filter(move |other| *other != digit);
-            similar.map(move |other| (position, other))
-        });
+        let mut prefixes = Vec::new();
+        for (position, digit) in self.to_string().char_indices() {
+            for other in similar_digits(digit) {
+                if let Some(prefix) = self.with_digit(position, other) {
+                    prefixes.push(prefix);
+                }
+            }
+        }
 
-        let replaced = substitutions.filter_map(|(position, other)| {
-            let (before, rest) = digits.split_at_checked(position)?;
-            format!("{before}{other}{}", rest.get(1..)?).parse().ok()
-        });
-        replaced.collect()
+        prefixes
     }
+
+    /// Returns the prefix with the digit at `position` replaced.
+    fn with_digit(self, position: usize, digit: char) -> Option<Self> {
+        let digits = self.to_string();
+        let (before, rest) = digits.split_at_checked(position)?;
+        let after = rest.get(1..)?;
+        format!("{before}{digit}{after}").parse().ok()
+    }
+}
+
+/// Returns the other digits that are easily confused with `digit`.
+fn similar_digits(digit: char) -> impl Iterator<Item = char> {
+    SOUND_ALIKE
+        .into_iter()
+        .filter(move |alike| alike.contains(digit))
+        .flat_map(str::chars)
+        .filter(move |other| *other != digit)
 }
 
 impl fmt::Display for KeyIdPrefix {
@@ -313,12 +330,14 @@ impl Timestamp {
         Self(self.0.saturating_add(days as u64 * DAY_MS))
     }
 
-    /// Returns the date in UTC, such as `2026-09-03`. Any time after the year 9999 has its last
-    /// day.
+    /// Returns the date in UTC, such as `2026-09-03`. A time after the year 9999 is clamped to the
+    /// end of that year.
     pub fn date(self) -> String {
-        let time =
-            jiff::Timestamp::from_millisecond(self.as_millis().try_into().unwrap_or(i64::MAX));
-        time.unwrap_or(jiff::Timestamp::MAX).strftime("%F").to_string()
+        let millis = i64::try_from(self.as_millis()).unwrap_or(i64::MAX);
+        jiff::Timestamp::from_millisecond(millis)
+            .unwrap_or(jiff::Timestamp::MAX)
+            .strftime("%F")
+            .to_string()
     }
 
     /// Returns the time two thirds of the way to `end`, when a certificate that is valid from
@@ -337,11 +356,16 @@ impl KeyVersion {
     /// The versions of foreign keys, which are outside the sequence of any volume.
     pub const FOREIGN: std::ops::Range<u32> = 3_000_000_000..4_000_000_000;
 
-    /// Returns the expected version for the escrow of a recovery password that another tool has
-    /// added. The id of such a key is known in advance and may be on several devices, so the
-    /// version is `random`, and no other device can occupy it first.
+    /// Returns the expected version for the escrow of a foreign key: a recovery password that
+    /// another tool has added. The id of a foreign key is known in advance and may be on several
+    /// devices. Its version is therefore chosen from `random`, so that no other device can take
+    /// that version first.
     pub fn before_foreign(random: u64) -> Self {
+        // The offset always fits in a `u32`, because it is below the length of a `u32` range.
         let offset = random % u64::from(Self::FOREIGN.end - Self::FOREIGN.start);
+
+        // An escrow stores the key under the expected version plus one. Subtract 1, so that the
+        // stored version is in `FOREIGN`.
         Self(Self::FOREIGN.start - 1 + u32::try_from(offset).unwrap_or_default())
     }
 

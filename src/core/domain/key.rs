@@ -63,7 +63,7 @@ impl KeyStatus {
 
     /// Returns the time of the verification; `None` if the key is not verified.
     pub const fn verified_at(self) -> Option<Timestamp> {
-        if let Self::Verified(at) = self { Some(at) } else { None }
+        if let Self::Verified(time) = self { Some(time) } else { None }
     }
 
     /// Returns true unless the key has been replaced or is known to be absent from its volume.
@@ -92,14 +92,16 @@ impl Sealed {
         ciphertext: Bytes,
         max_bytes: usize,
     ) -> Result<Self, FieldError> {
-        let lengths = CipherSuite::ALL.map(CipherSuite::encapsulated_key_bytes);
-        if !lengths.contains(&encapsulated_key.len()) {
+        let valid_lengths = CipherSuite::ALL.map(CipherSuite::encapsulated_key_bytes);
+        if !valid_lengths.contains(&encapsulated_key.len()) {
             let problem = "must have 32 bytes for x25519, or 1120 for x-wing";
             return Err(FieldError::new(format!("{field}.encapsulated_key"), problem));
         }
         if epoch.get() == 0 {
             return Err(FieldError::new(format!("{field}.epoch"), "must be 1 or more"));
         }
+
+        // The ciphertext must contain at least one byte in addition to its 16-byte tag.
         if ciphertext.len() <= 16 || ciphertext.len() > max_bytes {
             let problem = format!("has {} bytes, 17 to {max_bytes} are allowed", ciphertext.len());
             return Err(FieldError::new(format!("{field}.ciphertext"), problem));

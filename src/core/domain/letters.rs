@@ -1,12 +1,14 @@
 //! Letters and their case, as the state machine sees them.
 //!
-//! The Unicode tables of the standard library grow with each compiler. With `is_alphanumeric` or
-//! `to_lowercase`, one new letter in a name would give two builds different states. A change
-//! of the ranges below needs a new state version.
+//! The Unicode tables of the standard library grow with each compiler version. If the state machine
+//! used `is_alphanumeric` or `to_lowercase`, two builds could treat a newly assigned letter in a
+//! name differently, and their states would diverge. This module therefore uses fixed ranges. A
+//! change of the ranges needs a new state version.
 
 use std::ops::RangeInclusive;
 
-/// The letters whose case is ignored. Unicode has assigned every character in these ranges.
+/// The letters whose case is ignored. Unicode has already assigned every character in these ranges,
+/// so a later version cannot add a letter to them.
 const CASED: &[RangeInclusive<char>] = &[
     // Latin.
     'A'..='Z',
@@ -67,7 +69,9 @@ pub fn lower_case(text: &str) -> String {
     let is_other = |character: char| !is_in(CASED, character);
     let mut lower = String::with_capacity(text.len());
 
-    // Words are converted as a whole, because a Greek sigma has another form at their end.
+    // Convert whole words instead of single characters, because a Greek sigma has a different
+    // lower-case form at the end of a word. Each part is a run of cased letters, followed by at
+    // most one other character, which is copied unchanged.
     for part in text.split_inclusive(is_other) {
         let (word, other) = part.split_at(part.trim_end_matches(is_other).len());
         lower.push_str(&word.to_lowercase());

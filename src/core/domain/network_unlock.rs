@@ -65,8 +65,8 @@ impl BindingStatus {
     }
 }
 
-/// An IPv4 or IPv6 network in CIDR notation. The state machine decides by it, so its syntax must
-/// not depend on the version of a library.
+/// An IPv4 or IPv6 network in CIDR notation. The state machine bases decisions on it, so it is
+/// parsed here: the accepted syntax must not depend on the version of a library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct IpNetwork {
     is_v4: bool,
@@ -76,6 +76,22 @@ struct IpNetwork {
 }
 
 impl IpNetwork {
+    /// Parses CIDR notation, or returns `None` if the text is not valid.
+    fn parse_cidr(text: &str) -> Option<Self> {
+        let (address, prefix) = text.split_once('/')?;
+        let address = address.parse::<IpAddr>().ok()?;
+        let prefix = prefix.parse().ok()?;
+
+        let host = Self::of_host(address);
+        // `of_host` converts an IPv4-mapped IPv6 address to IPv4. Its prefix length would then be
+        // misread, so that spelling is rejected.
+        let keeps_family = host.is_v4 == address.is_ipv4();
+        // The prefix must cover every bit that is set, and cannot be longer than the address.
+        let shortest_prefix = 128 - host.bits.trailing_zeros();
+        let is_valid = keeps_family && (shortest_prefix..=host.prefix).contains(&prefix);
+        is_valid.then_some(Self { prefix, ..host })
+    }
+
     fn of_host(address: IpAddr) -> Self {
         match address.to_canonical() {
             IpAddr::V4(v4) => {
@@ -85,31 +101,22 @@ impl IpNetwork {
         }
     }
 
+    /// Returns true if every address of `other` is in this network.
     fn includes(self, other: Self) -> bool {
-        self.is_v4 == other.is_v4
-            && self.prefix <= other.prefix.min((self.bits ^ other.bits).leading_zeros())
+        let common_bits = (self.bits ^ other.bits).leading_zeros();
+        self.is_v4 == other.is_v4 && self.prefix <= other.prefix.min(common_bits)
     }
 }
 
-/// Refuses an address with bits after the prefix, because an approver could misread its extent.
+/// Rejects an address that has bits set after the prefix, such as `192.0.2.7/24`, because an
+/// approver could misread how large the network is.
 impl FromStr for IpNetwork {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let parse = || {
-            let (address, prefix) = text.split_once('/')?;
-            let address = address.parse::<IpAddr>().ok()?;
-            let prefix = prefix.parse().ok()?;
-
-            let host = Self::of_host(address);
-            let is_valid = host.is_v4 == address.is_ipv4()
-                && (128 - host.bits.trailing_zeros()..=host.prefix).contains(&prefix);
-            is_valid.then_some(Self { prefix, ..host })
-        };
-
         let problem = "must list networks by their first address and prefix length, such as \
                        192.0.2.0/24,2001:db8::/32";
-        parse().ok_or(FieldError::new(NetworkUnlockScope::NETWORKS, problem))
+        Self::parse_cidr(text).ok_or(FieldError::new(NetworkUnlockScope::NETWORKS, problem))
     }
 }
 
@@ -168,7 +175,7 @@ impl NetworkUnlockScope {
         self.has_network(IpNetwork::of_host(address))
     }
 
-    /// Returns true if `other` permits nothing that this scope does not.
+    /// Returns true if this scope permits everything that `other` permits.
     pub(super) fn includes(&self, other: &Self) -> bool {
         other.groups.is_subset(&self.groups)
             && other.networks.iter().all(|network| self.has_network(*network))

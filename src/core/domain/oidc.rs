@@ -14,6 +14,11 @@ fn is_visible_ascii(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
+/// Returns true if `text` is a 32-bit number in its canonical spelling.
+fn is_canonical_number(text: &str) -> bool {
+    text.parse::<u32>().is_ok_and(|number| number.to_string() == text)
+}
+
 /// An OIDC provider's issuer URL, exactly as it appears in its tokens: `https://`, at most 256
 /// bytes of visible ASCII, no query and no fragment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -79,9 +84,8 @@ impl OidcSubject {
     /// # Errors
     /// Fails unless `sid` is a SID in its canonical text form, such as `S-1-5-21-1-2-3-1104`.
     pub fn of_directory(sid: &str) -> Result<Self, FieldError> {
-        let is_number =
-            |part: &str| part.parse::<u32>().is_ok_and(|number| number.to_string() == part);
-        let is_sid = sid.strip_prefix("S-1-").is_some_and(|rest| rest.split('-').all(is_number));
+        let is_sid =
+            sid.strip_prefix("S-1-").is_some_and(|rest| rest.split('-').all(is_canonical_number));
 
         if is_sid && sid.len() <= limits::MAX_OIDC_SUBJECT_BYTES {
             Ok(Self { issuer: None, subject: sid.to_owned() })
@@ -105,8 +109,9 @@ impl FromStr for OidcSubject {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let malformed = || FieldError::new("subject", "must be <issuer>#<subject>");
-        let (issuer, subject) = text.split_once('#').ok_or_else(malformed)?;
+        let (issuer, subject) = text
+            .split_once('#')
+            .ok_or_else(|| FieldError::new("subject", "must be <issuer>#<subject>"))?;
         Self::new(issuer.parse()?, subject)
     }
 }

@@ -97,7 +97,7 @@ impl User {
     pub const ENTRA_SID_PREFIX: &'static str = "S-1-12-1-";
 
     /// Returns true for `AzureAD\Name`, which Windows derives from the display name of a cloud-only
-    /// account. Several people can have the same one.
+    /// account. This name is not unique, because several people can have the same display name.
     pub fn is_display_name(&self) -> bool {
         self.domain().eq_ignore_ascii_case("AzureAD")
             && !self.name().to_ascii_uppercase().starts_with(Self::ENTRA_SID_PREFIX)

@@ -126,16 +126,20 @@ pub struct CompliancePolicy {
 impl CompliancePolicy {
     /// Parses a compliance policy from TOML.
     pub fn parse(text: &str) -> Result<Self, FieldError> {
-        let fault = |problem: String| FieldError::new("policy", problem);
+        let policy_error = |problem: String| FieldError::new("policy", problem);
         let policy: Self = toml::from_str(text).map_err(|error| {
-            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            let line = before.matches('\n').count() + 1;
-            let written = text.lines().nth(line - 1).unwrap_or_default().trim();
-            fault(format!("line {line} ({written}): {}", error.message().replace('\n', ", ")))
+            let preceding_text =
+                error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            let line = preceding_text.matches('\n').count() + 1;
+            let line_text = text.lines().nth(line - 1).unwrap_or_default().trim();
+            policy_error(format!(
+                "line {line} ({line_text}): {}",
+                error.message().replace('\n', ", ")
+            ))
         })?;
 
         for (section, rules) in policy.sections() {
-            rules.check().map_err(|error| fault(format!("{section}.{error}")))?;
+            rules.check().map_err(|error| policy_error(format!("{section}.{error}")))?;
         }
 
         Ok(policy)
@@ -183,9 +187,11 @@ impl CompliancePolicy {
     pub fn for_groups(&self, groups: &BTreeSet<GroupName>) -> DevicePolicy {
         let mut policy = DevicePolicy { rules: self.all.clone(), conflict: false };
         for group_rules in groups.iter().filter_map(|group| self.groups.get(group)) {
-            let (rules, conflict) = policy.rules.merge(group_rules);
-            policy.rules = rules;
-            policy.conflict |= conflict;
+            let combination = policy.rules.merge(group_rules);
+            policy.rules = combination.rules;
+            if combination.conflict {
+                policy.conflict = true;
+            }
         }
 
         policy
@@ -212,16 +218,22 @@ impl fmt::Display for CompliancePolicy {
 }
 
 impl Rules {
-    /// Returns the name of each rule with `None` if it is omitted, and else with its value if that
-    /// is a word such as `required`, or with an empty text.
+    /// Returns the value of each rule by name. The value is `None` if the rule is omitted, the word
+    /// itself if it is a word such as `required`, and an empty string if it is a number, a flag or
+    /// a list.
     pub fn words(&self) -> BTreeMap<String, Option<String>> {
-        let word = |value: &serde_json::Value| {
-            (!value.is_null()).then(|| value.as_str().unwrap_or_default().to_owned())
-        };
-
         let rules = serde_json::json!(self);
-        let rules = rules.as_object().into_iter().flatten();
-        rules.map(|(name, value)| (name.clone(), word(value))).collect()
+        let mut words = BTreeMap::new();
+        for (name, value) in rules.as_object().into_iter().flatten() {
+            let word = if value.is_null() {
+                None
+            } else {
+                Some(value.as_str().unwrap_or_default().to_owned())
+            };
+            words.insert(name.clone(), word);
+        }
+
+        words
     }
 
     /// Returns the encryption requirement for volumes of this kind.
@@ -247,66 +259,67 @@ impl Rules {
     /// grace days mean no grace period, even if this server's clock is behind that of the server
     /// that first saw the device.
     pub fn grace_remaining_ms(&self, first_seen: Timestamp, now: Timestamp) -> u64 {
-        let grace = u64::from(self.grace_days.unwrap_or_default()).saturating_mul(DAY_MS);
-        grace.saturating_sub(now.as_millis().saturating_sub(first_seen.as_millis()))
+        let grace_ms = u64::from(self.grace_days.unwrap_or_default()).saturating_mul(DAY_MS);
+        let elapsed_ms = now.as_millis().saturating_sub(first_seen.as_millis());
+        grace_ms.saturating_sub(elapsed_ms)
     }
 
     /// Returns each rule's key and value in TOML notation.
     pub fn entries(&self) -> Vec<(String, String)> {
-        let table = toml::Table::try_from(self).unwrap_or_default();
-        table.into_iter().map(|(key, value)| (key, value.to_string())).collect()
+        // The conversion cannot fail, because TOML can represent the value of every rule.
+        toml::Table::try_from(self)
+            .unwrap_or_default()
+            .into_iter()
+            .map(|(key, value)| (key, value.to_string()))
+            .collect()
     }
 
     /// Rejects a value that is out of range. The error's field is the key of the rule.
     pub fn check(&self) -> Result<(), FieldError> {
-        let within = |key: &'static str, value: Option<u16>, min: u16, max: u16| match value {
-            Some(value) if !(min..=max).contains(&value) => {
-                Err(FieldError::new(key, format!("must be {min} to {max}")))
-            }
-            _ => Ok(()),
-        };
-
-        let is_valid = |name: &String| {
-            matches!(name.split_once(':'), Some(("token" | "keyscript", rest)) if !rest.is_empty())
-                && !name.contains(char::is_whitespace)
-        };
-        if !self.accept_unexamined.iter().flatten().all(is_valid) {
+        if !self.accept_unexamined.iter().flatten().all(|name| is_method_name(name)) {
             let problem =
                 "each name must be token:TYPE or keyscript:PATH, as the finding states it";
             return Err(FieldError::new("accept_unexamined", problem));
         }
 
-        within("grace_days", self.grace_days, 0, limits::MAX_GRACE_DAYS)?;
-        within("disclosed_key_hours", self.disclosed_key_hours, 0, MAX_DISCLOSED_KEY_HOURS)?;
-        within("report_minutes", self.report_minutes, 5, 1440)
+        check_range("grace_days", self.grace_days, 0, limits::MAX_GRACE_DAYS)?;
+        check_range("disclosed_key_hours", self.disclosed_key_hours, 0, MAX_DISCLOSED_KEY_HOURS)?;
+        check_range("report_minutes", self.report_minutes, 5, 1440)
     }
 
     /// Returns the stricter combination of both rule sets, and whether they conflict.
-    fn merge(&self, other: &Self) -> (Self, bool) {
+    fn merge(&self, other: &Self) -> DevicePolicy {
         let mut conflict = false;
-        let mut demand = |ours: Option<Requirement>, theirs: Option<Requirement>| {
-            conflict |= ours.zip(theirs).is_some_and(|(ours, theirs)| ours != theirs);
+        // Two requirements conflict if both are set and they differ.
+        let mut merge_requirement = |ours: Option<Requirement>, theirs: Option<Requirement>| {
+            if ours.zip(theirs).is_some_and(|(ours, theirs)| ours != theirs) {
+                conflict = true;
+            }
             ours.or(theirs)
         };
 
         let rules = Self {
-            encrypt_operating_system: demand(
+            encrypt_operating_system: merge_requirement(
                 self.encrypt_operating_system,
                 other.encrypt_operating_system,
             ),
-            encrypt_fixed_data: demand(self.encrypt_fixed_data, other.encrypt_fixed_data),
-            encrypt_removable_data: demand(
+            encrypt_fixed_data: merge_requirement(
+                self.encrypt_fixed_data,
+                other.encrypt_fixed_data,
+            ),
+            encrypt_removable_data: merge_requirement(
                 self.encrypt_removable_data,
                 other.encrypt_removable_data,
             ),
-            password: demand(self.password, other.password),
-            auto_unlock: demand(self.auto_unlock, other.auto_unlock),
+            password: merge_requirement(self.password, other.password),
+            auto_unlock: merge_requirement(self.auto_unlock, other.auto_unlock),
             cipher: stricter(self.cipher, other.cipher, CipherStrength::combine),
             used_space_only: stricter(self.used_space_only, other.used_space_only, bool::min),
             enforce_on_windows: self.enforce_on_windows.max(other.enforce_on_windows),
             remove_foreign_keys: self.remove_foreign_keys.max(other.remove_foreign_keys),
             tpm: self.tpm.max(other.tpm),
-            // A group's section adds to the accepted methods, or it could accept none of its own.
+            // Unlike the other rules, this one takes the union, which is the more lenient choice.
+            // With the intersection, a group's section could never accept an additional method.
             accept_unexamined: [&self.accept_unexamined, &other.accept_unexamined]
                 .into_iter()
                 .flatten()
@@ -322,8 +335,30 @@ impl Rules {
             escrow_key_packages: self.escrow_key_packages.max(other.escrow_key_packages),
         };
 
-        (rules, conflict)
+        DevicePolicy { rules, conflict }
     }
+}
+
+/// Returns true if `name` has the form `token:TYPE` or `keyscript:PATH`.
+fn is_method_name(name: &str) -> bool {
+    matches!(name.split_once(':'), Some(("token" | "keyscript", rest)) if !rest.is_empty())
+        && !name.contains(char::is_whitespace)
+}
+
+/// Rejects the value of the rule `key` if it is set and outside `min..=max`.
+fn check_range(
+    key: &'static str,
+    value: Option<u16>,
+    min: u16,
+    max: u16,
+) -> Result<(), FieldError> {
+    if let Some(value) = value
+        && !(min..=max).contains(&value)
+    {
+        return Err(FieldError::new(key, format!("must be {min} to {max}")));
+    }
+
+    Ok(())
 }
 
 fn stricter<T>(ours: Option<T>, theirs: Option<T>, combine: impl FnOnce(T, T) -> T) -> Option<T> {

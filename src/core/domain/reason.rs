@@ -26,7 +26,7 @@ pub const REASONS: [ReasonCode; 10] = [
     plain("TPM_RESET", "TPM reset"),
     plain("LOST_PASSPHRASE", "Lost passphrase"),
     plain("LOST_SMARTCARD", "Lost smartcard"),
-    // MBAM's form lacks this reason, so staff in a hurry choose a wrong one there.
+    // MBAM's form lacks this reason. Without it, staff in a hurry would choose a wrong reason.
     plain("NOT_KNOWN_YET", "Not known yet"),
     ReasonCode { code: "OTHER", title: "Other", text_required: true },
 ];
@@ -45,8 +45,8 @@ impl Reason {
     /// Fails if the code is unknown, if `OTHER` has no text, or if the text is too long.
     pub fn new(code: &str, text: impl Into<String>) -> Result<Self, FieldError> {
         let text = Text::free("reason.text", text)?;
-        let known = known_reason(if code.is_empty() { "OTHER" } else { code })?;
-        if known.text_required && text.as_str().trim().is_empty() {
+        let reason_code = find_reason_code(if code.is_empty() { "OTHER" } else { code })?;
+        if reason_code.text_required && text.as_str().trim().is_empty() {
             return Err(FieldError::new(
                 "reason",
                 "a reason is required: give a code or free text; the code OTHER also requires \
@@ -54,7 +54,7 @@ impl Reason {
             ));
         }
 
-        Ok(Self { code: known.code, text })
+        Ok(Self { code: reason_code.code, text })
     }
 
     /// Creates the reason of an audit record from its fields; `None` if both are empty. Unlike a
@@ -65,7 +65,7 @@ impl Reason {
             return Ok(None);
         }
 
-        Ok(Some(Self { code: known_reason(code)?.code, text }))
+        Ok(Some(Self { code: find_reason_code(code)?.code, text }))
     }
 
     /// Returns the reason with its free text erased.
@@ -90,7 +90,7 @@ impl Reason {
     }
 }
 
-fn known_reason(code: &str) -> Result<ReasonCode, FieldError> {
+fn find_reason_code(code: &str) -> Result<ReasonCode, FieldError> {
     REASONS.into_iter().find(|reason| reason.code == code).ok_or_else(|| {
         FieldError::new(
             "reason.code",

@@ -105,6 +105,8 @@ impl RecoveryKey {
         let mut canonical = Zeroizing::new(String::with_capacity(Self::text_bytes(kind)));
         for (index, group) in text.split(separator).enumerate() {
             check_group(kind, group).map_err(|fault| {
+                // A BitLocker password that lacks only one digit, in its last group, was probably
+                // cut off by line wrapping. That case gets its own error message.
                 let is_cut = fault == GroupFault::Short
                     && index.saturating_add(1) == GROUPS
                     && group.len().saturating_add(1) == BITLOCKER_GROUP_LEN;
@@ -140,6 +142,8 @@ impl RecoveryKey {
             return Ok(key);
         }
 
+        // Reserve room for the dashes up front: a reallocation would leave a copy of the key in
+        // memory.
         let mut plain = Zeroizing::new(String::with_capacity(text.len().saturating_mul(2)));
         if text.trim().contains(is_separator) {
             for group in text.split(is_separator).filter(|group| !group.is_empty()) {
@@ -167,20 +171,22 @@ impl RecoveryKey {
         let mut digits = Zeroizing::new(String::with_capacity(text.len()));
         digits.extend(text.chars().filter(|c| !is_separator(*c)));
 
-        // Leading zeros can be lost only from the first group. A number that lacks the whole group
-        // has lost more than zeros.
-        let lost = BITLOCKER_DIGITS
+        // A program that treats the password as a number drops its leading zeros. Only the first
+        // group is padded again: if six or more digits are missing, more than zeros was lost.
+        let lost_zeros = BITLOCKER_DIGITS
             .checked_sub(digits.len())
-            .filter(|lost| *lost < BITLOCKER_GROUP_LEN)?;
-        // If the input has separators, a digit of the first group was omitted. Padding with a zero
-        // would pass the checksum in one of eleven cases and yield a different key.
-        if lost > 0 && text.trim().contains(is_separator) {
+            .filter(|lost_zeros| *lost_zeros < BITLOCKER_GROUP_LEN)?;
+        // Input with separators was not written as one number, so it has lost an arbitrary digit
+        // and not a leading zero. Padding it with a zero would pass the checksum in one of eleven
+        // cases and yield a different key.
+        if lost_zeros > 0 && text.trim().contains(is_separator) {
             return None;
         }
 
         let mut plain =
             Zeroizing::new(String::with_capacity(BITLOCKER_DIGITS.saturating_add(GROUPS)));
-        for (index, digit) in std::iter::repeat_n('0', lost).chain(digits.chars()).enumerate() {
+        for (index, digit) in std::iter::repeat_n('0', lost_zeros).chain(digits.chars()).enumerate()
+        {
             if index > 0 && index.is_multiple_of(BITLOCKER_GROUP_LEN) {
                 plain.push('-');
             }
@@ -195,7 +201,7 @@ impl RecoveryKey {
         let kind = ProtectorKind::SnapdRecoveryKey;
         let mut text = Zeroizing::new(String::with_capacity(Self::text_bytes(kind)));
         for [low, high] in bytes.as_chunks().0 {
-            push_group(&mut text, &generated_group(kind, &[*low, *high, 0, 0]));
+            push_group(&mut text, &format_group(kind, &[*low, *high, 0, 0]));
         }
 
         Self { kind, text }
@@ -207,7 +213,7 @@ impl RecoveryKey {
         for _ in 0..group_count(kind) {
             let mut random = Zeroizing::new([0; 4]);
             rng.fill_bytes(random.as_mut());
-            push_group(&mut text, &generated_group(kind, &random));
+            push_group(&mut text, &format_group(kind, &random));
         }
 
         Self { kind, text }
@@ -238,6 +244,7 @@ impl RecoveryKey {
         Some(key)
     }
 
+    /// Returns the length of a key's canonical text: its groups and the dashes between them.
     const fn text_bytes(kind: ProtectorKind) -> usize {
         group_count(kind) * (group_length(kind) + 1) - 1
     }
@@ -274,14 +281,7 @@ fn push_group(text: &mut String, group: &str) {
 }
 
 fn check_group(kind: ProtectorKind, group: &str) -> Result<(), GroupFault> {
-    let belongs = |byte: u8| match kind {
-        ProtectorKind::BitLockerRecoveryPassword | ProtectorKind::SnapdRecoveryKey => {
-            byte.is_ascii_digit()
-        }
-        ProtectorKind::Luks2RecoveryKey => MODHEX.contains(&byte),
-        ProtectorKind::FleetPassphrase => byte.is_ascii_alphanumeric(),
-    };
-    if !group.bytes().all(belongs) {
+    if !group.bytes().all(|byte| is_in_alphabet(kind, byte)) {
         return Err(GroupFault::Character);
     }
 
@@ -292,8 +292,8 @@ fn check_group(kind: ProtectorKind, group: &str) -> Result<(), GroupFault> {
     }
 
     if kind == ProtectorKind::BitLockerRecoveryPassword {
-        // Only digits remain, so this cannot overflow. A leading sign or space, which strtol would
-        // accept, is rejected above.
+        // The group consists of exactly six digits here, so this cannot overflow. A leading sign or
+        // space, which strtol would accept, is rejected above.
         let number = group.bytes().fold(0, |sum: u32, digit| {
             sum.saturating_mul(10).saturating_add(u32::from(digit.saturating_sub(b'0')))
         });
@@ -313,7 +313,19 @@ fn check_group(kind: ProtectorKind, group: &str) -> Result<(), GroupFault> {
     Ok(())
 }
 
-fn generated_group(kind: ProtectorKind, random: &[u8; 4]) -> Zeroizing<String> {
+/// Returns true if keys of this kind may contain the character.
+fn is_in_alphabet(kind: ProtectorKind, byte: u8) -> bool {
+    match kind {
+        ProtectorKind::BitLockerRecoveryPassword | ProtectorKind::SnapdRecoveryKey => {
+            byte.is_ascii_digit()
+        }
+        ProtectorKind::Luks2RecoveryKey => MODHEX.contains(&byte),
+        ProtectorKind::FleetPassphrase => byte.is_ascii_alphanumeric(),
+    }
+}
+
+/// Formats bytes as one group of a key. BitLocker and snapd use only the first two bytes.
+fn format_group(kind: ProtectorKind, random: &[u8; 4]) -> Zeroizing<String> {
     let mut group = Zeroizing::new(String::with_capacity(group_length(kind)));
     match kind {
         ProtectorKind::BitLockerRecoveryPassword | ProtectorKind::SnapdRecoveryKey => {
@@ -321,16 +333,21 @@ fn generated_group(kind: ProtectorKind, random: &[u8; 4]) -> Zeroizing<String> {
             let factor = if kind == ProtectorKind::SnapdRecoveryKey { 1 } else { 11 };
             let mut rest = factor * u32::from(u16::from_le_bytes([low, high]));
 
-            let divisors = [1, 10, 100, 1000, 10_000, 100_000].into_iter();
-            for divisor in divisors.take(group_length(kind)).rev() {
+            let powers_of_ten = [1, 10, 100, 1000, 10_000, 100_000];
+            for divisor in powers_of_ten.into_iter().take(group_length(kind)).rev() {
+                // The quotient is always one digit, because the group has enough digits for its
+                // largest value.
                 group.push(char::from_digit(rest / divisor, 10).unwrap_or('0'));
                 rest %= divisor;
             }
             rest.zeroize();
         }
-        // Each modhex character is also valid in a passphrase of Fleet.
+        // Each modhex character is also valid in a Fleet passphrase, so both kinds use that
+        // alphabet.
         ProtectorKind::Luks2RecoveryKey | ProtectorKind::FleetPassphrase => {
             for nibble in random.iter().flat_map(|byte| [byte >> 4, byte & 15]) {
+                // The lookup cannot fail, because `MODHEX` has a character for each of the 16
+                // nibbles.
                 group.push(char::from(*MODHEX.get(usize::from(nibble)).unwrap_or(&b'c')));
             }
         }

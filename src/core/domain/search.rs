@@ -41,13 +41,13 @@ impl SearchTerm {
             return Err(FieldError::new(field, "must not be empty"));
         }
 
-        // The characters are counted, because a key may be mistyped or pasted with other text.
-        let lower = lower_case(text.as_str());
-        let longest_run = |alphabet: &str| {
-            let runs = lower.split(|c: char| is_letter_or_digit(c) && !alphabet.contains(c));
-            runs.map(|run| run.chars().filter(|c| alphabet.contains(*c)).count()).max()
-        };
-        if KEY_ALPHABETS.into_iter().any(|alphabet| longest_run(alphabet) > Some(UUID_DIGITS)) {
+        // Detect a recovery key by counting the characters of its alphabet instead of parsing it,
+        // because a key may be mistyped or pasted together with other text.
+        let lower_text = lower_case(text.as_str());
+        if KEY_ALPHABETS
+            .into_iter()
+            .any(|alphabet| longest_run(&lower_text, alphabet) > UUID_DIGITS)
+        {
             let problem =
                 "looks like a recovery key, which must stay secret; search for the key's id";
             return Err(FieldError::new(field, problem));
@@ -58,22 +58,26 @@ impl SearchTerm {
 
     /// Returns the term as a whole key id, if it has that form.
     pub fn key_id(&self) -> Option<ProtectorId> {
-        bare(self.0.as_str()).parse().ok()
+        normalize_id(self.0.as_str()).parse().ok()
     }
 
     /// Returns the term as the first eight digits of a key id, if it has that form.
     pub fn key_id_prefix(&self) -> Option<KeyIdPrefix> {
-        bare(self.0.as_str()).parse().ok()
+        normalize_id(self.0.as_str()).parse().ok()
     }
 
     /// Returns the 16 bytes of a volume id, or the first 4, if the term has that form with or
     /// without `luks-` before it.
     pub fn volume_id_bytes(&self) -> Option<Vec<u8>> {
-        let text = bare(self.0.as_str());
+        let text = normalize_id(self.0.as_str());
         let id = text.strip_prefix(LUKS_PREFIX).unwrap_or(&text);
 
-        let whole = id.parse::<VolumeId>().ok().map(|id| id.as_bytes().to_vec());
-        whole.or_else(|| id.parse::<KeyIdPrefix>().ok().map(|prefix| prefix.as_bytes().to_vec()))
+        if let Ok(volume) = id.parse::<VolumeId>() {
+            return Some(volume.as_bytes().to_vec());
+        }
+
+        let prefix = id.parse::<KeyIdPrefix>().ok()?;
+        Some(prefix.as_bytes().to_vec())
     }
 
     /// Returns true if the term is this serial number.
@@ -97,10 +101,22 @@ impl fmt::Display for SearchTerm {
     }
 }
 
+/// Returns the length of the longest run of characters from `alphabet`. Only another letter or
+/// digit ends a run. Separators such as dashes and spaces are skipped and not counted.
+fn longest_run(text: &str, alphabet: &str) -> usize {
+    // There is always a maximum, because `split` yields at least one item.
+    text.split(|c: char| is_letter_or_digit(c) && !alphabet.contains(c))
+        .map(|run| run.chars().filter(|c| alphabet.contains(*c)).count())
+        .max()
+        .unwrap_or(0)
+}
+
 /// Returns an id without the braces and whitespace with which people copy it, in lower case.
-fn bare(text: &str) -> String {
-    let kept = text.chars().filter(|c| !c.is_whitespace() && !"{}".contains(*c));
-    kept.map(|c| c.to_ascii_lowercase()).collect()
+fn normalize_id(text: &str) -> String {
+    text.chars()
+        .filter(|c| !c.is_whitespace() && !"{}".contains(*c))
+        .map(|c| c.to_ascii_lowercase())
+        .collect()
 }
 
 /// Returns true if two host names can name the same machine. Case is ignored, and so is the domain
@@ -109,11 +125,12 @@ pub fn host_name_matches(name: &str, other: &str) -> bool {
     let name = lower_case(name);
     let other = lower_case(other);
 
-    let is_short_form = |short: &str, full: &str| {
-        !short.is_empty() && full.split_once('.').is_some_and(|(first, _)| first == short)
-    };
-
     name == other || is_short_form(&name, &other) || is_short_form(&other, &name)
+}
+
+/// Returns true if `short` is the first label of the host name `full`.
+fn is_short_form(short: &str, full: &str) -> bool {
+    !short.is_empty() && full.split_once('.').is_some_and(|(first, _)| first == short)
 }
 
 #[cfg(test)]

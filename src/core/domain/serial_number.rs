@@ -31,11 +31,12 @@ const PLACEHOLDERS: [&str; 20] = [
 /// Returns true if a text from the firmware identifies nothing: it is a known placeholder such as
 /// "To Be Filled By O.E.M.", has no letter or digit, or consists of zeros, `F`s or `X`s.
 pub fn is_firmware_placeholder(text: &str) -> bool {
-    let kept = text.chars().filter(|c| c.is_alphanumeric());
-    let kept: String = kept.map(|c| c.to_ascii_lowercase()).collect();
+    let letters_and_digits: String =
+        text.chars().filter(|c| c.is_alphanumeric()).map(|c| c.to_ascii_lowercase()).collect();
 
-    let is_filler = ['0', 'f', 'x'].into_iter().any(|filler| kept.chars().all(|c| c == filler));
-    is_filler || PLACEHOLDERS.contains(&kept.as_str())
+    let is_filler =
+        ['0', 'f', 'x'].into_iter().any(|filler| letters_and_digits.chars().all(|c| c == filler));
+    is_filler || PLACEHOLDERS.contains(&letters_and_digits.as_str())
 }
 
 fn is_allowed(character: char) -> bool {
@@ -72,9 +73,13 @@ impl Text {
     /// Returns the nearest serial number that [`Text::serial_number`] accepts: other characters are
     /// dropped, and what is too long is cut off.
     pub fn serial_number_lossy(text: &str) -> Self {
-        let kept = text.chars().skip_while(|c| !c.is_ascii_alphanumeric());
-        let kept = kept.filter(|c| is_allowed(*c)).take(limits::MAX_SERIAL_NUMBER_BYTES);
-        Self::serial_number("serial_number", &kept.collect::<String>()).unwrap_or_default()
+        let serial_number: String = text
+            .chars()
+            .skip_while(|c| !c.is_ascii_alphanumeric())
+            .filter(|c| is_allowed(*c))
+            .take(limits::MAX_SERIAL_NUMBER_BYTES)
+            .collect();
+        Self::serial_number("serial_number", &serial_number).unwrap_or_default()
     }
 }
 

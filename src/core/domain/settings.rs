@@ -21,7 +21,7 @@ use sha2::{Digest as _, Sha256};
 use super::{AuditDetails, Detail, FieldError, UserDomains, limits};
 
 pub use catalogue::{SETTINGS, SettingClass, SettingDefinition, SettingGroup, SettingKind};
-pub use version::{SettingEdits, SettingsVersion};
+pub use version::{PendingEdits, SettingEdits, SettingsVersion};
 
 /// The setting with which the previews deleted retired devices automatically. Their backups and
 /// audit logs may contain it.
@@ -49,39 +49,45 @@ pub struct SettingEdit {
 impl SettingEdit {
     /// Creates an edit. An empty value removes `key`. A secret must be encrypted already.
     pub fn new(key: &str, value: &str) -> Result<Self, FieldError> {
-        let unknown = match key {
+        let problem_if_unknown = match key {
             REMOVED_SETTING => REMOVED_SETTING_NOTICE,
             _ => "is not the name of a setting: see `holdfast settings show`",
         };
-        let definition = SettingDefinition::of(key).ok_or(FieldError::new("key", unknown))?;
-        let invalid = |problem: String| FieldError::new(definition.name, problem);
+        let definition =
+            SettingDefinition::of(key).ok_or(FieldError::new("key", problem_if_unknown))?;
+        let invalid_setting_error = |problem: String| FieldError::new(definition.name, problem);
 
         let entry = definition.entry(key);
         if entry.is_some_and(|entry| entry.len() > limits::MAX_NAME_BYTES) {
             let max = limits::MAX_NAME_BYTES;
-            return Err(invalid(format!("the name of an entry has more than {max} bytes")));
+            return Err(invalid_setting_error(format!(
+                "the name of an entry has more than {max} bytes"
+            )));
         }
         if key.chars().chain(value.chars()).any(is_invisible) {
-            return Err(invalid("must not contain control or invisible characters".to_owned()));
+            return Err(invalid_setting_error(
+                "must not contain control or invisible characters".to_owned(),
+            ));
         }
 
-        let value = match value {
-            "" => String::new(),
-            _ if definition.kind == SettingKind::Table && entry.is_none() => {
-                return Err(invalid(format!("is a table: set an entry, as {key}.NAME")));
-            }
-            _ => canonical(definition.kind, value).map_err(invalid)?,
+        let value = if value.is_empty() {
+            String::new()
+        } else if definition.kind == SettingKind::Table && entry.is_none() {
+            return Err(invalid_setting_error(format!("is a table: set an entry, as {key}.NAME")));
+        } else {
+            canonicalize(definition.kind, value).map_err(invalid_setting_error)?
         };
 
         Ok(Self { definition, key: key.to_owned(), value })
     }
 
-    /// Returns the edits that switch off a section such as `oidc`; none if there is no such
-    /// section. The second factor, the exclusions from self-service and the retention of backups
-    /// are removed only by their own names.
+    /// Returns the edits that switch off a section such as `oidc`; none if the section does not
+    /// exist. The settings for the second factor, the exclusions from self-service and the
+    /// retention of backups are kept. They can be removed only individually, by name.
     pub fn unset_section(section: &str) -> Vec<Self> {
-        let in_section = SETTINGS.iter().filter(|definition| definition.section() == section);
-        in_section
+        SETTINGS
+            .iter()
+            .filter(|definition| definition.section() == section)
             .filter(|definition| !definition.outlasts_section())
             .map(|definition| Self {
                 definition,
@@ -113,21 +119,23 @@ impl SettingEdit {
 }
 
 /// Returns the form in which a value of this kind is stored and compared, or what is wrong with it.
-fn canonical(kind: SettingKind, value: &str) -> Result<String, String> {
-    let within = |size: usize, max: usize| match size <= max {
-        true => Ok(value.to_owned()),
-        false => Err(format!("has {size} bytes, at most {max} are allowed")),
+fn canonicalize(kind: SettingKind, value: &str) -> Result<String, String> {
+    let accept_if_within = |size: usize, max: usize| {
+        if size > max {
+            return Err(format!("has {size} bytes, at most {max} are allowed"));
+        }
+        Ok(value.to_owned())
     };
 
     match kind {
         SettingKind::Text | SettingKind::List | SettingKind::Table => {
-            within(value.len(), limits::MAX_TEXT_BYTES)
+            accept_if_within(value.len(), limits::MAX_TEXT_BYTES)
         }
         SettingKind::File => {
             let content = STANDARD.decode(value).map_err(|_| "is not Base64")?;
-            within(content.len(), limits::MAX_SETTING_FILE_BYTES)
+            accept_if_within(content.len(), limits::MAX_SETTING_FILE_BYTES)
         }
-        SettingKind::Secret => within(value.len(), MAX_ENCRYPTED_SECRET_BYTES),
+        SettingKind::Secret => accept_if_within(value.len(), MAX_ENCRYPTED_SECRET_BYTES),
         SettingKind::Days(min, max) => match value.parse::<u32>() {
             Ok(days) if (min..=max).contains(&days) => Ok(days.to_string()),
             Err(_) if value == OFF => Ok(value.to_owned()),
@@ -158,6 +166,8 @@ impl Settings {
     #[must_use]
     pub fn with(mut self, edits: &[SettingEdit]) -> Self {
         for edit in edits {
+            // An empty value and the default value both mean removal, because defaults are not
+            // stored. Removing by the name of a definition also removes all entries of a table.
             if !edit.value.is_empty() && edit.value != edit.definition.default {
                 self.0.insert(edit.key.clone(), edit.clone());
             } else if edit.key == edit.definition.name {
@@ -184,8 +194,8 @@ impl Settings {
         self.entries().any(|set| set.definition.group == group)
     }
 
-    /// Returns whether a section such as `oidc` has a setting other than a restriction that stays
-    /// when the section is switched off.
+    /// Returns whether any setting of a section such as `oidc` is set. Settings that stay when the
+    /// section is switched off do not count.
     pub fn has_section(&self, section: &str) -> bool {
         self.entries()
             .map(SettingEdit::definition)
@@ -210,13 +220,17 @@ impl Settings {
     /// Returns the items of a list, or of its default.
     pub fn list(&self, key: &str) -> Vec<&str> {
         let value = self.get_or_default(key);
-        value.split(',').map(str::trim).filter(|_| !value.is_empty()).collect()
+        if value.is_empty() {
+            return Vec::new();
+        }
+
+        value.split(',').map(str::trim).collect()
     }
 
     /// Returns the entries of a table, by their names within the table.
     pub fn table(&self, name: &str) -> BTreeMap<String, String> {
-        let entries = self.entries().filter(|set| set.definition.name == name);
-        entries
+        self.entries()
+            .filter(|set| set.definition.name == name)
             .filter_map(|set| Some((set.definition.entry(&set.key)?.to_owned(), set.value.clone())))
             .collect()
     }
@@ -251,8 +265,9 @@ impl Settings {
         keys.into_iter().filter(|key| self.get(key) != new.get(key))
     }
 
-    /// Returns a value as audit records hold it. The two markers are part of the audit format.
-    fn audited(&self, key: &str) -> String {
+    /// Returns a value in the form that audit records store. The markers `(secret)` and `sha256:`
+    /// are part of the audit format.
+    fn audited_value(&self, key: &str) -> String {
         let Some(set) = self.0.get(key) else { return self.get_or_default(key).to_owned() };
 
         if set.definition.kind == SettingKind::Secret {
@@ -266,20 +281,22 @@ impl Settings {
 
     /// Returns every difference to `new`, with one item for each setting or table entry.
     pub fn describe_changes(&self, new: &Self) -> Vec<AuditDetails> {
-        let change = |key| {
-            AuditDetails::of(Detail::Setting, key)
-                .with(Detail::OldValue, self.audited(key))
-                .with(Detail::NewValue, new.audited(key))
-        };
-
-        self.changed_keys(new).map(change).collect()
+        self.changed_keys(new)
+            .map(|key| {
+                AuditDetails::of(Detail::Setting, key)
+                    .with(Detail::OldValue, self.audited_value(key))
+                    .with(Detail::NewValue, new.audited_value(key))
+            })
+            .collect()
     }
 
     /// Checks that a group is small enough for the complete list of its changes to fit a response.
     pub fn check_size(&self, group: SettingGroup) -> Result<(), FieldError> {
-        let size = |set: &SettingEdit| set.key.len() + self.shown(&set.key).len();
-        let entries = self.entries().filter(|set| set.definition.group == group);
-        let total: usize = entries.map(|set| size(set) + ENTRY_OVERHEAD_BYTES).sum();
+        let total: usize = self
+            .entries()
+            .filter(|set| set.definition.group == group)
+            .map(|set| set.key.len() + self.shown(&set.key).len() + ENTRY_OVERHEAD_BYTES)
+            .sum();
 
         let name = group.as_str();
         let max = limits::MAX_SETTING_GROUP_BYTES;

@@ -109,6 +109,7 @@ impl KemPublicKey {
 
 impl fmt::Debug for KemPublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The slice is never too short, because the keys of every suite have at least 32 bytes.
         let start = self.bytes.get(..8).unwrap_or_default();
         write!(f, "KemPublicKey({}, {}...)", self.suite, hex::encode(start))
     }

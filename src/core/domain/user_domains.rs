@@ -30,7 +30,8 @@ impl FromStr for SelfServiceUsers {
 }
 
 /// The setting `user.domains`, such as `corp.example=CORP,lab.example=RESEARCH`: domains separated
-/// by commas, each with its names separated by `=`. Names without a domain belong to the first.
+/// by commas, each with its names separated by `=`. A user name without a domain belongs to the
+/// first listed domain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UserDomains {
     /// The names of each listed domain.
@@ -43,8 +44,8 @@ pub struct UserDomains {
 }
 
 impl UserDomains {
-    /// Returns the rule for a cluster that has seen these domains. Without them, a setting that
-    /// lists no domain treats every name without a domain as ambiguous.
+    /// Adds the domains that the cluster has seen. If they are not added and the setting lists no
+    /// domain, every user name without a domain is treated as ambiguous.
     #[must_use]
     pub fn with_observed(self, observed: Vec<String>, has_local_accounts: bool) -> Self {
         Self { observed: Some(observed), has_local_accounts, ..self }
@@ -53,9 +54,10 @@ impl UserDomains {
     /// Returns true if `named`, whom an identity provider or an operator names, is the person that
     /// the cluster has `recorded`. Only the case of ASCII letters is ignored.
     ///
-    /// The order matters only while the cluster knows no domain at all. The domain of `named` is
-    /// then taken to be the company's unless it may be a computer's name, whereas a recorded domain
-    /// can only be a computer's name.
+    /// The order of the arguments matters only while the cluster knows no domain at all. If only
+    /// `named` has a domain, that domain is then assumed to be the company's, unless it could be a
+    /// computer's name. If only `recorded` has a domain, that domain can only be a computer's name,
+    /// so the two users do not match.
     pub fn is_same_person(&self, named: &User, recorded: &User) -> bool {
         if !named.name().eq_ignore_ascii_case(recorded.name()) {
             return false;
@@ -64,6 +66,8 @@ impl UserDomains {
         match (named.domain(), recorded.domain()) {
             ("", "") => !self.is_bare_name_ambiguous(),
             (domain, "") if self.knows_no_domain() => {
+                // A domain could be a computer's name only if it has no dot and the cluster has
+                // seen local accounts.
                 domain.contains('.') || !self.has_local_accounts
             }
             (domain, "") | ("", domain) => self.is_domain_of_bare_names(domain),
@@ -74,8 +78,9 @@ impl UserDomains {
     /// Returns true if a search for `named` finds `recorded`. A search grants nothing, so a name
     /// without a domain finds that name in every domain.
     pub fn finds(&self, named: &User, recorded: &User) -> bool {
-        named.domain().is_empty() && named.name().eq_ignore_ascii_case(recorded.name())
-            || self.is_same_person(named, recorded)
+        let matches_bare_name =
+            named.domain().is_empty() && named.name().eq_ignore_ascii_case(recorded.name());
+        matches_bare_name || self.is_same_person(named, recorded)
     }
 
     /// Returns true unless the two names are certainly different people. The result depends only
@@ -90,25 +95,34 @@ impl UserDomains {
     /// Returns true if a name without a domain identifies nobody, because the setting lists no
     /// domain and the cluster has seen several.
     pub fn is_bare_name_ambiguous(&self) -> bool {
-        let is_one_domain = |seen: &Vec<String>| {
-            seen.iter().all(|domain| seen.iter().all(|other| self.is_same_domain(domain, other)))
-        };
-        self.domains.is_empty() && !self.observed.as_ref().is_some_and(is_one_domain)
+        if !self.domains.is_empty() {
+            return false;
+        }
+        let Some(observed) = &self.observed else { return true };
+
+        !self.is_one_domain(observed)
+    }
+
+    /// Returns true if all the names denote the same domain.
+    fn is_one_domain(&self, names: &[String]) -> bool {
+        names.iter().all(|name| names.iter().all(|other| self.is_same_domain(name, other)))
     }
 
     fn knows_no_domain(&self) -> bool {
         self.domains.is_empty() && self.observed.as_ref().is_some_and(Vec::is_empty)
     }
 
+    /// Returns true if user names without a domain belong to `domain`. That is the first listed domain
+    /// or, if the setting lists none, the only domain that the cluster has seen.
     fn is_domain_of_bare_names(&self, domain: &str) -> bool {
         if !self.domains.is_empty() {
             return self.position(domain) == Some(0);
         }
 
-        let seen = self.observed.as_deref().unwrap_or_default();
-        !seen.is_empty()
+        let observed_domains = self.observed.as_deref().unwrap_or_default();
+        !observed_domains.is_empty()
             && !self.is_bare_name_ambiguous()
-            && seen.iter().all(|observed| self.is_same_domain(observed, domain))
+            && observed_domains.iter().all(|observed| self.is_same_domain(observed, domain))
     }
 
     fn is_same_domain(&self, domain: &str, other: &str) -> bool {
@@ -118,18 +132,25 @@ impl UserDomains {
         }
     }
 
-    /// Returns the position of the listed domain that has this name. A domain that is listed
-    /// without a NetBIOS name has the first label of its DNS name as one.
+    /// Returns the position of the listed domain that has this name. If a domain is listed without
+    /// a NetBIOS name, the first label of its DNS name counts as its NetBIOS name.
     fn position(&self, name: &str) -> Option<usize> {
-        let lists =
-            |names: &Vec<String>| names.iter().any(|listed| listed.eq_ignore_ascii_case(name));
-        let implies = |names: &Vec<String>| {
-            names.iter().all(|listed| listed.contains('.'))
-                && names.first().is_some_and(|first| is_first_label(name, first))
-        };
-
-        self.domains.iter().position(lists).or_else(|| self.domains.iter().position(implies))
+        self.domains
+            .iter()
+            .position(|names| lists_name(names, name))
+            .or_else(|| self.domains.iter().position(|names| implies_name(names, name)))
     }
+}
+
+/// Returns true if `name` is one of the listed names of a domain.
+fn lists_name(names: &[String], name: &str) -> bool {
+    names.iter().any(|listed| listed.eq_ignore_ascii_case(name))
+}
+
+/// Returns true if a domain has only DNS names, and `name` is the first label of the first one.
+fn implies_name(names: &[String], name: &str) -> bool {
+    names.iter().all(|listed| listed.contains('.'))
+        && names.first().is_some_and(|first| is_first_label(name, first))
 }
 
 /// Returns true if two names denote one domain: they are equal apart from the case of ASCII
@@ -160,31 +181,33 @@ impl FromStr for UserDomains {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let invalid = |problem: String| Err(FieldError::new("user.domains", problem));
+        let reject = |problem: String| Err(FieldError::new("user.domains", problem));
         if text.len() > limits::MAX_NAME_BYTES {
             let length = text.len();
             let max = limits::MAX_NAME_BYTES;
-            return invalid(format!("has {length} bytes, at most {max} are allowed"));
+            return reject(format!("has {length} bytes, at most {max} are allowed"));
         }
         if text.trim().is_empty() {
             return Ok(Self::default());
         }
 
-        let names = |domain: &str| domain.split('=').map(|name| name.trim().to_owned()).collect();
-        let domains: Vec<Vec<String>> = text.split(',').map(names).collect();
+        let domains: Vec<Vec<String>> = text
+            .split(',')
+            .map(|domain| domain.split('=').map(|name| name.trim().to_owned()).collect())
+            .collect();
 
-        let mut seen = Vec::new();
+        let mut seen_names = Vec::new();
         for name in domains.iter().flatten() {
             let is_plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b));
             if !is_plain || name.split('.').any(str::is_empty) {
                 let example = "corp.example=CORP,lab.example=RESEARCH";
-                return invalid(format!("{name:?} is not a domain name: write {example}"));
+                return reject(format!("{name:?} is not a domain name: write {example}"));
             }
 
-            if seen.contains(&name.to_ascii_lowercase()) {
-                return invalid(format!("{name} is listed twice: list each name once"));
+            if seen_names.contains(&name.to_ascii_lowercase()) {
+                return reject(format!("{name} is listed twice: list each name once"));
             }
-            seen.push(name.to_ascii_lowercase());
+            seen_names.push(name.to_ascii_lowercase());
         }
 
         Ok(Self { domains, ..Self::default() })

@@ -54,7 +54,8 @@ impl ComplianceStatus {
         }
     }
 
-    /// Returns true unless the policy is met, or an exemption or the grace period excuses that.
+    /// Returns true if the status is a failure: the policy is not known to be met, and neither an
+    /// exemption nor the grace period excuses that.
     pub const fn is_failing(self) -> bool {
         matches!(self, Self::NonCompliant | Self::NoRecoveryKey | Self::Unknown)
     }
@@ -78,12 +79,16 @@ impl ComplianceStatus {
 pub struct UnlockMethodSet(u16);
 
 impl UnlockMethodSet {
-    fn has(self, any: &[UnlockMethod]) -> bool {
+    fn has_any(self, any: &[UnlockMethod]) -> bool {
         any.iter().any(|method| self.0 & (1 << *method as u16) != 0)
     }
 
+    fn insert(&mut self, method: UnlockMethod) {
+        self.0 |= 1 << method as u16;
+    }
+
     pub fn iter(self) -> impl Iterator<Item = UnlockMethod> {
-        UnlockMethod::ALL.into_iter().filter(move |method| self.has(&[*method]))
+        UnlockMethod::ALL.into_iter().filter(move |method| self.has_any(&[*method]))
     }
 }
 
@@ -124,15 +129,19 @@ pub struct VolumePosture {
 impl VolumePosture {
     /// Extracts the state that the compliance verdict depends on from a volume's report.
     pub fn new(report: &VolumeCompliance, key: KeyEvidence) -> Self {
+        // A locked volume reports no cipher, so its strength may stay `None`. If a cipher is
+        // reported but not classified, it counts as `Other`, which meets no requirement.
+        let strength = if report.cipher.is_empty() {
+            report.strength
+        } else {
+            Some(report.strength.unwrap_or(CipherStrength::Other))
+        };
+
         Self {
             kind: report.kind,
             encryption: report.encryption,
             protection_on: report.protection_on,
-            // A locked volume reports no cipher. A reported cipher of unknown strength counts as
-            // having no strength.
-            strength: report
-                .strength
-                .or_else(|| (!report.cipher.as_str().is_empty()).then_some(CipherStrength::Other)),
+            strength,
             unlocks: report.unlocks.iter().copied().collect(),
             key,
         }
@@ -150,15 +159,24 @@ impl VolumePosture {
     }
 }
 
-/// An input of a volume's verdict that few volumes have.
+/// An input of a volume's verdict that only few volumes have, and that is therefore not part of
+/// `VolumePosture`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VolumeNote {
     /// An unexamined unlock method, with its name and what it counts as if the policy accepts it.
     Acceptable(Text, UnlockMethod),
     /// Another machine has the same volume key.
     SharedVolumeKey,
-    /// A finding is neither visible nor repaired.
+    /// The agent can no longer observe the cause of a finding, but the cause was not repaired.
     Remembered,
+}
+
+/// A note on one of a device's volumes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct IndexedNote {
+    /// The index of the volume in [`DevicePosture::drives`].
+    pub volume_index: usize,
+    pub note: VolumeNote,
 }
 
 /// Whether a device, a user or a volume is exempt from the compliance policy.
@@ -204,11 +222,11 @@ pub struct DevicePosture<'a> {
     pub exemption: Exemption,
     /// The exemption of each volume, in the order of `drives`; may be empty if there is none.
     pub volume_exemptions: &'a [Exemption],
-    /// Those of [`ReasonCodes::FINDINGS`] that an exemption covers on each volume, in the order of
-    /// `drives`; may be empty if there are none.
+    /// For each volume, in the order of `drives`, the codes of [`ReasonCodes::FINDINGS`] that an
+    /// exemption covers. May be empty if no finding is covered.
     pub covered: &'a [ReasonCodes],
-    /// The notes on the volumes, each with its index in `drives`.
-    pub notes: &'a [(usize, VolumeNote)],
+    /// The notes on the volumes.
+    pub notes: &'a [IndexedNote],
 }
 
 /// The compliance status of a device or a volume, and the reasons for it.
@@ -231,9 +249,10 @@ impl Verdict {
 
     /// Returns the status, followed by its explanation if there is one.
     pub fn summary(&self) -> String {
-        match self.codes.is_empty() {
-            true => self.status.as_str().to_owned(),
-            false => format!("{}: {}", self.status.as_str(), self.details()),
+        if self.codes.is_empty() {
+            self.status.as_str().to_owned()
+        } else {
+            format!("{}: {}", self.status.as_str(), self.details())
         }
     }
 
@@ -261,11 +280,11 @@ impl DevicePosture<'_> {
 
         let mut codes = self.report_codes(now);
         if self.drives.is_empty() {
-            codes.add(ReasonCodes::NO_VOLUME, true);
+            codes.insert(ReasonCodes::NO_VOLUME);
         } else {
             let needs_os_volume = rules.encrypt_operating_system == Some(Requirement::Required);
-            codes.add(11, policy.conflict);
-            codes.add(12, needs_os_volume && !self.has_os_volume());
+            codes.insert_if(ReasonCodes::POLICY_CONFLICT, policy.conflict);
+            codes.insert_if(ReasonCodes::NO_OS_VOLUME, needs_os_volume && !self.has_os_volume());
         }
 
         let device_verdict = self.verdict(codes, Exemption::None, rules, now);
@@ -276,12 +295,16 @@ impl DevicePosture<'_> {
     pub fn evaluate_volumes(&self, rules: &Rules, now: Timestamp) -> impl Iterator<Item = Verdict> {
         let report_codes = self.report_codes(now);
         self.drives.iter().enumerate().map(move |(index, drive)| {
-            let (drive, note_codes) = self.with_notes(index, *drive, rules);
-            let codes =
-                report_codes.union(note_codes).union(evidence_codes(drive, rules, note_codes));
-            let codes = codes.union(self.violations(drive, rules));
+            let (drive, note_codes) = self.apply_notes(index, *drive, rules);
+            let codes = report_codes
+                .union(note_codes)
+                .union(evidence_codes(drive, rules, note_codes))
+                .union(self.violations(drive, rules));
 
             let exemption = self.volume_exemptions.get(index).copied().unwrap_or_default();
+
+            // An exemption does not excuse a finding that it does not cover. Evaluate the uncovered
+            // findings separately, as if nothing were exempt; the more severe verdict wins.
             let covered = self.covered.get(index).copied().unwrap_or_default();
             let uncovered = codes.within(ReasonCodes::FINDINGS).without(covered);
             let not_exempt = Self { exemption: Exemption::None, ..*self };
@@ -291,30 +314,31 @@ impl DevicePosture<'_> {
         })
     }
 
-    /// Returns a volume with the unlock methods of its notes, and the codes of its notes.
-    fn with_notes(
+    /// Applies a volume's notes. Returns the volume with the unlock methods that the notes add, and
+    /// the reason codes that the notes cause.
+    fn apply_notes(
         &self,
         index: usize,
         mut drive: VolumePosture,
         rules: &Rules,
     ) -> (VolumePosture, ReasonCodes) {
         let mut codes = ReasonCodes::default();
-        for (_, note) in self.notes.iter().filter(|(volume_index, _)| *volume_index == index) {
-            match note {
+        for indexed in self.notes.iter().filter(|indexed| indexed.volume_index == index) {
+            match &indexed.note {
                 VolumeNote::Acceptable(name, declared) => {
                     let is_accepted = rules.accepts(name.as_str());
-                    codes.add(ReasonCodes::METHOD_ACCEPTED, is_accepted);
-                    let method = match is_accepted {
-                        true => Some(*declared).filter(|method| *method != UnlockMethod::Other),
-                        false => Some(UnlockMethod::Other),
-                    };
-                    drive.unlocks = drive.unlocks.iter().chain(method).collect();
+                    codes.insert_if(ReasonCodes::METHOD_ACCEPTED, is_accepted);
+                    if !is_accepted {
+                        drive.unlocks.insert(UnlockMethod::Other);
+                    } else if *declared != UnlockMethod::Other {
+                        drive.unlocks.insert(*declared);
+                    }
                 }
                 VolumeNote::SharedVolumeKey => {
                     let is_required = rules.encryption(drive.kind) == Some(Requirement::Required);
-                    codes.add(ReasonCodes::SHARED_VOLUME_KEY, is_required);
+                    codes.insert_if(ReasonCodes::SHARED_VOLUME_KEY, is_required);
                 }
-                VolumeNote::Remembered => codes.add(ReasonCodes::REMEMBERED, true),
+                VolumeNote::Remembered => codes.insert(ReasonCodes::REMEMBERED),
             }
         }
 
@@ -330,41 +354,63 @@ impl DevicePosture<'_> {
         rules: &Rules,
         now: Timestamp,
     ) -> Verdict {
+        let status = codes
+            .effects()
+            .map(|effect| self.status_of(effect, volume_exemption, rules, now))
+            .max_by_key(|status| status.severity())
+            .unwrap_or(ComplianceStatus::Compliant);
+        Verdict { status, codes }
+    }
+
+    /// Returns the status that a reason with this effect implies.
+    fn status_of(
+        &self,
+        effect: Effect,
+        volume_exemption: Exemption,
+        rules: &Rules,
+        now: Timestamp,
+    ) -> ComplianceStatus {
         use ComplianceStatus as Status;
-        let status = |effect| match effect {
+
+        match effect {
             Effect::Violation => {
-                volume_exemption.max(self.exemption).status().unwrap_or_else(|| {
-                    match rules.grace_remaining_ms(self.first_seen, now) {
-                        0 => Status::NonCompliant,
-                        _ => Status::PolicyNotEnforced,
-                    }
-                })
+                if let Some(status) = volume_exemption.max(self.exemption).status() {
+                    status
+                } else if rules.grace_remaining_ms(self.first_seen, now) > 0 {
+                    Status::PolicyNotEnforced
+                } else {
+                    Status::NonCompliant
+                }
             }
             Effect::KeyLost => Status::NoRecoveryKey,
             Effect::NoKey => volume_exemption.status().unwrap_or(Status::NoRecoveryKey),
             Effect::VolumeUnknown => volume_exemption.status().unwrap_or(Status::Unknown),
             Effect::DeviceUnknown => Status::Unknown,
             Effect::Notice => Status::Compliant,
-        };
-
-        let status = codes.effects().map(status).max_by_key(|status| status.severity());
-        Verdict { status: status.unwrap_or(Status::Compliant), codes }
+        }
     }
 
-    /// Returns the reasons why the last report is no evidence of the device's current state.
+    /// Returns the reasons why the last report cannot be trusted to show the device's current
+    /// state.
     fn report_codes(&self, now: Timestamp) -> ReasonCodes {
         let silent_ms = now.as_millis().saturating_sub(self.last_report.as_millis());
         let is_silent = silent_ms >= u64::from(MAX_SILENT_DAYS) * DAY_MS;
 
         let mut codes = ReasonCodes::default();
-        codes.add(ReasonCodes::SILENT, is_silent && !self.drives.is_empty());
-        codes.add(ReasonCodes::LOST, self.is_lost);
-        codes.add(ReasonCodes::ID_CONFLICT, self.has_id_conflict);
+        codes.insert_if(ReasonCodes::SILENT, is_silent && !self.drives.is_empty());
+        codes.insert_if(ReasonCodes::LOST, self.is_lost);
+        codes.insert_if(ReasonCodes::ID_CONFLICT, self.has_id_conflict);
         codes
     }
 
     fn has_os_volume(&self) -> bool {
         self.drives.iter().any(|drive| drive.kind == VolumeKind::OperatingSystem)
+    }
+
+    fn has_unencrypted_os_volume(&self) -> bool {
+        self.drives
+            .iter()
+            .any(|drive| drive.kind == VolumeKind::OperatingSystem && !drive.is_encrypted())
     }
 
     /// Returns the codes of the rules that a volume violates, or is not known to meet.
@@ -376,80 +422,115 @@ impl DevicePosture<'_> {
         let mut codes = ReasonCodes::default();
         let Some(demand) = rules.encryption(drive.kind) else { return codes };
 
-        let plain = drive.encryption == EncryptionState::NotEncrypted;
+        let is_plain = drive.encryption == EncryptionState::NotEncrypted;
+        let is_known = drive.encryption != EncryptionState::Unknown;
         if demand == Requirement::Forbidden {
-            codes.add(2, !plain && drive.encryption != EncryptionState::Unknown);
+            codes.insert_if(ReasonCodes::ENCRYPTION_FORBIDDEN, is_known && !is_plain);
             return codes;
         }
         if !drive.is_encrypted() {
-            codes.add(1, drive.encryption != EncryptionState::Unknown);
+            codes.insert_if(ReasonCodes::ENCRYPTION_REQUIRED, is_known);
             return codes;
         }
 
-        codes.add(13, !drive.protection_on);
-        codes.add(ReasonCodes::EXPOSED_KEY, drive.unlocks.has(&[UnlockMethod::ExposedKey]));
-        codes.add(ReasonCodes::KNOWN_PASSWORD, drive.unlocks.has(&[UnlockMethod::KnownPassword]));
-        codes.add(ReasonCodes::METHOD_UNEXAMINED, drive.unlocks.has(&[UnlockMethod::Other]));
+        codes.insert_if(ReasonCodes::PROTECTION_SUSPENDED, !drive.protection_on);
+        codes.insert_if(
+            ReasonCodes::EXPOSED_KEY,
+            drive.unlocks.has_any(&[UnlockMethod::ExposedKey]),
+        );
+        codes.insert_if(
+            ReasonCodes::KNOWN_PASSWORD,
+            drive.unlocks.has_any(&[UnlockMethod::KnownPassword]),
+        );
+        codes.insert_if(
+            ReasonCodes::METHOD_UNEXAMINED,
+            drive.unlocks.has_any(&[UnlockMethod::Other]),
+        );
 
-        let too_weak = rules.cipher.filter(|required| {
-            // A locked volume reports no cipher, which does not count as a violation.
-            drive.strength.is_some_and(|strength| !strength.meets(*required))
-        });
-        match too_weak {
-            Some(CipherStrength::XtsAes128) => codes.add(15, true),
-            Some(CipherStrength::XtsAes256) => codes.add(16, true),
-            Some(_) => codes.add(0, true),
-            None => {}
+        // A locked volume reports no cipher, which does not count as a violation.
+        if let Some(required) = rules.cipher
+            && let Some(strength) = drive.strength
+        {
+            let code = match required {
+                CipherStrength::XtsAes128 => ReasonCodes::BELOW_XTS_AES_128,
+                CipherStrength::XtsAes256 => ReasonCodes::BELOW_XTS_AES_256,
+                CipherStrength::Aes128 | CipherStrength::Aes256 | CipherStrength::Other => {
+                    ReasonCodes::BELOW_AES_256
+                }
+            };
+            codes.insert_if(code, !strength.meets(required));
         }
 
-        let with_tpm = drive.unlocks.has(&[Tpm, TpmStartupKey, TpmPin, TpmPinStartupKey]);
-        // The PIN is not asked for if the TPM also releases the key without it, as a stale
-        // enrolment may do once the earlier boot state is restored.
+        let with_tpm = drive.unlocks.has_any(&[Tpm, TpmStartupKey, TpmPin, TpmPinStartupKey]);
+        // A PIN counts only if no TPM enrolment can release the key without it. A stale enrolment
+        // also disqualifies the PIN, because it may release the key once the earlier boot state is
+        // restored.
         let with_pin =
-            with_tpm && !drive.unlocks.has(&[Tpm, TpmStartupKey, UnlockMethod::StaleTpm]);
-        codes.add(6, with_tpm && self.has_tpm == Some(false));
+            with_tpm && !drive.unlocks.has_any(&[Tpm, TpmStartupKey, UnlockMethod::StaleTpm]);
+        codes.insert_if(ReasonCodes::TPM_NOT_FOUND, with_tpm && self.has_tpm == Some(false));
 
         if drive.kind == VolumeKind::OperatingSystem {
             let lacks_tpm = rules.tpm.is_some() && self.has_tpm == Some(false);
-            codes.add(5, lacks_tpm);
-            codes.add(3, !lacks_tpm && rules.tpm == Some(TpmRequirement::Required) && !with_tpm);
-            codes.add(4, !lacks_tpm && rules.tpm == Some(TpmRequirement::WithPin) && !with_pin);
+            let needs_tpm = !lacks_tpm && rules.tpm == Some(TpmRequirement::Required);
+            let needs_pin = !lacks_tpm && rules.tpm == Some(TpmRequirement::WithPin);
+            codes.insert_if(ReasonCodes::NO_TPM, lacks_tpm);
+            codes.insert_if(ReasonCodes::TPM_REQUIRED, needs_tpm && !with_tpm);
+            codes.insert_if(ReasonCodes::PIN_REQUIRED, needs_pin && !with_pin);
             return codes;
         }
 
-        let password = drive.unlocks.has(&[Password]);
-        let automatic =
-            drive.unlocks.has(&[ExternalKey, Network, UnlockMethod::ExposedKey]) || with_tpm;
-        codes.add(7, rules.password == Some(Requirement::Required) && !password);
-        codes.add(8, rules.password == Some(Requirement::Forbidden) && password);
-        codes.add(9, rules.auto_unlock == Some(Requirement::Required) && !automatic);
-        codes.add(10, rules.auto_unlock == Some(Requirement::Forbidden) && automatic);
+        let has_password = drive.unlocks.has_any(&[Password]);
+        match rules.password {
+            Some(Requirement::Required) => {
+                codes.insert_if(ReasonCodes::PASSWORD_REQUIRED, !has_password)
+            }
+            Some(Requirement::Forbidden) => {
+                codes.insert_if(ReasonCodes::PASSWORD_FORBIDDEN, has_password)
+            }
+            None => {}
+        }
 
-        let mut systems =
-            self.drives.iter().filter(|volume| volume.kind == VolumeKind::OperatingSystem);
-        codes.add(14, automatic && systems.any(|system| !system.is_encrypted()));
+        let is_automatic =
+            drive.unlocks.has_any(&[ExternalKey, Network, UnlockMethod::ExposedKey]) || with_tpm;
+        match rules.auto_unlock {
+            Some(Requirement::Required) => {
+                codes.insert_if(ReasonCodes::AUTO_UNLOCK_REQUIRED, !is_automatic)
+            }
+            Some(Requirement::Forbidden) => {
+                codes.insert_if(ReasonCodes::AUTO_UNLOCK_FORBIDDEN, is_automatic)
+            }
+            None => {}
+        }
+        codes.insert_if(
+            ReasonCodes::AUTO_UNLOCK_UNSAFE,
+            is_automatic && self.has_unencrypted_os_volume(),
+        );
 
         codes
     }
 }
 
-/// Returns the codes that apply to a volume under any policy, because they concern its recovery. A
-/// removable drive has none unless the policy has a rule for it, or its escrowed key is gone.
+/// Returns the codes that apply to a volume under any policy, because they concern its recovery.
+/// For a removable drive, only a lost key is reported, unless the policy has an encryption rule for
+/// removable drives.
 fn evidence_codes(drive: VolumePosture, rules: &Rules, note_codes: ReasonCodes) -> ReasonCodes {
     let mut codes = ReasonCodes::default();
-    codes.add(ReasonCodes::KEY_LOST, drive.lacks_key() && drive.key == KeyEvidence::Lost);
+    codes.insert_if(ReasonCodes::KEY_LOST, drive.lacks_key() && drive.key == KeyEvidence::Lost);
 
     if drive.kind != VolumeKind::RemovableData || rules.encryption(drive.kind).is_some() {
-        codes.add(ReasonCodes::ENCRYPTION_UNKNOWN, drive.encryption == EncryptionState::Unknown);
-        codes.add(ReasonCodes::NO_KEY, drive.lacks_key() && drive.key == KeyEvidence::None);
+        codes.insert_if(
+            ReasonCodes::ENCRYPTION_UNKNOWN,
+            drive.encryption == EncryptionState::Unknown,
+        );
+        codes.insert_if(ReasonCodes::NO_KEY, drive.lacks_key() && drive.key == KeyEvidence::None);
 
         let is_unverified = drive.is_encrypted() && drive.key == KeyEvidence::Unverified;
-        codes.add(ReasonCodes::KEY_UNVERIFIED, is_unverified);
+        codes.insert_if(ReasonCodes::KEY_UNVERIFIED, is_unverified);
         let is_recovery_only = drive.unlocks == [UnlockMethod::RecoveryKey].into_iter().collect()
             && !note_codes.contains(ReasonCodes::METHOD_ACCEPTED);
-        codes.add(ReasonCodes::RECOVERY_ONLY, drive.is_encrypted() && is_recovery_only);
-        codes.add(ReasonCodes::MOVED, drive.key == KeyEvidence::Moved);
-        codes.add(ReasonCodes::STALE_TPM, drive.unlocks.has(&[UnlockMethod::StaleTpm]));
+        codes.insert_if(ReasonCodes::RECOVERY_ONLY, drive.is_encrypted() && is_recovery_only);
+        codes.insert_if(ReasonCodes::MOVED, drive.key == KeyEvidence::Moved);
+        codes.insert_if(ReasonCodes::STALE_TPM, drive.unlocks.has_any(&[UnlockMethod::StaleTpm]));
     }
 
     codes

@@ -328,17 +328,21 @@ impl FaultKind {
     /// Returns the sentence that describes this fault of the servers with the ids in `nodes`.
     /// `addresses` has the address of each member.
     pub fn summary(self, nodes: &[u64], addresses: &BTreeMap<u64, String>) -> String {
-        let named = |id: &u64| server(*id, addresses.get(id).map_or("", String::as_str));
-        let ids: Vec<_> = nodes.iter().map(named).collect();
-        let (servers, is, does) = match ids.as_slice() {
+        let names: Vec<_> = nodes
+            .iter()
+            .map(|id| server(*id, addresses.get(id).map_or("", String::as_str)))
+            .collect();
+        let (servers, is, does) = match names.as_slice() {
             [] => ("a server".to_owned(), "is", "does"),
             [only] => (format!("server {only}"), "is", "does"),
             [first @ .., last] => (format!("servers {} and {last}", first.join(", ")), "are", "do"),
         };
 
         let (initial, rest) = servers.split_at(1);
-        let template = self.definition().summary.replace("{is}", is).replace("{does}", does);
-        template
+        self.definition()
+            .summary
+            .replace("{is}", is)
+            .replace("{does}", does)
             .replace("{servers}", &servers)
             .replace("{Servers}", &(initial.to_uppercase() + rest))
     }

@@ -12,25 +12,25 @@ use super::{FileSystem as _, StdFs, exposed_mode, parent, std_fs, with_path};
 /// Creates an owner-only directory if it does not exist, and makes its entry durable. On Windows,
 /// access is restricted to SYSTEM and administrators, even if the directory already exists.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
-    let created = std_fs::create_private_dir(path);
-    created.map_err(|error| with_path(path, "create directory", error))?;
+    std_fs::create_private_dir(path).map_err(|error| with_path(path, "create directory", error))?;
     StdFs.sync_dir(parent(path))
 }
 
 /// Atomically replaces an owner-only file: a power cut leaves either the old or the new content.
 pub fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let replace = || {
-        let dir = parent(path);
-        // A temporary file has mode 0600 from the start.
-        let mut file = NamedTempFile::new_in(dir)?;
-        file.write_all(bytes)?;
-        file.as_file().sync_all()?;
+    write_and_rename(path, bytes).map_err(|error| with_path(path, "write", error))
+}
 
-        file.persist(path).map_err(|error| error.error)?;
-        StdFs.sync_dir(dir)
-    };
+/// Writes a temporary file beside `path`, and durably renames it to `path`.
+fn write_and_rename(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let dir = parent(path);
+    // A temporary file has mode 0600 from the start.
+    let mut file = NamedTempFile::new_in(dir)?;
+    file.write_all(bytes)?;
+    file.as_file().sync_all()?;
 
-    replace().map_err(|error| with_path(path, "write", error))
+    file.persist(path).map_err(|error| error.error)?;
+    StdFs.sync_dir(dir)
 }
 
 /// Reads a secret of at most `max_bytes` bytes from a file that must be owner-only.
@@ -38,41 +38,49 @@ pub fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// # Errors
 /// Fails if the file is unreadable, accessible to other users, or too long.
 pub fn read_private(path: &Path, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
-    let read = || {
-        let file = File::open(path)?;
-        if let Some(mode) = exposed_mode(&file.metadata()?) {
-            let problem = format!(
-                "it has mode {mode:04o}, so others than its owner may read it: run chmod 0600"
-            );
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, problem));
-        }
+    read_unless_exposed(path, max_bytes).map_err(|error| with_path(path, "read", error))
+}
 
-        read_secret(file, max_bytes)
-    };
+/// Reads a secret from a file, unless other users than its owner may read the file.
+fn read_unless_exposed(path: &Path, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+    let file = File::open(path)?;
+    if let Some(mode) = exposed_mode(&file.metadata()?) {
+        let problem =
+            format!("it has mode {mode:04o}, so others than its owner may read it: run chmod 0600");
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, problem));
+    }
 
-    read().map_err(|error| with_path(path, "read", error))
+    read_secret(file, max_bytes)
 }
 
 /// Reads a secret of at most `max_bytes` bytes to the end of the input. Every copy in memory is
 /// zeroised.
 pub fn read_secret(input: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+    // Read one byte more than the limit, to detect an input that is too long.
     let mut input = input.take(max_bytes.saturating_add(1));
     let mut secret = Zeroizing::new(Vec::with_capacity(4096));
 
     loop {
         if secret.len() == secret.capacity() {
-            // An ordinary reallocation would leave the old bytes in memory.
+            // Grow the buffer by hand, so that the old one is zeroised. An ordinary reallocation
+            // would leave the old bytes in memory.
             let mut larger = Zeroizing::new(Vec::with_capacity(secret.capacity() * 2));
             larger.extend_from_slice(&secret);
             secret = larger;
         }
 
-        let at = secret.len();
+        // Read directly into the spare capacity, so that no other buffer holds the secret. Then cut
+        // off the part that was not filled.
+        let filled_len = secret.len();
         let capacity = secret.capacity();
         secret.resize(capacity, 0);
-        let read = input.read(secret.get_mut(at..).unwrap_or_default());
-        secret.truncate(at.saturating_add(*read.as_ref().unwrap_or(&0)));
-        match read {
+
+        // The range is always valid, because the buffer was just resized to at least `filled_len`.
+        let result = input.read(secret.get_mut(filled_len..).unwrap_or_default());
+        let read_len = result.as_ref().copied().unwrap_or(0);
+        secret.truncate(filled_len.saturating_add(read_len));
+
+        match result {
             Ok(0) => break,
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

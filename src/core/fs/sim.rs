@@ -139,7 +139,7 @@ impl SimFs {
 
     /// Makes syncs return `Ok` without persisting anything. This models a disk that ignores
     /// flushes, or a program that omits them.
-    pub fn lying_sync(&self, lying: bool) {
+    pub fn set_lying_sync(&self, lying: bool) {
         self.0.lock().faults.lying_sync = lying;
     }
 
@@ -163,7 +163,7 @@ impl SimFs {
         self.0.lock().flip_bit(path, offset, bit).map_err(|e| with_path(path, "flip a bit of", e))
     }
 
-    fn run<T>(
+    fn run_on_disk<T>(
         &self,
         path: &Path,
         operation: &'static str,
@@ -176,7 +176,7 @@ impl SimFs {
 impl FileSystem for SimFs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<File> {
         let disk::OpenFile { node, handle } =
-            self.run(path, "open", |disk| disk.open(path, mode))?;
+            self.run_on_disk(path, "open", |disk| disk.open(path, mode))?;
         Ok(Box::new(SimFile {
             disk: Arc::clone(&self.0),
             node,
@@ -187,44 +187,44 @@ impl FileSystem for SimFs {
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.run(path, "create directory", |disk| disk.create_dir_all(path))
+        self.run_on_disk(path, "create directory", |disk| disk.create_dir_all(path))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.run(path, "remove", |disk| disk.remove(path, false))
+        self.run_on_disk(path, "remove", |disk| disk.remove(path, disk::NodeKind::File))
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.run(path, "remove directory", |disk| disk.remove(path, true))
+        self.run_on_disk(path, "remove directory", |disk| disk.remove(path, disk::NodeKind::Dir))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.run(from, "rename", |disk| disk.rename(from, to))
+        self.run_on_disk(from, "rename", |disk| disk.rename(from, to))
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.run(path, "sync directory", |disk| disk.sync_dir(path))
+        self.run_on_disk(path, "sync directory", |disk| disk.sync_dir(path))
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.run(path, "list directory", |disk| disk.read_dir(path))
+        self.run_on_disk(path, "list directory", |disk| disk.read_dir(path))
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        self.run(path, "check the existence of", |disk| disk.exists(path))
+        self.run_on_disk(path, "check the existence of", |disk| disk.exists(path))
     }
 
     fn file_len(&self, path: &Path) -> io::Result<u64> {
-        self.run(path, "get the length of", |disk| disk.file_len(path))
+        self.run_on_disk(path, "get the length of", |disk| disk.file_len(path))
     }
 
     fn available_bytes(&self, path: &Path) -> io::Result<u64> {
-        self.run(path, "get the free space of", |disk| disk.available())
+        self.run_on_disk(path, "get the free space of", |disk| disk.available())
     }
 }
 
 impl SimFile {
-    fn run<T>(
+    fn run_on_disk<T>(
         &self,
         operation: &'static str,
         f: impl FnOnce(&mut Disk) -> io::Result<T>,
@@ -239,44 +239,44 @@ impl SimFile {
 
 impl FsFile for SimFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.run("read", |disk| disk.read(self.node, buf, offset))
+        self.run_on_disk("read", |disk| disk.read(self.node, buf, offset))
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        self.run("write", |disk| {
+        self.run_on_disk("write", |disk| {
             self.check_writable()?;
             disk.write(self.node, buf, offset)
         })
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.run("set the length of", |disk| {
+        self.run_on_disk("set the length of", |disk| {
             self.check_writable()?;
             disk.set_len(self.node, len)
         })
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        self.run("allocate", |disk| {
+        self.run_on_disk("allocate", |disk| {
             self.check_writable()?;
             disk.allocate(self.node, len)
         })
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.run("fdatasync", |disk| disk.sync_file(self.node))
+        self.run_on_disk("fdatasync", |disk| disk.sync_file(self.node))
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        self.run("fsync", |disk| disk.sync_file(self.node))
+        self.run_on_disk("fsync", |disk| disk.sync_file(self.node))
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.run("get the length of", |disk| disk.len_of(self.node))
+        self.run_on_disk("get the length of", |disk| disk.len_of(self.node))
     }
 
     fn try_lock_exclusive(&self) -> io::Result<bool> {
-        self.run("lock", |disk| disk.lock(self.node, self.handle))
+        self.run_on_disk("lock", |disk| disk.lock(self.node, self.handle))
     }
 }
 

@@ -86,20 +86,7 @@ impl FileSystem for StdFs {
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
-        let list = || {
-            let mut names = Vec::new();
-            for entry in fs::read_dir(path)? {
-                let name = entry?.file_name().into_string().map_err(|name| {
-                    io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} is not UTF-8"))
-                })?;
-                names.push(name);
-            }
-
-            names.sort_unstable();
-            Ok(names)
-        };
-
-        list().map_err(|e| with_path(path, "list directory", e))
+        sorted_names(path).map_err(|e| with_path(path, "list directory", e))
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
@@ -120,6 +107,20 @@ impl FileSystem for StdFs {
     }
 }
 
+/// Returns the names in a directory in ascending order. A name that is not UTF-8 is an error.
+fn sorted_names(dir: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let name = entry?.file_name().into_string().map_err(|name| {
+            io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} is not UTF-8"))
+        })?;
+        names.push(name);
+    }
+
+    names.sort_unstable();
+    Ok(names)
+}
+
 impl StdFile {
     fn error(&self, operation: &'static str, source: io::Error) -> io::Error {
         with_path(&self.path, operation, source)
@@ -128,12 +129,14 @@ impl StdFile {
     /// Emulates fallocate by writing zeros past the end of the file.
     fn write_zeros(&self, len: u64) -> io::Result<()> {
         let zeros = vec![0; ZERO_CHUNK_BYTES];
-        let mut at = self.file.metadata()?.len();
-        while at < len {
-            let step = usize::try_from(len - at)
+        let mut offset = self.file.metadata()?.len();
+        while offset < len {
+            let step = usize::try_from(len - offset)
                 .map_or(ZERO_CHUNK_BYTES, |left| left.min(ZERO_CHUNK_BYTES));
-            system::write_all_at(&self.file, zeros.get(..step).unwrap_or(&zeros), at)?;
-            at += step as u64;
+
+            // The range is always valid, because `step` is at most the length of `zeros`.
+            system::write_all_at(&self.file, zeros.get(..step).unwrap_or(&zeros), offset)?;
+            offset += step as u64;
         }
 
         Ok(())
@@ -154,9 +157,13 @@ impl FsFile for StdFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        let allocated = system::allocate(&self.file, len)
-            .and_then(|is_supported| if is_supported { Ok(()) } else { self.write_zeros(len) });
-        allocated.map_err(|e| self.error("allocate", e))
+        let is_allocated =
+            system::allocate(&self.file, len).map_err(|e| self.error("allocate", e))?;
+        if !is_allocated {
+            self.write_zeros(len).map_err(|e| self.error("allocate", e))?;
+        }
+
+        Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -174,7 +181,9 @@ impl FsFile for StdFile {
     fn try_lock_exclusive(&self) -> io::Result<bool> {
         let is_locked =
             system::try_lock_exclusive(&self.file).map_err(|e| self.error("lock", e))?;
-        self.is_locked.fetch_or(is_locked, Ordering::Relaxed);
+        if is_locked {
+            self.is_locked.store(true, Ordering::Relaxed);
+        }
         Ok(is_locked)
     }
 }

@@ -64,10 +64,15 @@ pub enum NotText {
 }
 
 impl NotText {
-    /// Recognises the binary files that certificate authorities deliver in place of PEM. Each is an
-    /// ASN.1 sequence with a length in the long form, with which no UTF-8 text can begin.
+    /// Recognises the binary files that certificate authorities deliver in place of PEM. Each
+    /// begins with an ASN.1 sequence whose length is in the long form. Valid UTF-8 cannot begin
+    /// with those two bytes, so no text is mistaken for one of these files.
     fn of_asn1(bytes: &[u8]) -> Option<Self> {
         let [0x30, length @ 0x80..=0x84, rest @ ..] = bytes else { return None };
+
+        // The low seven bits of `length` count the length bytes that follow. After them, the first
+        // element of the sequence identifies the format: a nested sequence (0x30), a version number
+        // (0x02) or an object identifier (0x06).
         match rest.get(usize::from(length & 0x7f)..)? {
             [0x30, 0x81 | 0x82, ..] => Some(Self::DerCertificate),
             [0x02, 0x01, 0x03, ..] => Some(Self::Pkcs12),
@@ -86,11 +91,11 @@ impl From<NotText> for io::Error {
 
 /// Strips the byte order mark from the first line of an input that is read line by line.
 pub fn first_line(bytes: &[u8]) -> Result<&[u8], NotText> {
-    match bytes {
-        [0xef, 0xbb, 0xbf, rest @ ..] => Ok(rest),
-        _ if ByteOrder::from_mark(bytes).is_some() => Err(NotText::Utf16),
-        _ => Ok(bytes),
+    if ByteOrder::from_mark(bytes).is_some() {
+        return Err(NotText::Utf16);
     }
+
+    Ok(bytes.strip_prefix(&[0xef, 0xbb, 0xbf]).unwrap_or(bytes))
 }
 
 /// Decodes UTF-8 with or without a byte order mark, or UTF-16 with one. Line endings are preserved.
@@ -103,10 +108,11 @@ pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
     // Two bytes of UTF-16 become at most three of UTF-8.
     let mut text = Zeroizing::new(String::with_capacity(bytes.len().saturating_mul(2)));
     match ByteOrder::from_mark(bytes) {
-        Some((order, rest)) => utf_16(rest, order, &mut text)?,
+        Some((order, rest)) => decode_utf16_into(rest, order, &mut text)?,
         None => {
-            let plain = std::str::from_utf8(bytes);
-            text.push_str(plain.map_err(|error| NotText::Encoding(error.valid_up_to()))?);
+            let utf8_text = std::str::from_utf8(bytes)
+                .map_err(|error| NotText::Encoding(error.valid_up_to()))?;
+            text.push_str(utf8_text);
         }
     }
 
@@ -118,16 +124,18 @@ pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
     Ok(text)
 }
 
-fn utf_16(bytes: &[u8], order: ByteOrder, text: &mut String) -> Result<(), NotText> {
+fn decode_utf16_into(bytes: &[u8], order: ByteOrder, text: &mut String) -> Result<(), NotText> {
     let (pairs, rest) = bytes.as_chunks::<2>();
-    let mut read = 2;
+
+    // Errors report offsets in the whole input, which begins with the two-byte byte order mark.
+    let mut offset = 2;
     for c in order.decode(pairs) {
-        let c = c.map_err(|_| NotText::Encoding(read))?;
-        read = read.saturating_add(c.len_utf16().saturating_mul(2));
+        let c = c.map_err(|_| NotText::Encoding(offset))?;
+        offset = offset.saturating_add(c.len_utf16().saturating_mul(2));
         text.push(c);
     }
 
-    if rest.is_empty() { Ok(()) } else { Err(NotText::Encoding(read)) }
+    if rest.is_empty() { Ok(()) } else { Err(NotText::Encoding(offset)) }
 }
 
 /// Reads a text file of at most `max_bytes` bytes.

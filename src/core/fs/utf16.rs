@@ -71,8 +71,8 @@ impl<R: Read> Read for LossyReader<R> {
                 return Ok(read);
             }
 
-            let more = self.bytes.by_ref().take(CHUNK_BYTES).read_to_end(&mut self.pending)?;
-            if more == 0 && self.pending.is_empty() {
+            let new_bytes = self.bytes.by_ref().take(CHUNK_BYTES).read_to_end(&mut self.pending)?;
+            if new_bytes == 0 && self.pending.is_empty() {
                 return Ok(0);
             }
 
@@ -80,7 +80,7 @@ impl<R: Read> Read for LossyReader<R> {
             // Hold back a high surrogate until its low surrogate arrives, unless the input ends
             // here.
             if let [complete @ .., last] = units
-                && more > 0
+                && new_bytes > 0
                 && matches!(self.order.code_unit(*last), 0xd800..=0xdbff)
             {
                 units = complete;
@@ -91,8 +91,12 @@ impl<R: Read> Read for LossyReader<R> {
                 .decode(units)
                 .map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER))
                 .collect();
-            let used = units.len().saturating_mul(2);
-            self.pending = if more > 0 { self.pending.split_off(used) } else { Vec::new() };
+            let used_bytes = units.len().saturating_mul(2);
+
+            // Keep the bytes of an incomplete character for the next round. At the end of the
+            // input, drop them.
+            self.pending =
+                if new_bytes > 0 { self.pending.split_off(used_bytes) } else { Vec::new() };
             self.text = Cursor::new(text.into_bytes());
         }
     }

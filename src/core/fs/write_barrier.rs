@@ -39,7 +39,7 @@ struct BarrierFile {
 impl FileSystem for BarrierFs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<File> {
         let creates = matches!(mode, OpenMode::CreateNew | OpenMode::CreatePrivate);
-        let _pass = creates.then(|| self.barrier.0.read());
+        let _pass = if creates { Some(self.barrier.0.read()) } else { None };
         let inner = self.inner.open(path, mode)?;
         Ok(Box::new(BarrierFile { inner, barrier: self.barrier.clone() }))
     }

@@ -26,16 +26,20 @@ pub fn corpus() -> PathBuf {
 
 /// Returns the names of the entries of a directory.
 pub fn names(directory: &Path) -> BTreeSet<String> {
-    let entries = std::fs::read_dir(directory);
-    let entries = entries.unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
-    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+    std::fs::read_dir(directory)
+        .unwrap_or_else(|error| panic!("{}: {error}", directory.display()))
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .collect()
 }
 
 /// Returns the seeds in the corpus of a target, by file name.
 fn stored_seeds(target: &str) -> BTreeMap<String, Vec<u8>> {
     let directory = corpus().join(target);
-    let seeds = names(&directory).into_iter().filter(|name| name.starts_with(SEED_PREFIX));
-    seeds.map(|name| (name.clone(), std::fs::read(directory.join(name)).unwrap())).collect()
+    names(&directory)
+        .into_iter()
+        .filter(|name| name.starts_with(SEED_PREFIX))
+        .map(|name| (name.clone(), std::fs::read(directory.join(name)).unwrap()))
+        .collect()
 }
 
 /// Adds the seeds that the corpora lack.
@@ -49,17 +53,21 @@ fn write_seeds(seeds: &[Seed]) {
             continue;
         }
 
-        // A seed of the same name comes from an earlier format, and shows that it is still
-        // accepted.
-        let later = (2..).map(|number| format!("{SEED_PREFIX}{name}-{number}"));
-        let mut free = std::iter::once(format!("{SEED_PREFIX}{name}")).chain(later);
-        let path = directory.join(free.find(|name| !stored.contains_key(name)).unwrap());
+        // Never overwrite a seed of the same name. It comes from an earlier format, and is kept to
+        // show that this format is still accepted.
+        let numbered_names = (2..).map(|number| format!("{SEED_PREFIX}{name}-{number}"));
+        let free_name = std::iter::once(format!("{SEED_PREFIX}{name}"))
+            .chain(numbered_names)
+            .find(|name| !stored.contains_key(name))
+            .unwrap();
+        let path = directory.join(free_name);
         std::fs::File::create(path).unwrap().write_all(bytes).unwrap();
     }
 }
 
-/// Asserts that each target has seeds, accepts them, and has them in its corpus. The encoders must
-/// therefore be deterministic. With `HOLDFAST_UPDATE_SEEDS` set, missing seeds are added first.
+/// Asserts that each target has seeds, accepts them, and has them in its corpus. Seeds are compared
+/// byte for byte, so the encoders must be deterministic. With `HOLDFAST_UPDATE_SEEDS` set, missing
+/// seeds are added first.
 pub fn check_seeds(targets: &[Target], seeds: &[Seed]) {
     if std::env::var_os("HOLDFAST_UPDATE_SEEDS").is_some() {
         write_seeds(seeds);
@@ -88,8 +96,11 @@ pub fn check_seeds(targets: &[Target], seeds: &[Seed]) {
 pub fn check_damaged_seeds(targets: &[Target], seeds: &[Seed]) {
     let config = crate::testing::property_config(100);
     for (target, run) in targets {
-        let valid = seeds.iter().filter(|(seed_target, ..)| seed_target == target);
-        let valid = valid.map(|(_, _, bytes)| bytes.clone()).collect();
+        let valid = seeds
+            .iter()
+            .filter(|(seed_target, ..)| seed_target == target)
+            .map(|(_, _, bytes)| bytes.clone())
+            .collect();
         proptest!(config.clone(), |(bytes in crate::testing::hostile(valid))| {
             run(&bytes);
         });

@@ -106,6 +106,7 @@ mod issuing {
     /// Signs `statement` deterministically with the key of the certificates that the node CA
     /// issues.
     pub fn sign(statement: &[u8]) -> Bytes {
+        // 0x11 is the `leaf_number` that `issue` uses for the node CA.
         KnownKey::new(0x11).sign_statement(statement)
     }
 

@@ -18,7 +18,9 @@ type Unclaimed<T> = Arc<Mutex<Option<T>>>;
 /// At most one running attempt to connect to one destination. Dropping it ends the attempt.
 ///
 /// A call can wait only briefly, because it must fail over from a dead server. If each call started
-/// from the beginning, a network that needs longer than that would never get a connection.
+/// a new attempt, a network on which connecting takes longer than that wait would never get a
+/// connection. The attempt therefore continues in the background, and a later call claims its
+/// result.
 pub struct BackgroundAttempt<T> {
     task: tokio::sync::Mutex<JoinSet<Result<Unclaimed<T>, ConnectError>>>,
     progress: Progress,
@@ -34,8 +36,8 @@ impl<T: Send + 'static> BackgroundAttempt<T> {
     /// Returns the connection of the running attempt, or of a new one that `start` creates.
     ///
     /// # Errors
-    /// Fails if the attempt fails, or has not finished after `wait`. It then continues, as it does
-    /// if this future is dropped.
+    /// Fails if the attempt fails, or has not finished after `wait`. An unfinished attempt
+    /// continues in the background, also if this future is dropped.
     pub async fn connection<F>(
         &self,
         wait: Duration,
@@ -44,8 +46,10 @@ impl<T: Send + 'static> BackgroundAttempt<T> {
     where
         F: Future<Output = Result<T, ConnectError>> + Send + 'static,
     {
-        let claimed = tokio::time::timeout(wait, self.claim(start)).await;
-        claimed.unwrap_or_else(|_| Err(self.unfinished()))
+        match tokio::time::timeout(wait, self.claim_connection(start)).await {
+            Ok(result) => result,
+            Err(_) => Err(self.unfinished()),
+        }
     }
 
     /// Returns the error that names the step which the attempt has reached.
@@ -53,13 +57,17 @@ impl<T: Send + 'static> BackgroundAttempt<T> {
         self.progress.unfinished()
     }
 
-    async fn claim<F>(&self, start: impl Fn(Progress) -> F) -> Result<T, ConnectError>
+    async fn claim_connection<F>(&self, start: impl Fn(Progress) -> F) -> Result<T, ConnectError>
     where
         F: Future<Output = Result<T, ConnectError>> + Send + 'static,
     {
         let mut task = self.task.lock().await;
-        // A failure for which no call was waiting may be old, so it is replaced by a new attempt.
-        let mut unclaimed = task.try_join_next().and_then(|ended| ended.ok()?.ok());
+        // Use the result of an attempt that finished while no call was waiting, but only if it
+        // succeeded. Its failure may be out of date, so the loop starts a new attempt instead.
+        let mut unclaimed = match task.try_join_next() {
+            Some(Ok(Ok(unclaimed))) => Some(unclaimed),
+            _ => None,
+        };
 
         loop {
             if let Some(connection) = unclaimed.and_then(|unclaimed| unclaimed.lock().take()) {
@@ -72,25 +80,32 @@ impl<T: Send + 'static> BackgroundAttempt<T> {
                 task.spawn(async move { connecting.await.map(close_if_unclaimed) });
             }
 
-            let interrupted =
-                |error| ConnectError::new(self.unfinished().step(), io::Error::other(error));
             unclaimed = match task.join_next().await {
-                Some(joined) => Some(joined.map_err(interrupted)??),
+                Some(Ok(result)) => Some(result?),
+                Some(Err(error)) => {
+                    return Err(ConnectError::new(
+                        self.unfinished().step(),
+                        io::Error::other(error),
+                    ));
+                }
                 None => None,
             };
         }
     }
 }
 
-/// Closes the connection unless it is claimed in time, so that a client that has failed over does
-/// not occupy a connection of each server.
+/// Closes the connection unless a call claims it in time. Otherwise a client that has failed over
+/// to another server would keep an unused connection open to each server that it tried.
 fn close_if_unclaimed<T: Send + 'static>(connection: T) -> Unclaimed<T> {
     let unclaimed = Arc::new(Mutex::new(Some(connection)));
     let weak = Arc::downgrade(&unclaimed);
 
     tokio::spawn(async move {
         tokio::time::sleep(UNCLAIMED_TIMEOUT).await;
-        drop(weak.upgrade().and_then(|unclaimed| unclaimed.lock().take()));
+        if let Some(unclaimed) = weak.upgrade() {
+            let connection = unclaimed.lock().take();
+            drop(connection);
+        }
     });
 
     unclaimed

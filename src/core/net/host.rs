@@ -8,7 +8,8 @@ use rustls_pki_types::ServerName;
 /// may have brackets, and is returned in its canonical form without them.
 ///
 /// # Errors
-/// Returns the remedy if `text` is neither, or if no host can have that address.
+/// Fails if `text` is neither a DNS name nor an IP address, or if no single host can have that
+/// address. The error says what is required.
 pub fn parse_host(text: &str) -> Result<String, &'static str> {
     match without_brackets(text).parse::<IpAddr>().map(|address| address.to_canonical()) {
         Ok(address) if address.is_unspecified() || address.is_multicast() => {
@@ -27,10 +28,8 @@ pub fn without_brackets(host: &str) -> &str {
 
 /// Returns `host:port`, with an IPv6 address in brackets.
 pub fn host_and_port(host: &str, port: u16) -> String {
-    match without_brackets(host) {
-        address if address.contains(':') => format!("[{address}]:{port}"),
-        _ => format!("{host}:{port}"),
-    }
+    let address = without_brackets(host);
+    if address.contains(':') { format!("[{address}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// Returns the host of `host:port`, without brackets.

@@ -26,8 +26,8 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 /// Listens like [`listen`], and lets up to `backlog` connections wait to be accepted.
 pub fn listen_with_backlog(mut address: SocketAddr, backlog: u32) -> io::Result<TcpListener> {
     let is_dual_stack = address == all_addresses(address.port());
-    let created = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() };
-    let socket = match created {
+    let new_socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() };
+    let socket = match new_socket {
         Ok(socket) if is_dual_stack => {
             SockRef::from(&socket).set_only_v6(false)?;
             socket
@@ -39,7 +39,8 @@ pub fn listen_with_backlog(mut address: SocketAddr, backlog: u32) -> io::Result<
         socket => socket?,
     };
 
-    // On Windows, the option would let another process take over the port.
+    // `SO_REUSEADDR` is set only on Unix. On Windows, it would let another process take over the
+    // port.
     socket.set_reuseaddr(cfg!(unix))?;
     socket.bind(address)?;
     socket.listen(backlog)

@@ -11,7 +11,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::resolver::{Resolver, SYSTEM, UNCHECKED, literal};
+use super::resolver::{Resolver, SYSTEM, UNCHECKED, parse_ip_literal};
 use super::step::{ConnectError, Progress, Step};
 
 /// Delay before the next address is tried while the earlier ones are silent (RFC 8305, section 5).
@@ -47,8 +47,8 @@ where
     connect_rotated(host, port, 0, progress, handshake).await
 }
 
-/// Like [`connect_with`], but moves the host's first address to the end `rotation` times, so that a
-/// caller can leave a server that accepts connections but cannot serve it.
+/// Like [`connect_with`], but rotates the list of the host's addresses by `rotation` places. A
+/// caller can thereby move on from a server that accepts connections but cannot serve its requests.
 pub async fn connect_rotated<T, F>(
     host: &str,
     port: u16,
@@ -63,8 +63,9 @@ where
 }
 
 /// Like [`connect_with`], but notices within half a second that a silent host is back, whereas the
-/// kernel would wait for up to four seconds before it sends the next SYN. It is meant for the few
-/// connections between servers, because a fleet would overload a server with it.
+/// kernel would wait for up to four seconds before it sends the next SYN. It is meant only for the
+/// few connections between servers, because the repeated attempts of a whole fleet would overload a
+/// server.
 pub async fn reconnect<T, F>(
     host: &str,
     port: u16,
@@ -77,8 +78,8 @@ where
     race(&SYSTEM, host, port, 0, progress, dial_repeatedly, handshake).await
 }
 
-/// Like [`reconnect`], for a host that may no longer exist: a name that does not resolve is no
-/// fault of the name servers.
+/// Like [`reconnect`], for a host that may no longer exist. If its name does not resolve, that is
+/// not reported as a fault of the name servers.
 pub async fn probe<T, F>(
     host: &str,
     port: u16,
@@ -97,24 +98,27 @@ async fn dial(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Keeps the first attempt, which a slow link needs, and makes short attempts beside it.
+/// Connects with one long attempt, which a slow link needs, and in parallel with a series of short
+/// attempts, which notice quickly that the host is back. The first result wins.
 async fn dial_repeatedly(address: SocketAddr) -> io::Result<TcpStream> {
     let short_attempts = async {
         sleep(REDIAL_INTERVAL).await;
         loop {
-            if let Ok(ended) = timeout(REDIAL_INTERVAL, dial(address)).await {
-                return ended;
+            if let Ok(result) = timeout(REDIAL_INTERVAL, dial(address)).await {
+                return result;
             }
         }
     };
 
     tokio::select! {
         biased;
-        ended = dial(address) => ended,
-        ended = short_attempts => ended,
+        result = dial(address) => result,
+        result = short_attempts => result,
     }
 }
 
+/// Connects to the addresses of `host` with staggered starts, and returns the first connection whose
+/// handshake succeeds.
 pub(super) async fn race<S, T, D, F>(
     resolver: &Resolver,
     host: &str,
@@ -128,10 +132,11 @@ where
     D: Future<Output = io::Result<S>>,
     F: Future<Output = Result<T, ConnectError>>,
 {
-    let known = resolver.resolve(host).await?;
-    let mut untried = VecDeque::from(known.clone());
-    untried.rotate_left(rotation.checked_rem(known.len()).unwrap_or(0));
-    // The addresses may be the last good ones, and a slow lookup may yet find that the host moved.
+    let known_addresses = resolver.resolve(host).await?;
+    let mut untried = VecDeque::from(known_addresses.clone());
+    untried.rotate_left(rotation.checked_rem(known_addresses.len()).unwrap_or(0));
+    // If the lookup was slow, `resolve` returned the last good addresses. Keep waiting for that
+    // lookup, because it may find that the host has moved; any new addresses are then tried first.
     let mut newest = pin!(resolver.newest(host).fuse());
 
     let mut dials = FuturesUnordered::new();
@@ -139,8 +144,8 @@ where
     let mut failures = Vec::new();
     let mut next_dial_at = Instant::now();
 
-    // An address that refuses is tried again while another one is silent. Otherwise a filtered
-    // address would hide for its whole timeout that the server has restarted.
+    // An address that refuses the connection is tried again while another address is still silent.
+    // Otherwise a restart of the server would go unnoticed until a filtered address timed out.
     let mut refused = Vec::new();
     let mut redial_at = next_dial_at;
     let last_redial = next_dial_at + Step::Tcp.timeout() - REDIAL_INTERVAL;
@@ -150,7 +155,8 @@ where
             && let Some(mut address) = untried.pop_front()
         {
             address.set_port(port);
-            dials.push(progress.run(Step::Tcp, dial(address)).map(move |ended| (address, ended)));
+            let attempt = progress.run(Step::Tcp, dial(address));
+            dials.push(attempt.map(move |result| (address, result)));
             next_dial_at = Instant::now() + ATTEMPT_DELAY;
         }
 
@@ -161,18 +167,19 @@ where
         let (address, error): (SocketAddr, ConnectError) = tokio::select! {
             biased;
             addresses = &mut newest => {
-                let new = addresses.into_iter().filter(|address| !known.contains(address));
-                untried = new.chain(untried).collect();
+                let new_addresses =
+                    addresses.into_iter().filter(|address| !known_addresses.contains(address));
+                untried = new_addresses.chain(untried).collect();
                 continue;
             }
-            Some((address, ended)) = handshakes.next() => match ended {
+            Some((address, result)) = handshakes.next() => match result {
                 Ok(connection) => return Ok(connection),
                 Err(error) if ConnectError::kind(&error) == io::ErrorKind::InvalidData => {
                     return Err(error);
                 }
                 Err(error) => (address, error),
             },
-            Some((address, ended)) = dials.next() => match ended {
+            Some((address, result)) = dials.next() => match result {
                 Ok(stream) => {
                     handshakes.push(with_address(address, handshake(stream)));
                     next_dial_at = Instant::now() + HANDSHAKE_DELAY;
@@ -187,6 +194,7 @@ where
             () = sleep_until(next_dial_at), if !untried.is_empty() => continue,
         };
 
+        // This address has failed, so the next one is tried at once.
         next_dial_at = Instant::now();
         if error.kind() == io::ErrorKind::ConnectionRefused && next_dial_at < last_redial {
             refused.push(address);
@@ -207,7 +215,7 @@ fn summarise(host: &str, failures: Vec<(SocketAddr, ConnectError)>) -> ConnectEr
         .into_iter()
         .max_by_key(|(_, error)| (error.step(), error.kind() == io::ErrorKind::ConnectionRefused));
     match furthest {
-        Some((_, error)) if literal(host).is_some() => error,
+        Some((_, error)) if parse_ip_literal(host).is_some() => error,
         Some((address, error)) => error.context(address.ip()),
         None => ConnectError::new(Step::NameResolution, io::ErrorKind::NotFound.into()),
     }

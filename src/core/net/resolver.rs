@@ -28,7 +28,8 @@ const REUSE_PERIOD: Duration = Duration::from_secs(1);
 pub(super) const SLOW_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between the lookups of [`check_names`].
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long lookups must be slow or fail before that is a fault. One lost packet costs 5 s.
+/// How long lookups must be slow or fail before that is a fault. It is longer than the 5 s by which
+/// a single lost packet delays a lookup.
 const FAULT_DELAY: Duration = Duration::from_secs(10);
 /// How long [`check_names`] includes a name after a connection has needed it.
 const IN_USE_PERIOD: Duration = Duration::from_secs(60);
@@ -54,8 +55,8 @@ pub async fn resolve(host: &str) -> Result<Vec<SocketAddr>, ConnectError> {
 
 /// Starts a lookup of `host` if none of its addresses is known, and returns at once.
 pub fn prefetch(host: &str) {
-    if literal(host).is_none()
-        && let Ok(name) = SYSTEM.name(host)
+    if parse_ip_literal(host).is_none()
+        && let Ok(name) = SYSTEM.use_name(host)
         && name.borrow().addresses.is_empty()
     {
         SYSTEM.look_up(host, &name, REUSE_PERIOD);
@@ -65,8 +66,8 @@ pub fn prefetch(host: &str) {
 /// Keeps the addresses of the `required` and `optional` hosts current, and those of the names that
 /// connections have recently needed. Returns at once; call it every second.
 ///
-/// # Errors
 /// Describes each name whose lookups fail or are slow. A name that has never been resolved counts
+/// only if it is required. For any other name, the component that uses it reports the failure.
 /// only if it is required, because otherwise the component that uses it reports the failure.
 pub fn check_names(required: &[&str], optional: &[&str]) -> Result<(), String> {
     SYSTEM.check(required, optional)
@@ -83,7 +84,8 @@ struct NameState {
     finished_at: Option<Instant>,
     /// The error of the last lookup.
     error: Option<String>,
-    /// The start of the first lookup since the last one that was quick and successful.
+    /// When the current series of slow or failed lookups began: the start of the first lookup after
+    /// the last quick and successful one.
     waiting_since: Option<Instant>,
     /// The last time at which a connection or a check asked for the name.
     used_at: Option<Instant>,
@@ -91,30 +93,47 @@ struct NameState {
 
 impl NameState {
     fn is_in_use(&self) -> bool {
-        self.used_at.is_some_and(|at| at.elapsed() < IN_USE_PERIOD)
+        self.used_at.is_some_and(|used_at| used_at.elapsed() < IN_USE_PERIOD)
     }
 
-    fn finish(&mut self, result: io::Result<Vec<SocketAddr>>, now: Instant) {
-        let took = self.running_since.take().map(|since| now.duration_since(since));
+    fn finish_lookup(&mut self, result: io::Result<Vec<SocketAddr>>, now: Instant) {
+        let duration = self.running_since.take().map(|since| now.duration_since(since));
         self.finished_at = Some(now);
         self.error = match result {
             Ok(addresses) if addresses.is_empty() => Some("the name has no address".to_owned()),
             Ok(addresses) => {
                 self.addresses = interleave(addresses);
-                self.waiting_since.take_if(|_| took < Some(SLOW_LOOKUP_TIMEOUT));
+                if duration < Some(SLOW_LOOKUP_TIMEOUT) {
+                    self.waiting_since = None;
+                }
                 None
             }
             Err(error) => Some(error.to_string()),
         };
     }
 
-    /// Describes the name's fault. Without any address, there is no time to wait for a recovery.
+    /// Returns the time until which a connection waits for the lookup; `None` if it need not wait.
+    fn deadline(&self) -> Option<Instant> {
+        // Both deadlines count from the start of the lookups, and not from this call. Later
+        // connections therefore do not wait again for name servers that are already known to be
+        // silent.
+        if self.addresses.is_empty() {
+            self.running_since.map(|since| since + Step::NameResolution.timeout())
+        } else {
+            self.waiting_since.map(|since| since + SLOW_LOOKUP_TIMEOUT)
+        }
+    }
+
+    /// Describes the name's fault, or returns `None` if there is none yet. If no address is known,
+    /// connections cannot fall back to anything, so the fault is reported after a shorter delay.
     fn fault(&self) -> Option<String> {
         let (delay, consequence) = match self.addresses.as_slice() {
             [] => (SLOW_LOOKUP_TIMEOUT, "no address is known"),
             _ => (FAULT_DELAY, "the last good addresses are used"),
         };
-        self.waiting_since.filter(|since| since.elapsed() >= delay)?;
+        if self.waiting_since?.elapsed() < delay {
+            return None;
+        }
 
         let problem =
             self.error.as_deref().unwrap_or("the name servers respond slowly or not at all");
@@ -139,31 +158,27 @@ impl Resolver {
     }
 
     pub(super) async fn resolve(&self, host: &str) -> Result<Vec<SocketAddr>, ConnectError> {
-        if let Some(address) = literal(host) {
+        if let Some(address) = parse_ip_literal(host) {
             return Ok(vec![address]);
         }
 
-        let failed = |cause| ConnectError::new(Step::NameResolution, cause);
-        let name = self.name(host).map_err(failed)?;
+        let resolution_error = |cause| ConnectError::new(Step::NameResolution, cause);
+        let name = self.use_name(host).map_err(resolution_error)?;
         self.look_up(host, &name, REUSE_PERIOD);
 
-        // Both deadlines count from the start of the lookups, so that each further connection does
-        // not wait again for name servers that are known to be silent.
-        let deadline = match &*name.borrow() {
-            state if state.addresses.is_empty() => {
-                state.running_since.map(|since| since + Step::NameResolution.timeout())
-            }
-            state => state.waiting_since.map(|since| since + SLOW_LOOKUP_TIMEOUT),
-        };
+        let deadline = name.borrow().deadline();
         let is_finished = match deadline {
-            Some(deadline) => timeout_at(deadline, finished(&name)).await.is_ok(),
+            Some(deadline) => timeout_at(deadline, wait_for_lookup(&name)).await.is_ok(),
             None => true,
         };
 
         let state = name.borrow();
+        if !state.addresses.is_empty() {
+            return Ok(state.addresses.clone());
+        }
+
         match &state.error {
-            _ if !state.addresses.is_empty() => Ok(state.addresses.clone()),
-            Some(error) if is_finished => Err(failed(io::Error::other(error.clone()))),
+            Some(error) if is_finished => Err(resolution_error(io::Error::other(error.clone()))),
             _ => Err(ConnectError::timed_out(Step::NameResolution)),
         }
     }
@@ -172,15 +187,16 @@ impl Resolver {
     /// then known.
     pub(super) async fn newest(&self, host: &str) -> Vec<SocketAddr> {
         let Some(name) = self.names.lock().get(host).cloned() else { return Vec::new() };
-        finished(&name).await;
+        wait_for_lookup(&name).await;
         name.borrow().addresses.clone()
     }
 
     pub(super) fn check(&self, required: &[&str], optional: &[&str]) -> Result<(), String> {
         // Usually all names have the same fault, which is then described once.
         let mut faults = BTreeMap::<String, Vec<&str>>::new();
-        for host in required.iter().chain(optional).filter(|host| literal(host).is_none()) {
-            if let Err(error) = self.name(host) {
+        for host in required.iter().chain(optional).filter(|host| parse_ip_literal(host).is_none())
+        {
+            if let Err(error) = self.use_name(host) {
                 faults.entry(error.to_string()).or_default().push(host);
             }
         }
@@ -200,46 +216,55 @@ impl Resolver {
             return Ok(());
         }
 
-        let faults = faults.iter().map(|(fault, hosts)| format!("{}: {fault}", hosts.join(", ")));
-        let faults: Vec<_> = faults.collect();
-        Err(format!("check the name servers in /etc/resolv.conf: {}", faults.join("; ")))
+        let descriptions: Vec<_> =
+            faults.iter().map(|(fault, hosts)| format!("{}: {fault}", hosts.join(", "))).collect();
+        Err(format!("check the name servers in /etc/resolv.conf: {}", descriptions.join("; ")))
     }
 
     /// Returns the last good addresses of all names.
     pub(super) fn known(&self) -> BTreeMap<String, Vec<IpAddr>> {
-        let names = self.names.lock();
-        let known = names.iter().map(|(host, name)| {
-            (host.clone(), name.borrow().addresses.iter().map(SocketAddr::ip).collect::<Vec<_>>())
-        });
-        known.filter(|(_, addresses)| !addresses.is_empty()).collect()
+        let mut addresses_by_host = BTreeMap::new();
+        for (host, name) in self.names.lock().iter() {
+            let addresses: Vec<_> = name.borrow().addresses.iter().map(SocketAddr::ip).collect();
+            if !addresses.is_empty() {
+                addresses_by_host.insert(host.clone(), addresses);
+            }
+        }
+
+        addresses_by_host
     }
 
     /// Adds last good addresses from an earlier process, for the names that are not known yet.
-    pub(super) fn seed(&self, known: &BTreeMap<String, Vec<IpAddr>>) {
+    pub(super) fn seed(&self, saved_addresses: &BTreeMap<String, Vec<IpAddr>>) {
         let mut names = self.names.lock();
-        for (host, addresses) in known.iter().take(MAX_NAMES.saturating_sub(names.len())) {
+        for (host, addresses) in saved_addresses.iter().take(MAX_NAMES.saturating_sub(names.len()))
+        {
             let addresses = interleave(addresses.iter().map(|ip| (*ip, 0).into()).collect());
             let state = NameState { addresses, ..NameState::default() };
             names.entry(host.clone()).or_insert_with(|| Arc::new(watch::Sender::new(state)));
         }
     }
 
-    /// Returns the entry of a name and marks it as used. A new entry may replace the one that has
-    /// been unused for the longest time, unless that has a thread.
-    fn name(&self, host: &str) -> io::Result<Name> {
+    /// Returns the entry of a name, creating it if necessary, and marks it as used. If the cache is
+    /// full, the least recently used entry without a running lookup is evicted.
+    fn use_name(&self, host: &str) -> io::Result<Name> {
         let mut names = self.names.lock();
         if names.len() >= MAX_NAMES && !names.contains_key(host) {
-            let idle = names.iter().filter(|(_, name)| name.borrow().running_since.is_none());
-            let oldest = idle.min_by_key(|(_, name)| name.borrow().used_at);
-            let Some(oldest) = oldest.map(|(host, _)| host.clone()) else {
-                return Err(io::Error::other(format!("{MAX_NAMES} other lookups are running")));
-            };
-            names.remove(&oldest);
+            let oldest_idle_host = names
+                .iter()
+                .filter(|(_, name)| name.borrow().running_since.is_none())
+                .min_by_key(|(_, name)| name.borrow().used_at)
+                .map(|(host, _)| host.clone())
+                .ok_or_else(|| {
+                    io::Error::other(format!("{MAX_NAMES} other lookups are running"))
+                })?;
+            names.remove(&oldest_idle_host);
         }
 
         let name = Arc::clone(names.entry(host.to_owned()).or_default());
         name.send_modify(|state| {
-            // A failure long ago is no evidence about the name servers now.
+            // If the name has not been in use recently, forget its earlier slow or failed lookups.
+            // They say nothing about the name servers now.
             if !state.is_in_use() {
                 state.waiting_since = state.running_since;
             }
@@ -254,7 +279,8 @@ impl Resolver {
     fn look_up(&self, host: &str, name: &Name, pause: Duration) {
         let is_due = name.send_if_modified(|state| {
             let pause = if state.waiting_since.is_some() { REUSE_PERIOD } else { pause };
-            let is_recent = state.finished_at.is_some_and(|at| at.elapsed() < pause);
+            let is_recent =
+                state.finished_at.is_some_and(|finished_at| finished_at.elapsed() < pause);
             if state.running_since.is_some() || is_recent {
                 return false;
             }
@@ -270,28 +296,31 @@ impl Resolver {
         let lookup = Arc::clone(&self.lookup);
         let host = host.to_owned();
         let entry = Arc::clone(name);
-        // With the runtime's context, the thread reads the same clock, which tests can pause.
+        // The thread enters the runtime's context, so that it reads Tokio's clock, which tests can
+        // pause.
         let runtime = tokio::runtime::Handle::try_current().ok();
 
-        let started = std::thread::Builder::new().name("resolver".to_owned()).spawn(move || {
-            let result = lookup(&host);
-            let _context = runtime.as_ref().map(tokio::runtime::Handle::enter);
-            entry.send_modify(|state| state.finish(result, Instant::now()));
-        });
-        if let Err(error) = started {
-            name.send_modify(|state| state.finish(Err(error), Instant::now()));
+        let spawn_result =
+            std::thread::Builder::new().name("resolver".to_owned()).spawn(move || {
+                let result = lookup(&host);
+                let _context = runtime.as_ref().map(tokio::runtime::Handle::enter);
+                entry.send_modify(|state| state.finish_lookup(result, Instant::now()));
+            });
+        if let Err(error) = spawn_result {
+            name.send_modify(|state| state.finish_lookup(Err(error), Instant::now()));
         }
     }
 }
 
 /// Waits until no lookup of the name is running.
-async fn finished(name: &Name) {
-    // The wait fails only without a sender, and `name` is one.
+async fn wait_for_lookup(name: &Name) {
+    // The wait fails only if the sender is dropped. That cannot happen, because `name` is the
+    // sender.
     drop(name.subscribe().wait_for(|state| state.running_since.is_none()).await);
 }
 
 /// Returns the address if `host` is an IP address, which needs no lookup.
-pub(super) fn literal(host: &str) -> Option<SocketAddr> {
+pub(super) fn parse_ip_literal(host: &str) -> Option<SocketAddr> {
     without_brackets(host).parse::<IpAddr>().ok().map(|address| (address, 0).into())
 }
 
@@ -300,15 +329,17 @@ fn interleave(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let prefers_ipv6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let mut others: Vec<_> =
         addresses.extract_if(.., |address| address.is_ipv6() != prefers_ipv6).collect();
+
+    // Reversed, so that `pop` returns the addresses of the other family in their original order.
     others.reverse();
 
-    let mut mixed = Vec::new();
+    let mut interleaved_addresses = Vec::new();
     for address in addresses {
-        mixed.push(address);
-        mixed.extend(others.pop());
+        interleaved_addresses.push(address);
+        interleaved_addresses.extend(others.pop());
     }
-    mixed.extend(others.into_iter().rev());
+    interleaved_addresses.extend(others.into_iter().rev());
 
-    mixed.truncate(MAX_ADDRESSES);
-    mixed
+    interleaved_addresses.truncate(MAX_ADDRESSES);
+    interleaved_addresses
 }

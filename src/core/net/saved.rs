@@ -59,15 +59,14 @@ impl SavedAddresses {
     /// Saves the resolver's addresses if they have changed in more than their order. The first of
     /// a series of failures is logged.
     pub fn save(&self) {
-        let known = SYSTEM.known();
+        let addresses = SYSTEM.known();
         let mut state = self.state.lock();
-        if pairs(&known) == pairs(&state.content) {
+        if pairs(&addresses) == pairs(&state.content) {
             return;
         }
 
-        let bytes = serde_json::to_vec_pretty(&known).map_err(io::Error::from);
-        match bytes.and_then(|bytes| self.fs.write_atomically(&self.path, &bytes)) {
-            Ok(()) => *state = FileState { content: known, is_failing: false },
+        match self.write(&addresses) {
+            Ok(()) => *state = FileState { content: addresses, is_failing: false },
             Err(_) if state.is_failing => {}
             Err(error) => {
                 state.is_failing = true;
@@ -80,10 +79,15 @@ impl SavedAddresses {
             }
         }
     }
+
+    fn write(&self, addresses: &Known) -> io::Result<()> {
+        let bytes = serde_json::to_vec_pretty(addresses)?;
+        self.fs.write_atomically(&self.path, &bytes)
+    }
 }
 
-fn pairs(known: &Known) -> BTreeSet<(&String, &IpAddr)> {
-    known
+fn pairs(addresses_by_host: &Known) -> BTreeSet<(&String, &IpAddr)> {
+    addresses_by_host
         .iter()
         .flat_map(|(name, addresses)| addresses.iter().map(move |address| (name, address)))
         .collect()

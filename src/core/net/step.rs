@@ -136,7 +136,8 @@ impl Progress {
     }
 }
 
-/// Describes a connection error. rustls would show a custom verifier's reason in `Debug` format.
+/// Describes a connection error. Certificate errors get their own wording, because rustls would
+/// show a custom verifier's reason in `Debug` format.
 pub fn describe_connect_error(error: &io::Error) -> String {
     // The HTTP client wraps the I/O error of the handshake in another I/O error.
     if let Some(inner) = error.get_ref().and_then(|inner| inner.downcast_ref::<io::Error>()) {

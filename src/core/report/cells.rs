@@ -34,7 +34,9 @@ pub trait LineSink: Default + Send + 'static {
 
     /// Appends cells to the current line of the report, and ends the line.
     fn line(&mut self, cells: impl IntoIterator<Item = Cell>) {
-        cells.into_iter().for_each(|cell| self.cell(cell));
+        for cell in cells {
+            self.cell(cell);
+        }
         self.end();
     }
 }

@@ -3,8 +3,8 @@
 use super::Column;
 use crate::domain::{ComplianceStatus, Timestamp};
 
-/// The number of active devices with each compliance status, and of the devices that are counted
-/// apart.
+/// The number of active devices with each compliance status, and the numbers of retired, unmanaged
+/// and merged devices, which have no status.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     /// The number of active devices with each status, in the order of [`ComplianceStatus::ALL`].

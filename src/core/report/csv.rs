@@ -1,11 +1,12 @@
 //! CSV output for spreadsheets, as in RFC 4180 but with a line feed after each line.
 //!
-//! Implemented here because a report can have a million lines, and the `csv` crate tests whether
-//! each text is a number before quoting it.
+//! The `csv` crate is not used for speed: a report can have a million lines, and that crate tests
+//! whether each text is a number before quoting it.
 
 use jiff::fmt::temporal::DateTimePrinter;
 
 use super::cells::{Cell, LineSink};
+use crate::domain::Timestamp;
 
 /// Formats timestamps to the second, as in `2026-12-21T00:15:28Z`.
 const TIMESTAMP_PRINTER: DateTimePrinter = DateTimePrinter::new().precision(Some(0));
@@ -23,7 +24,9 @@ impl Csv {
     /// Creates a CSV sink that contains one line with the column names.
     pub fn header(columns: impl IntoIterator<Item: AsRef<str>>) -> Self {
         let mut head = Self::default();
-        columns.into_iter().for_each(|column| head.text(column.as_ref()));
+        for column in columns {
+            head.text(column.as_ref());
+        }
         head.end();
         head
     }
@@ -34,14 +37,15 @@ impl Csv {
     }
 
     fn begin_cell(&mut self) {
-        if std::mem::replace(&mut self.open, true) {
+        if self.open {
             self.bytes.push(b',');
         }
+        self.open = true;
     }
 
-    fn number(&mut self, written: &str) {
+    fn write_number(&mut self, digits: &str) {
         self.begin_cell();
-        self.bytes.extend_from_slice(written.as_bytes());
+        self.bytes.extend_from_slice(digits.as_bytes());
     }
 }
 
@@ -51,7 +55,7 @@ impl LineSink for Csv {
         self.bytes.push(b'"');
 
         // Prevent CSV injection: a spreadsheet evaluates text that starts like a formula, and host
-        // names are untrusted input.
+        // names are untrusted input. A leading tab makes it plain text.
         if matches!(text.as_bytes().first(), Some(b'=' | b'+' | b'-' | b'@' | b'\t' | b'\r')) {
             self.bytes.push(b'\t');
         }
@@ -68,14 +72,9 @@ impl LineSink for Csv {
             Cell::Text(text) | Cell::LostDevice(text) => self.text(&text),
             Cell::Compliance(status) => self.text(status.mbam_name()),
             Cell::Key(status) => self.text(status.as_str()),
-            Cell::Number(number) => self.number(&number.to_string()),
-            Cell::Percent(percent) => self.number(&format!("{percent:.1}")),
-            Cell::Time(time) => {
-                let ms = i64::try_from(time.as_millis()).ok().filter(|ms| *ms > 0);
-                let time = ms.and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-                let text = time.map(|time| TIMESTAMP_PRINTER.timestamp_to_string(&time));
-                self.text(&text.unwrap_or_default());
-            }
+            Cell::Number(number) => self.write_number(&number.to_string()),
+            Cell::Percent(percent) => self.write_number(&format!("{percent:.1}")),
+            Cell::Time(time) => self.text(&format_time(time).unwrap_or_default()),
         }
     }
 
@@ -85,10 +84,17 @@ impl LineSink for Csv {
     }
 }
 
+/// Formats a time for a cell. Returns `None` if it is zero or out of range.
+fn format_time(time: Timestamp) -> Option<String> {
+    let millis = i64::try_from(time.as_millis()).ok().filter(|millis| *millis > 0)?;
+    let time = jiff::Timestamp::from_millisecond(millis).ok()?;
+    Some(TIMESTAMP_PRINTER.timestamp_to_string(&time))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::{ComplianceStatus, Timestamp};
+    use crate::domain::ComplianceStatus;
 
     #[test]
     fn missing_key_has_the_status_that_mbam_knows() {

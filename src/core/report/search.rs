@@ -7,7 +7,8 @@ use crate::domain::FieldError;
 /// Minimum number of letters and digits in a search for parts of names.
 pub const MIN_SEARCH_CHARACTERS: usize = 3;
 
-/// The words of a search, which may occur in any order. The default has none, and matches all.
+/// The words of a search, which may occur in any order. The default value has no words, so it
+/// matches every name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SearchWords(BTreeSet<String>);
 
@@ -15,10 +16,15 @@ impl SearchWords {
     /// Splits a text at spaces and commas.
     ///
     /// # Errors
-    /// Fails if there is a text, and its distinct words have fewer than [`MIN_SEARCH_CHARACTERS`].
+    /// Fails if `text` is not empty and its distinct words together have fewer than
+    /// [`MIN_SEARCH_CHARACTERS`] letters and digits.
     pub fn new(text: &str) -> Result<Self, FieldError> {
-        let words = text.split(|c: char| c.is_whitespace() || c == ',');
-        let words = Self(words.filter(|word| !word.is_empty()).map(str::to_lowercase).collect());
+        let words = Self(
+            text.split(|c: char| c.is_whitespace() || c == ',')
+                .filter(|word| !word.is_empty())
+                .map(str::to_lowercase)
+                .collect(),
+        );
 
         let length = words.iter().flat_map(str::chars).filter(|c| c.is_alphanumeric()).count();
         if !text.is_empty() && length < MIN_SEARCH_CHARACTERS {
@@ -38,6 +44,7 @@ impl SearchWords {
 /// Returns true if `text` contains `part`, ignoring case. `part` must not be empty.
 #[inline]
 pub fn contains(text: &str, part: &str) -> bool {
+    // Only a non-ASCII `part` needs lowercased copies. An ASCII `part` is compared in place.
     if !part.is_ascii() {
         return !text.is_ascii() && text.to_lowercase().contains(&part.to_lowercase());
     }

@@ -1,5 +1,6 @@
-//! Reads changes of the replicated settings from a command line or a TOML file, in the form that
-//! the API takes: pairs of a name and a text, in which an empty text removes the setting.
+//! Reads changes of the replicated settings from a command line or a TOML file, and converts them
+//! to the form that the API takes: pairs of a name and a text value. An empty value removes the
+//! setting.
 
 use std::fs::File;
 use std::path::Path;
@@ -15,8 +16,9 @@ use crate::fs::text;
 /// The suffix of a key whose value is the path of a file with the setting's value.
 const FILE_SUFFIX: &str = "_file";
 
-/// Returns the secret or file setting whose value `key` reads from a file.
-fn read_from_file(key: &str) -> Option<&'static SettingDefinition> {
+/// If `key` has the form `NAME_file` and the setting `NAME` is a secret or a file, returns the
+/// definition of that setting.
+fn definition_for_file_key(key: &str) -> Option<&'static SettingDefinition> {
     SettingDefinition::of(key.strip_suffix(FILE_SUFFIX)?)
         .filter(|definition| needs_file(definition))
 }
@@ -27,7 +29,7 @@ const fn needs_file(definition: &SettingDefinition) -> bool {
 
 /// Returns whether `key` names a replicated setting, with or without `_file`.
 pub fn is_replicated(key: &str) -> bool {
-    SettingDefinition::of(key).or_else(|| read_from_file(key)).is_some()
+    SettingDefinition::of(key).or_else(|| definition_for_file_key(key)).is_some()
 }
 
 /// Returns the assignment of `value` to `key`. For a key that ends in `_file`, the value is read
@@ -36,10 +38,10 @@ pub fn is_replicated(key: &str) -> bool {
 /// # Errors
 /// Fails if the file cannot be used, or if a secret or a file's content is given directly.
 pub fn assignment(key: &str, value: &str, dir: &Path) -> Result<(String, String), FieldError> {
-    let invalid = |problem: String| FieldError::new(key.to_owned(), problem);
-    let Some(definition) = read_from_file(key) else {
+    let invalid_setting_error = |problem: String| FieldError::new(key.to_owned(), problem);
+    let Some(definition) = definition_for_file_key(key) else {
         if SettingDefinition::of(key).is_some_and(needs_file) && !value.is_empty() {
-            return Err(invalid(format!(
+            return Err(invalid_setting_error(format!(
                 "is read from a file: give its path as {key}{FILE_SUFFIX}"
             )));
         }
@@ -47,12 +49,11 @@ pub fn assignment(key: &str, value: &str, dir: &Path) -> Result<(String, String)
     };
 
     let path = dir.join(value);
-    // The smaller limit of a secret is left to the servers, so that a .pfx file, which often
-    // exceeds it, is refused for its format.
+    // A secret has a smaller size limit than a file, but only the servers enforce that limit. A
+    // .pfx file often exceeds it, and should be refused for its wrong format, not for its size.
     let max = limits::MAX_SETTING_FILE_BYTES as u64;
     let content = if definition.kind == SettingKind::Secret {
-        let secret = text::read(&path, max);
-        secret.map(|secret| secret.trim_end_matches(['\r', '\n']).to_owned())
+        text::read(&path, max).map(|secret| secret.trim_end_matches(['\r', '\n']).to_owned())
     } else {
         File::open(&path)
             .and_then(|file| read_secret(file, max))
@@ -60,9 +61,11 @@ pub fn assignment(key: &str, value: &str, dir: &Path) -> Result<(String, String)
     };
 
     match content {
-        Ok(content) if content.is_empty() => Err(invalid(format!("{} is empty", path.display()))),
+        Ok(content) if content.is_empty() => {
+            Err(invalid_setting_error(format!("{} is empty", path.display())))
+        }
         Ok(content) => Ok((definition.name.to_owned(), content)),
-        Err(error) => Err(invalid(format!("{}: {error}", path.display()))),
+        Err(error) => Err(invalid_setting_error(format!("{}: {error}", path.display()))),
     }
 }
 
@@ -84,13 +87,14 @@ pub fn assignments(table: &Table, dir: &Path) -> Result<Vec<(String, String)>, F
             }
 
             let Value::Table(entries) = value else {
-                assignments.push(assignment(&key, &text_of(&key, value)?, dir)?);
+                assignments.push(assignment(&key, &format_value(&key, value)?, dir)?);
                 continue;
             };
 
+            // The empty value first removes all earlier entries of the table.
             assignments.push((key.clone(), String::new()));
             for (entry, value) in entries {
-                assignments.push((format!("{key}.{entry}"), text_of(&key, value)?));
+                assignments.push((format!("{key}.{entry}"), format_value(&key, value)?));
             }
         }
     }
@@ -100,23 +104,30 @@ pub fn assignments(table: &Table, dir: &Path) -> Result<Vec<(String, String)>, F
 
 /// Returns the assignments in a TOML file, whose paths are relative to its directory.
 pub fn read_assignments(path: &Path) -> Result<Vec<(String, String)>, FieldError> {
-    let table = super::read_file(path).map_err(|error| FieldError::new("file", error.to_string()));
-    assignments(&table?, crate::fs::parent(path))
+    let table =
+        super::read_file(path).map_err(|error| FieldError::new("file", error.to_string()))?;
+    assignments(&table, crate::fs::parent(path))
 }
 
-fn text_of(key: &str, value: &Value) -> Result<String, FieldError> {
-    let item = |item: &Value| item.as_str().filter(|text| !text.contains(',')).map(str::to_owned);
+fn format_value(key: &str, value: &Value) -> Result<String, FieldError> {
     let text = match value {
         Value::String(text) => Some(text.clone()),
         Value::Integer(number) => Some(number.to_string()),
-        Value::Array(items) => {
-            items.iter().map(item).collect::<Option<Vec<_>>>().map(|texts| texts.join(","))
-        }
+        Value::Array(items) => join_list(items),
         Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) | Value::Table(_) => None,
     };
 
     let problem = "must be a text, a whole number, or a list of texts without commas";
     text.ok_or_else(|| FieldError::new(key.to_owned(), problem))
+}
+
+/// Joins the items of a list with commas. Returns `None` unless all are texts without commas.
+fn join_list(items: &[Value]) -> Option<String> {
+    let texts = items
+        .iter()
+        .map(|item| item.as_str().filter(|text| !text.contains(',')))
+        .collect::<Option<Vec<_>>>()?;
+    Some(texts.join(","))
 }
 
 #[cfg(test)]

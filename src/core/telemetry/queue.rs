@@ -1,7 +1,8 @@
 //! A bounded queue between the threads that log and the log's destination.
 //!
-//! A write to a pipe blocks while its reader, such as journald or a container runtime, does not
-//! read. Only the queue's own thread writes, so only that thread waits.
+//! A write to a pipe blocks while the pipe's reader, such as journald or a container runtime, is
+//! not reading. Only the queue's own thread writes to the destination, so the threads that log
+//! never block.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -10,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-/// Maximum total size of the waiting lines, in bytes. The oldest lines are dropped first, so that
-/// the reason for an exit always fits.
+/// Maximum total size of the waiting lines, in bytes. A full queue drops its oldest lines, so that
+/// there is always room for the last line, which gives the reason for an exit.
 const MAX_QUEUED_BYTES: usize = 1024 * 1024;
 /// Timeout for writing all waiting lines before the process ends.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -111,6 +112,7 @@ impl LogQueue {
         let mut state = self.0.state.lock();
         self.0.line_written.wait_while_for(&mut state, is_busy, FLUSH_TIMEOUT);
 
+        // This keeps only the newest line, because `shrink_to` never drops it.
         state.shrink_to(0);
         self.0.line_written.wait_while_for(&mut state, is_busy, LAST_LINE_TIMEOUT);
     }
@@ -128,12 +130,14 @@ impl Shared {
             // The lock is released first, because the write can block.
             state.writing = Some(line.logged_at);
             drop(state);
-            let written = output.write_all(&line.bytes);
+            let result = output.write_all(&line.bytes);
 
             state = self.state.lock();
-            state.dropped = state.dropped.saturating_add(written.is_err().into());
+            if result.is_err() {
+                state.dropped = state.dropped.saturating_add(1);
+            }
             state.writing = None;
-            state.error = written.err().map(|error| error.to_string());
+            state.error = result.err().map(|error| error.to_string());
             self.line_written.notify_all();
         }
     }

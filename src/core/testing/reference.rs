@@ -32,7 +32,9 @@ pub fn escape(text: &str) -> String {
     let mut escaped = String::new();
     let mut in_code = false;
     for character in text.chars() {
-        in_code ^= character == '`';
+        if character == '`' {
+            in_code = !in_code;
+        }
         if !in_code && matches!(character, '\\' | '<' | '*' | '[') {
             escaped.push('\\');
         }
@@ -44,10 +46,14 @@ pub fn escape(text: &str) -> String {
 
 /// Formats one row of a Markdown table from cells in plain text with code spans.
 pub fn row(cells: &[&str]) -> String {
-    let cell = |text: &&str| {
-        escape(&text.split_whitespace().collect::<Vec<_>>().join(" ")).replace('|', "\\|")
-    };
-    format!("| {} |\n", cells.iter().map(cell).collect::<Vec<_>>().join(" | "))
+    let cells: Vec<_> = cells.iter().copied().map(format_cell).collect();
+    format!("| {} |\n", cells.join(" | "))
+}
+
+/// Escapes the text of a table cell, and puts it on one line.
+fn format_cell(text: &str) -> String {
+    let words: Vec<_> = text.split_whitespace().collect();
+    escape(&words.join(" ")).replace('|', "\\|")
 }
 
 /// Formats the header of a Markdown table.
@@ -82,10 +88,10 @@ pub fn settings<L: clap::Args>(tables: &[SettingsTable]) -> String {
 
         for (key, description) in table.keys {
             let key = format!("{prefix}{key}");
-            let long = key.replace(['.', '_'], "-");
-            let (flag, variable) = match flags.remove(long.as_str()) {
+            let long_flag = key.replace(['.', '_'], "-");
+            let (flag, variable) = match flags.remove(long_flag.as_str()) {
                 Some(arg) => {
-                    (format!("`--{long}`"), format!("`{}`", arg.get_env().unwrap().display()))
+                    (format!("`--{long_flag}`"), format!("`{}`", arg.get_env().unwrap().display()))
                 }
                 None => ("none".to_owned(), "none".to_owned()),
             };

@@ -25,7 +25,9 @@ pub async fn with_paused_clock<T>(work: impl Future<Output = T>) -> T {
 /// Runs `work` while only [`tokio::time::advance`] moves the clock, so that sockets and other
 /// threads take no time. Panics after [`WAIT_TIMEOUT`] of real time.
 pub async fn with_manual_clock<T>(work: impl Future<Output = T>) -> T {
-    // A paused clock does not jump while a blocking task runs.
+    // Tokio advances a paused clock whenever all tasks wait, except while a blocking task runs. The
+    // watchdog is a blocking task, so it holds the clock still. It ends when `_running` is dropped,
+    // or after the timeout.
     let (_running, finished) = std::sync::mpsc::channel::<()>();
     let watchdog = tokio::task::spawn_blocking(move || finished.recv_timeout(WAIT_TIMEOUT));
 

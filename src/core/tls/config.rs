@@ -32,15 +32,15 @@ static VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS1
 const HTTP2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
 
-/// Returns the aws-lc-rs provider with the post-quantum hybrid of ML-KEM-768 and X25519 preferred,
-/// which a future quantum computer cannot break.
+/// Returns the aws-lc-rs provider. Its preferred key exchange is the hybrid of ML-KEM-768 and
+/// X25519, which a future quantum computer cannot break.
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
     provider.kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1];
     Arc::new(provider)
 }
 
-fn roots(authorities: &[&Authority]) -> Result<RootCertStore, TlsError> {
+fn root_store(authorities: &[&Authority]) -> Result<RootCertStore, TlsError> {
     let mut store = RootCertStore::empty();
     for authority in authorities {
         for certificate in authority.certificates() {
@@ -54,10 +54,11 @@ fn roots(authorities: &[&Authority]) -> Result<RootCertStore, TlsError> {
 /// Whether a port accepts connections without a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ClientCertificate {
-    /// A client certificate is required. It may have expired, which the services check per call.
+    /// A client certificate is required. The handshake accepts an expired certificate, because the
+    /// services check the expiry on every call.
     Required,
-    /// A client certificate is optional; such callers authenticate in each call. A certificate that
-    /// is presented must still be valid, or be the server's own.
+    /// A client certificate is optional. A caller without a certificate authenticates in each call.
+    /// If a certificate is presented, it must be valid or be the server's own.
     Optional,
 }
 
@@ -75,7 +76,8 @@ pub fn client_port_config(
 }
 
 /// Returns the configuration of the peer port, which requires a certificate of the node CA. The
-/// handshake accepts an expired one, with which a server can only ask for its renewal key.
+/// handshake also accepts an expired certificate, but the only call that the services then permit
+/// is the request for a renewal key.
 pub fn peer_port_config(
     node: &Authority,
     identity: &Identity,
@@ -83,7 +85,7 @@ pub fn peer_port_config(
     server_config(&[node], identity, ClientCertificate::Required)
 }
 
-/// Returns the configuration of a port that requests no client certificate, such as the one at
+/// Returns the configuration of a port that requests no client certificate, such as the port at
 /// which an invited server obtains its certificate.
 pub fn anonymous_port_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
     let mut config = ServerConfig::builder_with_provider(provider())
@@ -105,13 +107,14 @@ pub fn browser_port_config(
     private_key: &Path,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let chain = read_pem_chain(certificate)?;
-    let key = read_any_private_key(&read_key_file(private_key)?);
-    let key =
-        key.map_err(|source| TlsError::BrowserKey { path: private_key.to_owned(), source })?;
+    let pem = read_key_file(private_key)?;
+    let key = read_any_private_key(&pem)
+        .map_err(|source| TlsError::BrowserKey { path: private_key.to_owned(), source })?;
+    drop(pem);
 
     let provider = provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(
-        Arc::new(roots(&[operator])?),
+        Arc::new(root_store(&[operator])?),
         provider.clone(),
     )
     .allow_unauthenticated()
@@ -128,10 +131,11 @@ pub fn browser_port_config(
 }
 
 /// Parses the private key of a certificate for browsers. Returns `None` unless `pem` has exactly
-/// one unencrypted key of a supported algorithm. The cause is left out, because it could quote the
-/// key.
+/// one unencrypted key of a supported algorithm. No error is returned, because its message could
+/// quote the key.
 pub fn browser_signing_key(pem: &[u8]) -> Option<Arc<dyn SigningKey>> {
-    provider().key_provider.load_private_key(read_any_private_key(pem).ok()?).ok()
+    let key = read_any_private_key(pem).ok()?;
+    provider().key_provider.load_private_key(key).ok()
 }
 
 fn server_config(
@@ -140,12 +144,14 @@ fn server_config(
     client_certificate: ClientCertificate,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let provider = provider();
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(Arc::new(roots(clients)?), provider.clone());
+    let builder = WebPkiClientVerifier::builder_with_provider(
+        Arc::new(root_store(clients)?),
+        provider.clone(),
+    );
     let verifier: Arc<dyn ClientCertVerifier> = match client_certificate {
-        ClientCertificate::Required => Arc::new(IgnoreExpiry(verifier.build()?)),
+        ClientCertificate::Required => Arc::new(IgnoreExpiry(builder.build()?)),
         ClientCertificate::Optional => {
-            Arc::new(AcceptOwnKey::new(identity, verifier.allow_unauthenticated().build()?)?)
+            Arc::new(AcceptOwnKey::new(identity, builder.allow_unauthenticated().build()?)?)
         }
     };
 
@@ -169,7 +175,7 @@ pub fn client_config(
 ) -> Result<Arc<ClientConfig>, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(VERSIONS)?
-        .with_root_certificates(roots(&[node])?);
+        .with_root_certificates(root_store(&[node])?);
     let mut config = match identity {
         Some(identity) => {
             builder.with_client_auth_cert(identity.chain().to_vec(), identity.rustls_key())?
@@ -209,7 +215,7 @@ pub fn syslog_client_config(
 ) -> Result<Arc<ClientConfig>, TlsError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(VERSIONS)?
-        .with_root_certificates(roots(&[syslog_ca])?)
+        .with_root_certificates(root_store(&[syslog_ca])?)
         .with_client_auth_cert(identity.chain().to_vec(), identity.rustls_key())?;
     // Each connection uses its own configuration, so there is no session to resume.
     config.resumption = Resumption::disabled();
@@ -231,7 +237,8 @@ pub fn peer_client_config(
 
 /// Returns the configuration for asking another node for a renewal key. Unlike
 /// [`peer_client_config`], it accepts an expired certificate, because all servers may have been
-/// switched off past their expiry. The request is empty, and a wrong key decrypts nothing.
+/// switched off past their expiry. This is safe: the request contains nothing, and a wrong key in
+/// the response fails to decrypt the renewed certificate.
 pub fn renewal_client_config(
     node: &Authority,
     identity: &Identity,
@@ -272,7 +279,7 @@ fn dial_config(verifier: PeerVerifier, identity: &Identity) -> Result<Arc<Client
 #[derive(Debug)]
 struct PeerVerifier {
     node: Authority,
-    /// The name of that node; `None` if the caller checks the name.
+    /// The URI that the certificate must contain; `None` if the caller checks the name itself.
     uri: Option<String>,
     provider: Arc<CryptoProvider>,
     ignores_expiry: bool,
@@ -298,11 +305,13 @@ impl ServerCertVerifier for PeerVerifier {
             std::iter::once(end_entity).chain(intermediates).map(AsRef::as_ref).collect();
         let now = if self.ignores_expiry { before_expiry(end_entity, now) } else { now };
         let now = Timestamp::from_millis(now.as_secs().saturating_mul(1000));
-        let leaf = self.node.verify(&chain, Purpose::Server, now).map_err(tls_error)?;
+        let leaf = self.node.verify(&chain, Purpose::Server, now).map_err(to_rustls_error)?;
 
-        if let Some(expected) = self.uri.as_ref().filter(|uri| **uri != leaf.uri) {
+        if let Some(expected) = &self.uri
+            && *expected != leaf.uri
+        {
             let reason = format!("the peer is {}, expected {expected}", leaf.uri);
-            return Err(other(Refused(reason)));
+            return Err(certificate_error(Refused(reason)));
         }
 
         Ok(ServerCertVerified::assertion())
@@ -337,11 +346,11 @@ impl ServerCertVerifier for PeerVerifier {
 #[error("{0}")]
 struct Refused(String);
 
-fn other(error: impl std::error::Error + Send + Sync + 'static) -> rustls::Error {
+fn certificate_error(error: impl std::error::Error + Send + Sync + 'static) -> rustls::Error {
     TlsCertificateError::Other(rustls::OtherError(Arc::new(error))).into()
 }
 
-fn tls_error(error: CertificateError) -> rustls::Error {
+fn to_rustls_error(error: CertificateError) -> rustls::Error {
     match error {
         CertificateError::Expired => TlsCertificateError::Expired.into(),
         CertificateError::NotYetValid => TlsCertificateError::NotValidYet.into(),
@@ -354,6 +363,6 @@ fn tls_error(error: CertificateError) -> rustls::Error {
         | CertificateError::Invalid(_)
         | CertificateError::UriCount(_)
         | CertificateError::KeyType
-        | CertificateError::SignatureForm) => other(error),
+        | CertificateError::SignatureForm) => certificate_error(error),
     }
 }

@@ -53,10 +53,13 @@ impl PeerCertificates {
         self.is_via_device_proxy
     }
 
-    /// Records that the client has authenticated without a certificate. Its connection no longer
-    /// counts as anonymous, so that strangers cannot have it evicted.
+    /// Records that the client has authenticated without a certificate. Its connection then no
+    /// longer counts as anonymous, so that new anonymous connections cannot evict it.
     pub fn mark_authenticated(&self) {
-        drop(self.anonymous.upgrade().and_then(|lease| lease.redeem()));
+        if let Some(lease) = self.anonymous.upgrade() {
+            // Redeeming the lease returns the anonymous slot, and dropping the slot frees it.
+            drop(lease.redeem());
+        }
     }
 
     /// Replaces the remote address with the client address that a proxy reported.
@@ -84,9 +87,9 @@ impl PeerCertificates {
     ) -> Result<T, E> {
         if let Some(memo) = &*self.memo.read()
             && memo.version == version
-            && let Some(known) = memo.value.downcast_ref::<T>()
+            && let Some(cached_value) = memo.value.downcast_ref::<T>()
         {
-            return Ok(known.clone());
+            return Ok(cached_value.clone());
         }
 
         let value = make()?;
@@ -121,18 +124,24 @@ impl Conn {
     }
 
     /// Makes the connection fail once it is evicted, or at `max_age` regardless of its activity.
-    pub(super) fn limit(
+    pub(super) fn limit_lifetime(
         &mut self,
         lease: Lease,
         eviction: impl Future<Output = Result<(), RecvError>> + Send + Sync + 'static,
         max_age: Option<Duration>,
     ) {
         let lease = Arc::new(lease);
+
+        // Only the future in `end` owns the lease, so the anonymous slot is freed when the
+        // connection ends, even if clones of `peer` live on.
         self.peer.anonymous = Arc::downgrade(&lease);
 
         let expiry = tokio::time::sleep(max_age.unwrap_or(Duration::MAX));
         self.end = Some(Box::pin(async move {
             let _lease = lease;
+
+            // `eviction` yields an error if the lease was redeemed. That disables its branch, and
+            // leaves only the expiry.
             tokio::select! {
                 Ok(()) = eviction => {}
                 () = expiry => {}
@@ -140,11 +149,18 @@ impl Conn {
         }));
     }
 
-    /// Returns the stream, unless the connection has ended. Writes check this too, because a server
-    /// stops reading from a client that does not read.
-    fn stream(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
-        self.has_ended = self.has_ended
-            || self.end.as_mut().is_some_and(|end| end.as_mut().poll(context).is_ready());
+    /// Returns the stream, or an error if the connection was evicted or has reached its maximum
+    /// age. Writes must check this as well as reads: if a client stops reading, the server stops
+    /// reading from it too, so no read would notice the end.
+    fn stream_unless_ended(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
+        if !self.has_ended
+            && let Some(end) = &mut self.end
+        {
+            self.has_ended = end.as_mut().poll(context).is_ready();
+        }
         if self.has_ended {
             return Err(io::ErrorKind::TimedOut.into());
         }
@@ -173,7 +189,7 @@ impl AsyncRead for Conn {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.get_mut().stream(context)?.poll_read(context, buffer)
+        self.get_mut().stream_unless_ended(context)?.poll_read(context, buffer)
     }
 }
 
@@ -186,14 +202,14 @@ impl AsyncWrite for Conn {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.get_mut().stream(context)?.poll_write(context, bytes)
+        self.get_mut().stream_unless_ended(context)?.poll_write(context, bytes)
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().stream(context)?.poll_flush(context)
+        self.get_mut().stream_unless_ended(context)?.poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().stream(context)?.poll_shutdown(context)
+        self.get_mut().stream_unless_ended(context)?.poll_shutdown(context)
     }
 }

@@ -45,8 +45,8 @@ pub async fn handshake(
     tcp: TcpStream,
     progress: &Progress,
 ) -> Result<ClientStream, ConnectError> {
-    let name = ServerName::try_from(net::without_brackets(host).to_owned());
-    let name = name.map_err(|error| ConnectError::new(Step::Tls, io::Error::other(error)))?;
+    let name = ServerName::try_from(net::without_brackets(host).to_owned())
+        .map_err(|error| ConnectError::new(Step::Tls, io::Error::other(error)))?;
 
     progress.run(Step::Tls, TlsConnector::from(Arc::clone(config)).connect(name, tcp)).await
 }
@@ -59,7 +59,8 @@ pub struct Connector {
     attempt: Arc<BackgroundAttempt<ClientStream>>,
 }
 
-/// A clone has its own attempt, because it may serve another endpoint.
+/// A clone does not share the pending connection attempt, because the clone may be used for another
+/// endpoint.
 impl Clone for Connector {
     fn clone(&self) -> Self {
         Self { config: Arc::clone(&self.config), wait: self.wait, attempt: Arc::default() }
@@ -68,7 +69,8 @@ impl Clone for Connector {
 
 impl Connector {
     /// Creates a connector with a fixed configuration. A call waits at most `wait` for the
-    /// connection. The attempt then continues, and the endpoint's next call gets its result.
+    /// connection. If the attempt takes longer, it continues in the background, and the endpoint's
+    /// next call receives its result.
     pub fn new(config: Arc<ClientConfig>, wait: Duration) -> Self {
         Self::with_config_factory(move || Ok(Arc::clone(&config)), wait)
     }
@@ -84,9 +86,11 @@ impl Connector {
     /// Opens a single TLS connection, as an endpoint would.
     #[cfg(any(test, feature = "testing"))]
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<ClientStream> {
-        let uri = format!("http://{}", net::host_and_port(host, port));
-        let connecting = self.clone().call(uri.parse().map_err(io::Error::other)?);
-        Ok(connecting.await?.into_inner())
+        let uri = format!("http://{}", net::host_and_port(host, port))
+            .parse::<Uri>()
+            .map_err(io::Error::other)?;
+        let connection = self.clone().call(uri).await?;
+        Ok(connection.into_inner())
     }
 }
 
@@ -105,8 +109,9 @@ impl Service<Uri> for Connector {
         let attempt = Arc::clone(&self.attempt);
 
         Box::pin(async move {
-            let start = |progress| dial(Arc::clone(&config), uri.clone(), progress);
-            let connection = attempt.connection(wait, start).await;
+            let connection = attempt
+                .connection(wait, |progress| dial(Arc::clone(&config), uri.clone(), progress))
+                .await;
             let address = uri.authority().map_or("", http::uri::Authority::as_str);
             connection.map(TokioIo::new).map_err(|error| error.context(address))
         })
@@ -136,12 +141,13 @@ async fn dial(
 /// Limits the data that waits in the socket, without limiting the data in flight.
 ///
 /// Linux grows a send buffer to 4 MiB, and does not shrink it when the link slows down. An HTTP/2
-/// keepalive ping would time out behind that much data, and abort a transfer that makes progress.
+/// keepalive ping would queue behind that much data and time out, which would abort a transfer that
+/// is still making progress.
 #[cfg(target_os = "linux")]
 fn limit_unsent_bytes(tcp: &TcpStream) {
     const MAX_UNSENT_BYTES: u32 = 128 * 1024;
 
-    // A sandbox may lack the option, which only slow links need.
+    // A failure is only logged: a sandbox may not support the option, and only slow links need it.
     if let Err(error) = socket2::SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES) {
         tracing::debug!(%error, "failed to set TCP_NOTSENT_LOWAT");
     }

@@ -35,9 +35,11 @@ pub fn config(trust: &Trust) -> Option<Arc<ClientConfig>> {
             roots.add_parsable_certificates(cas.iter().cloned());
             let roots = Arc::new(roots);
             let verifier =
-                WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider));
-            let listed = cas.iter().map(|certificate| Fingerprint::of(certificate)).collect();
-            Check::Cas(verifier.build().ok()?, listed)
+                WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider))
+                    .build()
+                    .ok()?;
+            let fingerprints = cas.iter().map(|certificate| Fingerprint::of(certificate)).collect();
+            Check::Cas(verifier, fingerprints)
         }
     };
 
@@ -99,20 +101,21 @@ impl ServerCertVerifier for Verifier {
                 return Ok(ServerCertVerified::assertion());
             }
             Check::Pinned(pinned) => format!("it is not {pinned}"),
-            // The certificate that Samba generates has no name that a verifier accepts.
-            Check::Cas(_, listed) if listed.contains(&fingerprint) => {
+            // A certificate that is itself in the list is accepted without a check of its name. The
+            // certificate that Samba generates needs this, because it has no name that a verifier
+            // accepts.
+            Check::Cas(_, fingerprints) if fingerprints.contains(&fingerprint) => {
                 return Ok(ServerCertVerified::assertion());
             }
             Check::Cas(verifier, _) => {
-                let verified = verifier.verify_server_cert(
+                match verifier.verify_server_cert(
                     end_entity,
                     intermediates,
                     server_name,
                     ocsp_response,
                     now,
-                );
-                match verified {
-                    Ok(verified) => return Ok(verified),
+                ) {
+                    Ok(assertion) => return Ok(assertion),
                     Err(error) => error.to_string(),
                 }
             }

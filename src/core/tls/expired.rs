@@ -11,9 +11,10 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 
 use crate::crypto::not_after;
 
-/// Returns `now`, or the last second of the certificate's validity if that is earlier.
+/// Returns `now`, or the last second of the certificate's validity if that is earlier. A verifier
+/// that is given this time does not see the certificate as expired.
 pub(super) fn before_expiry(certificate: &[u8], now: UnixTime) -> UnixTime {
-    // The verifier rejects a malformed certificate at any time.
+    // If the certificate is malformed, the time does not matter: the verifier rejects it anyway.
     let Ok(end) = not_after(certificate) else { return now };
     now.min(UnixTime::since_unix_epoch(Duration::from_millis(end.as_millis())))
 }

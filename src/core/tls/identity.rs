@@ -36,9 +36,12 @@ impl Identity {
     /// Creates an identity from a chain (DER, leaf first) and the leaf's private key (PKCS #8,
     /// DER).
     pub fn new(chain: Vec<CertificateDer<'static>>, private_key: Secret) -> Result<Self, TlsError> {
-        let first = chain.first().ok_or(crate::crypto::CertificateError::Missing)?;
-        let leaf = Leaf::read(first)?;
-        let first = leaf.renews.unwrap_or_else(|| Fingerprint::of(first));
+        let certificate = chain.first().ok_or(crate::crypto::CertificateError::Missing)?;
+        let leaf = Leaf::read(certificate)?;
+
+        // A renewed certificate contains the fingerprint of the first certificate. A certificate
+        // without that field is itself the first.
+        let first = leaf.renews.unwrap_or_else(|| Fingerprint::of(certificate));
 
         let private_key = Arc::new(private_key);
         let renewals = Arc::default();
@@ -51,9 +54,9 @@ impl Identity {
         let chain = read_pem_chain(certificate)?;
         let file = read_key_file(private_key)?;
 
-        let damaged = |source| TlsError::KeyContent { path: private_key.to_owned(), source };
-        let identity = Self::new(chain, read_private_key(&file).map_err(damaged)?)?;
-        let renewals = Arc::new(Renewals::from_key_file(&file).map_err(damaged)?);
+        let content_error = |source| TlsError::KeyContent { path: private_key.to_owned(), source };
+        let identity = Self::new(chain, read_private_key(&file).map_err(content_error)?)?;
+        let renewals = Arc::new(Renewals::from_key_file(&file).map_err(content_error)?);
         let identity = Self { renewals, ..identity };
 
         check_pair(&identity.leaf, identity.private_key.expose_secret()).map_err(|source| {
@@ -92,8 +95,13 @@ impl Identity {
         let certificate = self.renewals.decrypt(key)?;
         let leaf = Leaf::read(&certificate).ok()?;
 
-        let fits = leaf.public_key == self.leaf.public_key && leaf.renews == Some(self.first);
-        fits.then(|| Self { chain: vec![certificate], leaf, ..self.clone() })
+        // The decrypted certificate must be for the same key, and must renew the same first
+        // certificate.
+        if leaf.public_key != self.leaf.public_key || leaf.renews != Some(self.first) {
+            return None;
+        }
+
+        Some(Self { chain: vec![certificate], leaf, ..self.clone() })
     }
 
     /// Returns the private key (PKCS #8, DER), for the holder's PKCS #12 file.
@@ -102,7 +110,7 @@ impl Identity {
     }
 
     /// Checks that the certificate names `actor`.
-    pub fn expect(&self, cluster: ClusterId, actor: &Actor) -> Result<(), TlsError> {
+    pub fn check_name(&self, cluster: ClusterId, actor: &Actor) -> Result<(), TlsError> {
         let expected = actor.spiffe_uri(cluster);
         if self.leaf.uri == expected {
             return Ok(());
@@ -134,11 +142,11 @@ impl fmt::Debug for Identity {
 
 /// Reads a key file, which must be owner-only.
 pub(super) fn read_key_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, TlsError> {
-    let failed = |source| TlsError::KeyFile { path: path.to_owned(), source };
-    let file = File::open(path).map_err(failed)?;
-    if let Some(mode) = exposed_mode(&file.metadata().map_err(failed)?) {
+    let file_error = |source| TlsError::KeyFile { path: path.to_owned(), source };
+    let file = File::open(path).map_err(file_error)?;
+    if let Some(mode) = exposed_mode(&file.metadata().map_err(file_error)?) {
         return Err(TlsError::KeyMode { path: path.to_owned(), mode });
     }
 
-    read_secret(file, MAX_KEY_FILE_BYTES).map_err(failed)
+    read_secret(file, MAX_KEY_FILE_BYTES).map_err(file_error)
 }

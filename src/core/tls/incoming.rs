@@ -1,9 +1,9 @@
 //! The accept loop, which turns TCP connections into TLS connections for tonic to serve.
 //!
 //! Handshakes run concurrently, each with a timeout, so a slow client cannot block others. The
-//! number of connections is bounded, including those in a handshake, which are evicted when the
-//! port is full. Nothing that an unauthenticated client does ends the loop or is logged; it is only
-//! counted.
+//! number of connections is bounded, and connections in a handshake count too. When the port is
+//! full, a connection in a handshake can be evicted. An unauthenticated client can neither end the
+//! loop nor fill the log: its failures are only counted.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -95,7 +95,7 @@ impl ConnectionCounters {
 }
 
 impl ConnectionCounters {
-    fn refuse(&self, limit: SlotLimit) {
+    fn count_refusal(&self, limit: SlotLimit) {
         count(&self.refused);
         if limit == SlotLimit::PerKey {
             count(&self.refused_per_address);
@@ -121,8 +121,9 @@ pub struct IncomingOptions {
     /// Whether connections from `proxies` must begin with a PROXY header. The address in the header
     /// then replaces the proxy's, for the limits and for the server.
     pub proxy_protocol: bool,
-    /// The addresses among `proxies` whose connections are marked as coming through a proxy for
-    /// devices. The mark depends on the TCP peer alone, and on nothing that the header states.
+    /// The addresses among `proxies` that are proxies for devices. A connection is marked as coming
+    /// through a proxy for devices if its TCP peer is in this list. The PROXY header has no
+    /// influence on that mark.
     pub device_proxies: Vec<IpAddr>,
     /// A channel that pauses the port: it stops listening until the time that is sent. Open
     /// connections are not affected. `None` if the port is never paused.
@@ -132,9 +133,10 @@ pub struct IncomingOptions {
     pub counters: Arc<ConnectionCounters>,
 }
 
-/// Limits on connections without a client certificate, on ports that accept both kinds. Such
-/// clients are not yet authenticated and must not crowd out authenticated ones. At a limit, they
-/// are evicted in favour of new connections.
+/// Limits on connections without a client certificate, for ports at which the certificate is
+/// optional. Clients without a certificate are not yet authenticated, and must not crowd out
+/// authenticated clients. When a limit is reached, an anonymous connection is evicted in favour of
+/// a new connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AnonymousLimits {
     /// Maximum number of concurrent anonymous connections.
@@ -228,13 +230,14 @@ async fn accept_loop(
             }
         };
 
-        // Closing immediately makes a client try another node; a full backlog would give it no
-        // signal.
+        // If no slot is free, the connection is closed immediately, which makes the client try
+        // another node. A connection that was left in the kernel's backlog would only keep the
+        // client waiting.
         let is_proxy = options.proxies.contains(&remote.ip());
         let (lease, eviction) = match slots.take(origin(remote), is_proxy) {
             Ok(slot) => slot,
             Err(limit) => {
-                options.counters.refuse(limit);
+                options.counters.count_refusal(limit);
                 continue;
             }
         };
@@ -255,8 +258,9 @@ async fn accept_loop(
             handshakes.spawn(handshake.run(stream, remote, lease, eviction));
         }
 
-        // Work on open connections goes first. A burst of agents, which connect for each call, then
-        // waits in the kernel's backlog, and not in front of the calls of the help desk.
+        // Yield, so that work on open connections runs before the next accept. Agents connect for
+        // each call. A burst of agents then waits in the kernel's backlog, and does not delay the
+        // calls of the help desk.
         tokio::task::yield_now().await;
     }
 }
@@ -312,14 +316,14 @@ async fn pause(
 /// answer that data with a reset, which the client would see before the alert.
 async fn linger(mut stream: TcpStream) {
     let mut discarded = [0; 4096];
-    let mut left = MAX_LINGER_BYTES;
+    let mut remaining_bytes = MAX_LINGER_BYTES;
     if stream.shutdown().await.is_err() {
         return;
     }
 
-    while let Ok(more @ 1..) = stream.read(&mut discarded).await {
-        let Some(rest) = left.checked_sub(more) else { return };
-        left = rest;
+    while let Ok(length @ 1..) = stream.read(&mut discarded).await {
+        let Some(rest) = remaining_bytes.checked_sub(length) else { return };
+        remaining_bytes = rest;
     }
 }
 
@@ -343,7 +347,7 @@ impl Handshake {
         lease: Lease,
         mut eviction: Eviction,
     ) {
-        let remote = match self.step(read_source(&mut stream), &mut eviction).await {
+        let remote = match self.run_step(read_source(&mut stream), &mut eviction).await {
             Some(Ok(source)) => source.unwrap_or(proxy),
             Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
                 return count(&self.counters.proxy_header_invalid);
@@ -352,10 +356,13 @@ impl Handshake {
             None => return,
         };
 
+        // The slot was counted against the proxy's address. Exchange it for a slot of the client's
+        // address, so that the limit per address applies to the client.
         drop(lease);
-        match self.slots.take(origin(remote), false) {
+        let is_proxy = false;
+        match self.slots.take(origin(remote), is_proxy) {
             Ok((lease, eviction)) => self.run(stream, remote, lease, eviction).await,
-            Err(limit) => self.counters.refuse(limit),
+            Err(limit) => self.counters.count_refusal(limit),
         }
     }
 
@@ -370,8 +377,8 @@ impl Handshake {
         // that.
         drop(stream.set_nodelay(true));
 
-        let accepting = self.acceptor.accept(stream).into_fallible();
-        let stream = match self.step(accepting, &mut eviction).await {
+        let handshake = self.acceptor.accept(stream).into_fallible();
+        let stream = match self.run_step(handshake, &mut eviction).await {
             Some(Ok(stream)) => stream,
             Some(Err((error, stream))) => {
                 count(&self.counters.handshake_failed);
@@ -386,24 +393,34 @@ impl Handshake {
             None => return,
         };
 
-        let Some(slot) = lease.redeem() else { return self.counters.refuse(SlotLimit::Total) };
-        let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let chain: Vec<_> = presented.iter().map(|der| der.to_vec()).collect();
-        let is_resumed =
-            stream.get_ref().1.handshake_kind() == Some(rustls::HandshakeKind::Resumed);
+        // The handshake is complete, so its slot can no longer be evicted. `None` means that the
+        // connection was evicted just before.
+        let Some(slot) = lease.redeem() else {
+            return self.counters.count_refusal(SlotLimit::Total);
+        };
+        let (_, session) = stream.get_ref();
+        let chain: Vec<_> = session
+            .peer_certificates()
+            .unwrap_or_default()
+            .iter()
+            .map(|der| der.to_vec())
+            .collect();
+        let is_resumed = session.handshake_kind() == Some(rustls::HandshakeKind::Resumed);
         let is_anonymous = chain.is_empty();
 
         let peer = PeerCertificates::new(chain, remote).with_device_proxy(self.is_via_device_proxy);
         let mut conn = Conn::new(stream, peer, slot);
 
         if is_anonymous {
-            match self.anonymous.take(origin(remote), false) {
+            // The limit on anonymous connections per address applies to proxies as well.
+            let is_exempt_proxy = false;
+            match self.anonymous.take(origin(remote), is_exempt_proxy) {
                 Ok((lease, eviction)) => {
                     let counters = Arc::clone(&self.counters);
-                    let evicted = eviction.inspect_ok(move |()| count(&counters.evicted));
-                    conn.limit(lease, evicted, self.anonymous_max_age);
+                    let counted_eviction = eviction.inspect_ok(move |()| count(&counters.evicted));
+                    conn.limit_lifetime(lease, counted_eviction, self.anonymous_max_age);
                 }
-                Err(limit) => return self.counters.refuse(limit),
+                Err(limit) => return self.counters.count_refusal(limit),
             }
         }
 
@@ -417,13 +434,20 @@ impl Handshake {
     }
 
     /// Runs one step of the handshake. Returns `None` if it times out or the connection is evicted.
-    async fn step<T>(&self, step: impl Future<Output = T>, eviction: &mut Eviction) -> Option<T> {
+    async fn run_step<T>(
+        &self,
+        step: impl Future<Output = T>,
+        eviction: &mut Eviction,
+    ) -> Option<T> {
         tokio::select! {
             result = tokio::time::timeout(self.timeout, step) => {
-                result.inspect_err(|_| count(&self.counters.handshake_timed_out)).ok()
+                if result.is_err() {
+                    count(&self.counters.handshake_timed_out);
+                }
+                result.ok()
             }
             _ = eviction => {
-                self.counters.refuse(SlotLimit::Total);
+                self.counters.count_refusal(SlotLimit::Total);
                 None
             }
         }

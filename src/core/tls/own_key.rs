@@ -1,6 +1,6 @@
 //! Lets a server's host call that server's client port with the server's own certificate, so that
-//! root can read the cluster's status there. The node CA is not trusted at that port, so the key of
-//! another server, such as a removed one, still fails the handshake.
+//! root can read the cluster's status there. The client port does not trust the node CA, so the
+//! certificate of any other server, such as a removed server, still fails the handshake.
 
 use std::sync::Arc;
 
@@ -13,8 +13,9 @@ use rustls_pki_types::{CertificateDer, SubjectPublicKeyInfoDer, UnixTime};
 use super::Identity;
 
 /// A client certificate verifier that also accepts a certificate for the server's own public key.
-/// The key is compared because it survives a renewal. The handshake proves possession of the key,
-/// and every call then verifies the certificate against the CA of the identity that it claims.
+/// It compares public keys, not certificates, because a renewal changes the certificate but keeps
+/// the key. The handshake proves possession of the key, and every call then verifies the
+/// certificate against the CA of the identity that it claims.
 #[derive(Debug)]
 pub(super) struct AcceptOwnKey {
     own_key: SubjectPublicKeyInfoDer<'static>,
@@ -52,10 +53,12 @@ impl ClientCertVerifier for AcceptOwnKey {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.others.verify_client_cert(end_entity, intermediates, now).or_else(|error| {
-            let is_own = public_key(end_entity).is_ok_and(|key| key == self.own_key);
-            is_own.then(ClientCertVerified::assertion).ok_or(error)
-        })
+        let result = self.others.verify_client_cert(end_entity, intermediates, now);
+        if result.is_err() && public_key(end_entity).is_ok_and(|key| key == self.own_key) {
+            return Ok(ClientCertVerified::assertion());
+        }
+
+        result
     }
 
     fn verify_tls12_signature(

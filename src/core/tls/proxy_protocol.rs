@@ -20,27 +20,31 @@ pub(super) async fn read_source(stream: &mut TcpStream) -> io::Result<Option<Soc
     let mut buffer = vec![0; MAX_HEADER_BYTES];
     let mut consumed = 0;
 
+    // The TLS handshake follows the header and must stay in the socket. Bytes are therefore peeked
+    // first, and consumed only once they are known to belong to the header.
     while consumed < MAX_HEADER_BYTES {
+        // The ranges in this loop all lie within `buffer`, because `peek` returns no more than
+        // fits, and the header ends within the peeked bytes.
         let peeked = stream.peek(buffer.get_mut(consumed..).unwrap_or_default()).await?;
         if peeked == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
 
         let available = consumed.saturating_add(peeked);
-        let parsed = ProxyHeader::parse(buffer.get(..available).unwrap_or_default(), config);
-        let (end, source) = match parsed {
+        match ProxyHeader::parse(buffer.get(..available).unwrap_or_default(), config) {
             Ok((header, end)) => {
-                (end, Some(header.proxied_address().map(|addresses| addresses.source)))
+                let source = header.proxied_address().map(|addresses| addresses.source);
+                stream.read_exact(buffer.get_mut(consumed..end).unwrap_or_default()).await?;
+                return Ok(source);
             }
-            Err(Error::BufferTooShort) => (available, None),
+            Err(Error::BufferTooShort) => {}
             Err(_) => break,
-        };
-
-        stream.read_exact(buffer.get_mut(consumed..end).unwrap_or_default()).await?;
-        if let Some(source) = source {
-            return Ok(source);
         }
-        consumed = end;
+
+        // The header is incomplete, so all peeked bytes belong to it. Consuming them makes the next
+        // `peek` wait for new bytes.
+        stream.read_exact(buffer.get_mut(consumed..available).unwrap_or_default()).await?;
+        consumed = available;
     }
 
     Err(io::ErrorKind::InvalidData.into())

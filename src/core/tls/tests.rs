@@ -455,8 +455,8 @@ fn an_identity_is_read_from_files_and_a_key_that_others_may_use_is_refused() {
     for (name, mode) in [("a.key", 0o600), ("b.key", 0o400)] {
         let loaded = Identity::load(&certificate, &key(name, mode)).unwrap();
         let node = Actor::Node(NodeId::new(1));
-        loaded.expect(CLUSTER, &node).unwrap();
-        assert!(loaded.expect(CLUSTER, &Actor::Node(NodeId::new(2))).is_err());
+        loaded.check_name(CLUSTER, &node).unwrap();
+        assert!(loaded.check_name(CLUSTER, &Actor::Node(NodeId::new(2))).is_err());
         assert!(loaded.node_signer(CLUSTER, NodeId::new(1)).is_ok());
         assert_eq!(
             format!("{loaded:?}"),

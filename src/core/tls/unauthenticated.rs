@@ -1,10 +1,11 @@
 //! The connections whose clients have not authenticated, and their eviction when a limit is
 //! reached.
 //!
-//! If a full port only refused new connections, idle ones could lock out every device. A new
-//! connection therefore replaces the oldest one of the address that holds the most. A recent
-//! connection is replaced only in favour of an address with fewer, so that a burst of genuine
-//! clients cannot evict each other before any of them is served.
+//! If a full port only refused new connections, idle connections could lock out every device. A new
+//! connection therefore replaces the oldest connection of the address that has the most
+//! connections. A recent connection is replaced only if the new connection's address has fewer
+//! connections. Otherwise, a burst of genuine clients could evict each other before any of them is
+//! served.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -64,16 +65,22 @@ impl EvictableSlots {
     /// # Errors
     /// Fails if a limit is reached and no connection may be evicted.
     pub fn take(&self, address: IpAddr, is_proxy: bool) -> Result<(Lease, Eviction), SlotLimit> {
-        let take = || match is_proxy {
-            true => self.slots.take_up_to(address, usize::MAX),
-            false => self.slots.take(address),
+        let take_slot = || {
+            if is_proxy {
+                self.slots.take_up_to(address, usize::MAX)
+            } else {
+                self.slots.take(address)
+            }
         };
 
         let mut holders = self.holders.lock();
-        let slot = take().or_else(|limit| {
-            holders.evict_for(address, limit);
-            take()
-        })?;
+        let slot = match take_slot() {
+            Ok(slot) => slot,
+            Err(limit) => {
+                holders.evict_for(address, limit);
+                take_slot()?
+            }
+        };
 
         let number = holders.next_number;
         let (evict, eviction) = oneshot::channel();
@@ -89,21 +96,28 @@ impl Holders {
     /// Evicts a connection in favour of a new one from `newcomer`, if any may be evicted.
     fn evict_for(&mut self, newcomer: IpAddr, limit: SlotLimit) {
         let newcomer_count = self.by_address.get(&newcomer).map_or(0, BTreeMap::len);
-        let candidates = self.by_address.iter().filter_map(|(address, holders)| {
-            let (number, oldest) = holders.first_key_value()?;
-            let frees_a_slot = limit == SlotLimit::Total || *address == newcomer;
-            let may_go = holders.len() > newcomer_count.saturating_add(1)
-                || oldest.since.elapsed() >= EVICTION_AGE;
-            (frees_a_slot && may_go).then_some((
-                holders.len(),
-                std::cmp::Reverse(*number),
-                *address,
-            ))
-        });
+        let mut best_candidate = None;
+        for (address, holders) in &self.by_address {
+            let Some((number, oldest)) = holders.first_key_value() else { continue };
 
-        let Some((_, number, address)) = candidates.max() else { return };
+            // If the limit per address was reached, only evicting a connection of the newcomer's
+            // own address makes room.
+            let frees_a_slot = limit == SlotLimit::Total || *address == newcomer;
+            // A recent connection is evicted only if its address has more connections than the newcomer's
+            // address would have with the new connection (hence the `+ 1`).
+            let may_be_evicted = holders.len() > newcomer_count.saturating_add(1)
+                || oldest.since.elapsed() >= EVICTION_AGE;
+            if frees_a_slot && may_be_evicted {
+                // The greatest candidate is evicted: the address with the most connections, and on
+                // a tie the oldest connection, which has the lowest number.
+                let candidate = (holders.len(), std::cmp::Reverse(*number), *address);
+                best_candidate = Some(candidate).max(best_candidate);
+            }
+        }
+
+        let Some((_, number, address)) = best_candidate else { return };
         if let Some(Holder { evict, .. }) = self.remove(address, number.0) {
-            // A connection that is closing anyway no longer listens.
+            // Sending fails if the connection is already closing, which is harmless.
             evict.send(()).unwrap_or_default();
         }
     }

@@ -4,11 +4,14 @@ use crate::domain::{AuditAction, REASONS};
 
 /// Converts a name such as `not-on-volume` to words that start with a capital letter.
 pub fn sentence(name: &str) -> String {
+    // Hyphens stay if they do not stand for spaces: in a name that already has spaces, and in a
+    // name that begins with `non-`.
     let keeps_hyphens = name.contains(' ') || name.to_ascii_lowercase().starts_with("non-");
     let words = if keeps_hyphens { name.to_owned() } else { name.replace('-', " ") };
 
     let mut letters = words.chars();
-    letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
+    let Some(initial) = letters.next() else { return String::new() };
+    initial.to_uppercase().chain(letters).collect()
 }
 
 /// Returns the role with this name in words.
@@ -99,7 +102,8 @@ pub fn action(name: &str) -> String {
     title.to_owned()
 }
 
-/// Returns the reason for a refusal in words. Most codes consist of the right words.
+/// Returns the reason for a refusal in words. A code that is not listed here is readable as it is,
+/// and is only converted to sentence case.
 pub fn refusal(code: &str) -> String {
     sentence(match code {
         "ROLE_MISSING" | "NOT_GRANTED" => "no role permits this",

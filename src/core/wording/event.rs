@@ -45,7 +45,8 @@ const LIMITS: [Limit; 5] = [
     },
 ];
 
-/// The details that the short form omits. A page shows the mark of the clock separately.
+/// The details that the short form omits. `ClockInDoubt` is among them because a page shows it as a
+/// separate mark.
 const EXACT_ONLY: [Detail; 8] = [
     Detail::ClockInDoubt,
     Detail::BackupIndex,
@@ -62,7 +63,8 @@ const EXACT_ONLY: [Detail; 8] = [
 pub struct Summary {
     /// Why the request was refused, whom it concerned, its reason and its details.
     pub about: String,
-    /// What was changed from and to, which must not be shortened; may be empty.
+    /// The old and the new values of whatever the record changed; may be empty. This text must not
+    /// be shortened.
     pub change: String,
 }
 
@@ -76,11 +78,20 @@ struct Change {
 
 /// Returns the identities whose names the rendering of a record needs.
 pub fn identities(record: &AuditRecord) -> BTreeSet<String> {
-    // A record has the name that a person had when they acted.
-    let server = record.actor.iter().filter(|actor| matches!(actor, Actor::Node(_)));
-    let in_details = record.details.pairs().into_iter();
-    let in_details = in_details.filter_map(|(detail, value)| identity_in(detail, value));
-    in_details.chain(server.map(ToString::to_string)).collect()
+    let mut identities: BTreeSet<_> = record
+        .details
+        .pairs()
+        .into_iter()
+        .filter_map(|(detail, value)| identity_in(detail, value))
+        .collect();
+
+    // Only a server's name has to be looked up. For a person, the record itself contains the name
+    // that they had when they acted.
+    if let Some(server @ Actor::Node(_)) = &record.actor {
+        identities.insert(server.to_string());
+    }
+
+    identities
 }
 
 /// Returns the identity that the value of a detail refers to, if it refers to one.
@@ -99,8 +110,11 @@ fn identity_in(detail: Detail, value: &str) -> Option<String> {
 impl Wording {
     /// Describes the caller of a record.
     pub fn caller(&self, record: &AuditRecord) -> String {
+        if record.caller.is_erased() {
+            return format!("{} (erased)", record.caller_kind);
+        }
+
         match &record.actor {
-            _ if record.caller.is_erased() => format!("{} (erased)", record.caller_kind),
             Some(actor) if actor.is_operator() => {
                 named(record.actor_name.as_str(), &actor.to_string(), self.form)
             }
@@ -121,19 +135,28 @@ impl Wording {
         if record.subject.is_erased() {
             parts.push("(erased)".to_owned());
         }
-        parts.extend(record.user.as_ref().map(|user| format!("for {user}")));
-        parts.extend(record.reason.as_ref().map(|given| reason(given.code(), given.text())));
+        if let Some(user) = &record.user {
+            parts.push(format!("for {user}"));
+        }
+        if let Some(given_reason) = &record.reason {
+            parts.push(reason(given_reason.code(), given_reason.text()));
+        }
         if !record.ticket.is_empty() {
             parts.push(format!("ticket {}", record.ticket));
         }
 
-        let change = self.change(record);
-        parts.push(self.details(&record.details, &change.covered));
-        parts.extend(record.protector.map(|key| format!("key {:.8}", key.to_string())));
+        let change = self.describe_change(record);
+        parts.push(self.format_details(&record.details, &change.covered));
+        if let Some(key) = record.protector {
+            parts.push(format!("key {:.8}", key.to_string()));
+        }
 
         if self.form == Form::Exact {
-            let volume = record.volume.filter(|_| record.protector.is_none());
-            parts.extend(volume.map(|id| format!("volume {id}")));
+            if let Some(volume) = record.volume
+                && record.protector.is_none()
+            {
+                parts.push(format!("volume {volume}"));
+            }
             for part in PersonalPart::ALL {
                 let erased: Vec<_> = record.erased.of(part).iter().map(u64::to_string).collect();
                 if !erased.is_empty() {
@@ -151,31 +174,36 @@ impl Wording {
         self.joined([about, change])
     }
 
-    /// Describes only the details of a record, with what it has changed from and to.
+    /// Describes only the details of a record, including the old and the new values of a change.
     pub fn event(&self, record: &AuditRecord) -> String {
-        let change = self.change(record);
-        self.joined([self.details(&record.details, &change.covered), change.text])
+        let change = self.describe_change(record);
+        self.joined([self.format_details(&record.details, &change.covered), change.text])
     }
 
     /// Describes the first value of one detail, without the phrase around it.
     pub fn detail(&self, details: &AuditDetails, detail: Detail) -> Option<String> {
-        details.get(detail).map(|value| self.value(details, detail, value))
+        details.get(detail).map(|value| self.format_value(details, detail, value))
     }
 
     /// Describes a setting that changes from `old` to `new`, or that keeps `old` if `new` is
     /// `None`.
     pub fn setting(&self, key: &str, old: &str, new: Option<&str>) -> String {
-        let label = self.name(key).unwrap_or(key);
-        let label = if self.form == Form::Short { format!("{label}:") } else { label.to_owned() };
-        let shown = |value: &str| match self.form {
+        let name = self.name(key).unwrap_or(key);
+        let label = if self.form == Form::Short { format!("{name}:") } else { name.to_owned() };
+        let old = self.setting_value(old);
+
+        match new {
+            Some(new) => format!("{label} from {old} to {}", self.setting_value(new)),
+            None => format!("{label} stays {old}"),
+        }
+    }
+
+    /// Describes the value of a setting.
+    fn setting_value(&self, value: &str) -> String {
+        match self.form {
             Form::Exact => format!("\"{value}\""),
             Form::Short if value.is_empty() => "not set".to_owned(),
             Form::Short => format!("“{value}”"),
-        };
-
-        match new {
-            Some(new) => format!("{label} from {} to {}", shown(old), shown(new)),
-            None => format!("{label} stays {}", shown(old)),
         }
     }
 
@@ -185,7 +213,7 @@ impl Wording {
         texts.join(if self.form == Form::Short { " · " } else { "; " })
     }
 
-    fn change(&self, record: &AuditRecord) -> Change {
+    fn describe_change(&self, record: &AuditRecord) -> Change {
         let details = &record.details;
         if let Some(key) = details.get(Detail::Setting) {
             let old = details.get(Detail::OldValue).or(details.get(Detail::KeptValue));
@@ -194,40 +222,57 @@ impl Wording {
             return Change { text, covered: covered.into() };
         }
 
-        let list = |detail, empty: &str| match details.all(detail) {
+        if matches!(record.outcome, AuditOutcome::Refused(_)) {
+            return Change::default();
+        }
+
+        let join_values_or = |detail, empty: &str| match details.all(detail) {
             [] => empty.to_owned(),
             values => values.join(", "),
         };
 
         let mut change = match record.action {
-            _ if matches!(record.outcome, AuditOutcome::Refused(_)) => return Change::default(),
             AuditAction::Grant | AuditAction::Revoke => {
-                let scope = |is_granted| if is_granted { "all devices" } else { "not granted" };
-                let old = list(Detail::OldGroups, scope(details.has(Detail::OldAllDevices)));
-                let new = list(Detail::Groups, scope(record.action == AuditAction::Grant));
+                let describe_scope =
+                    |is_granted| if is_granted { "all devices" } else { "not granted" };
+                let old = join_values_or(
+                    Detail::OldGroups,
+                    describe_scope(details.has(Detail::OldAllDevices)),
+                );
+                let new = join_values_or(
+                    Detail::Groups,
+                    describe_scope(record.action == AuditAction::Grant),
+                );
 
                 let covered = vec![Detail::Groups, Detail::OldGroups, Detail::OldAllDevices];
                 Change { text: format!("from {old} to {new}"), covered }
             }
             AuditAction::DisclosurePolicy => {
-                let changed = LIMITS
+                let lines = LIMITS
                     .into_iter()
-                    .filter(|limit| details.all(limit.old) != details.all(limit.new));
-                let lines = changed.map(|Limit { label, old, new }| {
-                    format!("{label}: from {} to {}", list(old, "none"), list(new, "none"))
-                });
+                    .filter(|limit| details.all(limit.old) != details.all(limit.new))
+                    .map(|Limit { label, old, new }| {
+                        format!(
+                            "{label}: from {} to {}",
+                            join_values_or(old, "none"),
+                            join_values_or(new, "none")
+                        )
+                    });
 
                 let covered = LIMITS.into_iter().flat_map(|limit| [limit.old, limit.new]).collect();
                 Change { text: self.joined(lines), covered }
             }
             // A page turns this text into a link.
             AuditAction::CompliancePolicy if self.form == Form::Short => {
-                let version = details.get(Detail::PolicyVersion);
-                let text = version.map(|number| format!("What version {number} changed"));
+                let text = details
+                    .get(Detail::PolicyVersion)
+                    .map(|number| format!("What version {number} changed"))
+                    .unwrap_or_default();
                 let covered = vec![Detail::PolicyVersion, Detail::ReplacedVersion];
-                Change { text: text.unwrap_or_default(), covered }
+                Change { text, covered }
             }
-            // Each value that is changed has a record with its own setting.
+            // Each changed setting has an audit record of its own, which the start of this function
+            // handles. No change is therefore shown for this record, which only lists the settings.
             AuditAction::SettingChange
                 if details.has(Detail::Settings) && !details.has(Detail::Event) =>
             {
@@ -244,19 +289,24 @@ impl Wording {
     }
 
     /// Renders the details that are not `covered`.
-    fn details(&self, details: &AuditDetails, covered: &[Detail]) -> String {
-        let is_shown = |detail| {
-            !covered.contains(&detail)
-                && (self.form == Form::Exact || !EXACT_ONLY.contains(&detail))
-        };
-        details.render(is_shown, |detail, value| self.value(details, detail, value))
+    fn format_details(&self, details: &AuditDetails, covered: &[Detail]) -> String {
+        details.render(
+            |detail| !covered.contains(&detail) && self.shows(detail),
+            |detail, value| self.format_value(details, detail, value),
+        )
     }
 
-    fn value(&self, details: &AuditDetails, detail: Detail, value: &str) -> String {
+    /// Returns true if this form includes the detail.
+    fn shows(&self, detail: Detail) -> bool {
+        self.form == Form::Exact || !EXACT_ONLY.contains(&detail)
+    }
+
+    fn format_value(&self, details: &AuditDetails, detail: Detail, value: &str) -> String {
         let number = value.parse().unwrap_or_default();
         if let Some(identity) = identity_in(detail, value) {
             return match detail.kind() {
-                // The record has the host that the server had at the time.
+                // The record contains the host name that the server had at the time, so the
+                // server's current address is not added.
                 DetailKind::Number if details.has(Detail::Host) => value.to_owned(),
                 DetailKind::Number => server(number, self.name(&identity).unwrap_or_default()),
                 _ => self.identity(&identity),
@@ -268,7 +318,9 @@ impl Wording {
             Detail::Event | Detail::Cause => {
                 details.code(detail).map_or("", AuditCode::phrase).to_owned()
             }
-            Detail::Operation => self.name(value).map_or_else(|| operation(value), str::to_owned),
+            Detail::Operation => {
+                self.name(value).map_or_else(|| format_operation(value), str::to_owned)
+            }
             Detail::ProposedAction | Detail::FilterAction => action(value),
             Detail::Blocker => refusal(value),
             Detail::Settings => self.name(value).unwrap_or(value).to_owned(),
@@ -296,14 +348,16 @@ impl Wording {
             | Detail::BackupTimeMs
             | Detail::FilterSinceMs
             | Detail::FilterUntilMs => time(number),
-            Detail::Days => counted(number, "day"),
-            Detail::Devices => counted(number, "device"),
-            Detail::Keys => counted(number, "key"),
+            Detail::Days => format_count(number, "day"),
+            Detail::Devices => format_count(number, "device"),
+            Detail::Keys => format_count(number, "key"),
             Detail::Seconds => {
-                let mut units = [(86_400, "day"), (3600, "hour"), (60, "minute")].into_iter();
-                let (size, unit) =
-                    units.find(|(size, _)| number.is_multiple_of(*size)).unwrap_or((1, "second"));
-                counted(number / size, unit)
+                // Use the largest unit that divides the duration without a remainder.
+                let (size, unit) = [(86_400, "day"), (3600, "hour"), (60, "minute")]
+                    .into_iter()
+                    .find(|(size, _)| number.is_multiple_of(*size))
+                    .unwrap_or((1, "second"));
+                format_count(number / size, unit)
             }
             _ => value.to_owned(),
         }
@@ -313,16 +367,23 @@ impl Wording {
 /// Renders all details in the exact form, without names.
 impl fmt::Display for AuditDetails {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&Wording::default().details(self, &[]))
+        f.write_str(&Wording::default().format_details(self, &[]))
     }
 }
 
 /// Converts the name of an RPC to words in lower case.
-fn operation(name: &str) -> String {
-    let spaced = name.chars().flat_map(|c| c.is_uppercase().then_some(' ').into_iter().chain([c]));
-    spaced.collect::<String>().trim().to_lowercase()
+fn format_operation(name: &str) -> String {
+    let mut words = String::new();
+    for character in name.chars() {
+        if character.is_uppercase() {
+            words.push(' ');
+        }
+        words.push(character);
+    }
+
+    words.trim().to_lowercase()
 }
 
-fn counted(count: u64, unit: &str) -> String {
+fn format_count(count: u64, unit: &str) -> String {
     format!("{count} {unit}{}", if count == 1 { "" } else { "s" })
 }

@@ -33,7 +33,7 @@ fn every_epoch_decrypts_and_clients_accept_its_public_key() {
     for _ in 0..3 {
         let key = parts.current(CLUSTER).unwrap();
         let signature = &parts.epochs.last().unwrap().signature;
-        verifier.escrow_key(&key, &parts.signer.chain, signature, now()).unwrap();
+        verifier.verify_escrow_key(&key, &parts.signer.chain, signature, now()).unwrap();
 
         sealed.push(seal(&key, &binding(), Part::Key, b"secret", &mut rng()).unwrap());
         parts
@@ -70,7 +70,7 @@ fn suite_is_signed_and_survives_rotation_and_a_new_root_key() {
 
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
     let verify = |key: &EscrowPublicKey| {
-        verifier.escrow_key(key, &parts.signer.chain, &parts.epochs[2].signature, now())
+        verifier.verify_escrow_key(key, &parts.signer.chain, &parts.epochs[2].signature, now())
     };
     let newest = parts.current(CLUSTER).unwrap();
     verify(&newest).unwrap();

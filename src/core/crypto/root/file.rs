@@ -51,7 +51,8 @@ impl RootKey {
         }
 
         let mode = metadata.permissions().mode() & 0o7777;
-        if mode != 0o400 && !(mode == 0o440 && has_single_user_acl(&file)) {
+        let is_private = mode == 0o400 || (mode == 0o440 && has_single_user_acl(&file));
+        if !is_private {
             return Err(RootKeyFault::Mode(mode));
         }
 
@@ -63,7 +64,8 @@ impl RootKey {
             return Err(RootKeyFault::InsideDataDirectory);
         }
 
-        Self::parse(&text::read_from(file, MAX_FILE_BYTES).map_err(RootKeyFault::Io)?)
+        let content = text::read_from(file, MAX_FILE_BYTES).map_err(RootKeyFault::Io)?;
+        Self::parse(&content)
     }
 
     /// Parses the content of a root key file.
@@ -79,6 +81,7 @@ impl RootKey {
 /// read access to exactly one additional user. This is how systemd passes a credential to a
 /// service's user.
 fn has_single_user_acl(file: &File) -> bool {
+    // The attribute is a 4-byte version followed by entries of 8 bytes each.
     let mut acl = [0; 4 + 8 * MAX_ACL_ENTRIES];
     let Ok(length) = rustix::fs::fgetxattr(file, "system.posix_acl_access", &mut acl) else {
         return false;

@@ -15,7 +15,7 @@ fn a_receipt_of_a_node_is_accepted_and_a_changed_one_is_not() {
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
     let signature = signer.sign_receipt(&facts()).unwrap();
     let check = |facts: &ReceiptFields, node| {
-        verifier.receipt(facts, NodeId::new(node), signer.chain(), &signature, now())
+        verifier.verify_receipt(facts, NodeId::new(node), signer.chain(), &signature, now())
     };
 
     check(&facts(), 1).unwrap();
@@ -41,7 +41,7 @@ fn a_receipt_of_a_node_is_accepted_and_a_changed_one_is_not() {
     let longer = [&signature[..], &[0]].concat();
     for other in [&[][..], &signature[..63], &longer] {
         let node = NodeId::new(1);
-        assert!(verifier.receipt(&facts(), node, signer.chain(), other, now()).is_err());
+        assert!(verifier.verify_receipt(&facts(), node, signer.chain(), other, now()).is_err());
     }
 }
 
@@ -51,7 +51,7 @@ fn batch_signature_verifies_only_its_own_receipt_and_only_intact() {
     let signer = node_signer(&ca.issue(&CertificateSpec::node(1)), 1).unwrap();
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
     let verifies = |facts: &ReceiptFields, signature: &[u8]| {
-        verifier.receipt(facts, signer.node(), signer.chain(), signature, now()).is_ok()
+        verifier.verify_receipt(facts, signer.node(), signer.chain(), signature, now()).is_ok()
     };
 
     let receipts: Vec<_> = (0..6).map(|index| ReceiptFields { index, ..facts() }).collect();
@@ -89,7 +89,7 @@ fn sixteen_receipts_may_share_a_signature_and_no_more() {
         let shared =
             issued.sign(&receipt_batch_statement(&[&others[..], &[receipt_hash]].concat()));
         let signature = [&shared, others.as_flattened()].concat();
-        verifier.receipt(&facts(), node, &issued.chain(), &signature, now()).is_ok()
+        verifier.verify_receipt(&facts(), node, &issued.chain(), &signature, now()).is_ok()
     };
 
     assert_eq!([verifies(16), verifies(17)], [true, false]);
@@ -101,7 +101,7 @@ fn only_a_node_of_the_pinned_ca_signs_receipts() {
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
     let try_signer = |issued: &TestCertificate| {
         let signature = issued.sign(&receipt_statement(CLUSTER, &facts(), NodeId::new(1)));
-        verifier.receipt(&facts(), NodeId::new(1), &issued.chain(), &signature, now())
+        verifier.verify_receipt(&facts(), NodeId::new(1), &issued.chain(), &signature, now())
     };
 
     try_signer(&ca.issue(&CertificateSpec::node(1))).unwrap();
@@ -121,8 +121,9 @@ fn only_a_node_of_the_pinned_ca_signs_receipts() {
     assert!(matches!(expired, CryptoError::Signer(CertificateError::Expired)));
 
     let empty_chain: [Bytes; 0] = [];
-    let error =
-        verifier.receipt(&facts(), NodeId::new(1), &empty_chain, &[0; 64], now()).unwrap_err();
+    let error = verifier
+        .verify_receipt(&facts(), NodeId::new(1), &empty_chain, &[0; 64], now())
+        .unwrap_err();
     assert!(matches!(error, CryptoError::Signer(CertificateError::Missing)));
 }
 
@@ -138,22 +139,24 @@ fn an_escrow_key_is_accepted_from_the_escrow_signer_only() {
     let sign = |issued: &TestCertificate| issued.sign(&escrow_key_statement(&key));
 
     let issued = ca.issue(&CertificateSpec::escrow_signer());
-    verifier.escrow_key(&key, &issued.chain(), &sign(&issued), now()).unwrap();
+    verifier.verify_escrow_key(&key, &issued.chain(), &sign(&issued), now()).unwrap();
 
     let substituted = EscrowPublicKey { key: KemPublicKey::filled(CipherSuite::X25519, 8), ..key };
-    let error = verifier.escrow_key(&substituted, &issued.chain(), &sign(&issued), now());
+    let error = verifier.verify_escrow_key(&substituted, &issued.chain(), &sign(&issued), now());
     assert!(matches!(error, Err(CryptoError::BadSignature)));
 
     let other_epoch = EscrowPublicKey { epoch: Epoch::new(2), ..key.clone() };
-    assert!(verifier.escrow_key(&other_epoch, &issued.chain(), &sign(&issued), now()).is_err());
+    assert!(
+        verifier.verify_escrow_key(&other_epoch, &issued.chain(), &sign(&issued), now()).is_err()
+    );
 
     // A compromised node cannot substitute its own key for the cluster's.
     let node = ca.issue(&CertificateSpec::node(1));
-    let error = verifier.escrow_key(&key, &node.chain(), &sign(&node), now()).unwrap_err();
+    let error = verifier.verify_escrow_key(&key, &node.chain(), &sign(&node), now()).unwrap_err();
     assert!(matches!(error, CryptoError::Signer(CertificateError::WrongPurpose)), "{error}");
 
     let foreign = EscrowPublicKey { cluster: ClusterId::from_bytes([1; 16]), ..key.clone() };
-    let error = verifier.escrow_key(&foreign, &issued.chain(), &sign(&issued), now());
+    let error = verifier.verify_escrow_key(&foreign, &issued.chain(), &sign(&issued), now());
     assert!(matches!(error, Err(CryptoError::ForeignCluster)));
 }
 
@@ -164,7 +167,7 @@ fn cached_chain_is_still_checked_for_expiry_and_purpose() {
     let signer = node_signer(&ca.issue(&CertificateSpec::node(1)), 1).unwrap();
     let signature = signer.sign_receipt(&facts()).unwrap();
     let verify_at =
-        |time| verifier.receipt(&facts(), signer.node(), signer.chain(), &signature, time);
+        |time| verifier.verify_receipt(&facts(), signer.node(), signer.chain(), &signature, time);
 
     verify_at(now()).unwrap();
     assert_eq!(verifier.chains.lock().len(), 1);
@@ -179,7 +182,7 @@ fn cached_chain_is_still_checked_for_expiry_and_purpose() {
         epoch: Epoch::new(1),
         key: KemPublicKey::filled(CipherSuite::X25519, 7),
     };
-    let error = verifier.escrow_key(&key, signer.chain(), &signature, now()).unwrap_err();
+    let error = verifier.verify_escrow_key(&key, signer.chain(), &signature, now()).unwrap_err();
     assert!(matches!(error, CryptoError::Signer(CertificateError::WrongPurpose)));
 }
 
@@ -191,7 +194,7 @@ fn chain_cache_is_bounded() {
         let signer = node_signer(&ca.issue(&CertificateSpec::node(node)), node).unwrap();
         let signature = signer.sign_receipt(&facts()).unwrap();
         let node = signer.node();
-        verifier.receipt(&facts(), node, signer.chain(), &signature, now()).unwrap();
+        verifier.verify_receipt(&facts(), node, signer.chain(), &signature, now()).unwrap();
         assert!(verifier.chains.lock().len() <= MAX_CACHED_CHAINS);
     }
 }

@@ -1,8 +1,8 @@
 //! Writes and reads the JWE of a clevis token: one `tang` pin per server, under an `sss` pin with
 //! the threshold 1, so that clevis asks all servers at once and needs one answer.
 //!
-//! The members of every header are in alphabetical order, because clevis.go encodes a header again
-//! before it checks the tag.
+//! The members of every header are in alphabetical order, because clevis.go re-encodes a header
+//! before it checks the authentication tag, and the bytes must come out the same.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -37,32 +37,40 @@ impl TokenUrls {
     /// Reads the member `jwe` of a token. Returns `None` unless it has the form that [`encrypt`]
     /// writes, and every share uses the key of `binding`.
     pub fn read(jwe: &Value, binding: BindingId) -> Option<Self> {
-        let has =
+        let has_value =
             |header: &Value, pointer: &str, value: Value| header.pointer(pointer) == Some(&value);
-        let outer = header(jwe.get("protected")?.as_str()?)?;
-        let mut is_intact =
-            has(&outer, "/clevis/pin", json!("sss")) && has(&outer, "/clevis/sss/t", json!(1));
+        let outer = decode_header(jwe.get("protected")?.as_str()?)?;
+        if !has_value(&outer, "/clevis/pin", json!("sss"))
+            || !has_value(&outer, "/clevis/sss/t", json!(1))
+        {
+            return None;
+        }
 
         let mut first_device = None;
         let mut servers = BTreeSet::new();
         for share in outer.pointer("/clevis/sss/jwe")?.as_array()? {
-            let share = header(share.as_str()?)?;
+            let share = decode_header(share.as_str()?)?;
             let url = share.pointer("/clevis/tang/url")?.as_str()?;
             let (server, device) = url.strip_prefix("http://")?.split_once('/')?;
             let device: DeviceId = device.parse().ok()?;
 
-            is_intact &= has(&share, "/clevis/pin", json!("tang"))
-                && has(&share, "/kid", json!(URL_SAFE_NO_PAD.encode(binding.as_bytes())))
-                && *first_device.get_or_insert(device) == device;
+            let is_tang = has_value(&share, "/clevis/pin", json!("tang"));
+            let uses_binding =
+                has_value(&share, "/kid", json!(URL_SAFE_NO_PAD.encode(binding.as_bytes())));
+            let expected_device = *first_device.get_or_insert(device);
+            if !is_tang || !uses_binding || device != expected_device {
+                return None;
+            }
+
             servers.insert(server.parse().ok()?);
         }
 
-        is_intact.then_some(Self { device: first_device?, servers })
+        Some(Self { device: first_device?, servers })
     }
 }
 
 /// Decodes the protected header with which a compact JWE starts.
-fn header(jwe: &str) -> Option<Value> {
+fn decode_header(jwe: &str) -> Option<Value> {
     let encoded = jwe.split('.').next()?;
     let json = URL_SAFE_NO_PAD.decode(encoded).ok()?;
     serde_json::from_slice(&json).ok()
@@ -75,22 +83,27 @@ pub fn encrypt(
     urls: &TokenUrls,
     rng: &mut impl CryptoRng,
 ) -> Result<Value, CryptoError> {
-    // Every scalar of P-256 is less than the prime, as the content key must be.
+    // The content key must be less than `PRIME`. Every scalar of P-256 is, so a random scalar is
+    // used.
     let content_key: Zeroizing<[u8; 32]> = Zeroizing::new(random_scalar(rng)?.to_bytes().into());
 
     let mut shares = Vec::new();
     for (x, server) in (1..=u8::MAX).zip(&urls.servers) {
-        // With the threshold 1, the polynomial is constant: y is the content key.
+        // A share is a point (x, y) of the polynomial. With the threshold 1, the polynomial is
+        // constant, so y is the content key for every x.
         let share = Zeroizing::new([[x; 32].as_slice(), content_key.as_slice()].concat());
-        shares.push(encrypt_share(&share, key, &format!("http://{server}/{}", urls.device), rng)?);
+        let url = format!("http://{server}/{}", urls.device);
+        let jwe = encrypt_share(&share, key, &url, rng)?;
+        shares.push(jwe);
     }
 
     let clevis = json!({ "pin": "sss", "sss": { "jwe": shares, "p": PRIME, "t": 1 } });
     let header = json!({ "alg": "dir", "clevis": clevis, "enc": "A256GCM" });
     let [protected, encrypted_key, iv, ciphertext, tag] =
-        jwe_parts(&header, &content_key, passphrase, rng)?;
+        encrypt_to_jwe_parts(&header, &content_key, passphrase, rng)?;
 
-    // RFC 7516 omits an empty `encrypted_key`, but clevis-luks-udisks2 then skips the token.
+    // RFC 7516 says to omit an empty `encrypted_key`. It is written anyway, because
+    // clevis-luks-udisks2 skips a token that lacks it.
     Ok(json!({
         "ciphertext": ciphertext,
         "encrypted_key": encrypted_key,
@@ -100,7 +113,8 @@ pub fn encrypt(
     }))
 }
 
-/// Fails once in 2^32 calls, when the random number exceeds the order of the curve.
+/// Generates a random scalar of P-256. Fails once in 2^32 calls, when the random number exceeds the
+/// order of the curve.
 fn random_scalar(rng: &mut impl CryptoRng) -> Result<SecretKey, CryptoError> {
     let mut bytes = Zeroizing::new([0; COORDINATE_BYTES]);
     rng.fill_bytes(bytes.as_mut_slice());
@@ -129,36 +143,50 @@ fn encrypt_share(
     });
 
     let share_key = concat_kdf(&ephemeral.exchange(key))?;
-    Ok(jwe_parts(&header, &share_key, share, rng)?.join("."))
+    Ok(encrypt_to_jwe_parts(&header, &share_key, share, rng)?.join("."))
 }
 
 fn concat_kdf(shared: &Point) -> Result<Zeroizing<[u8; 32]>, CryptoError> {
     let point = Zeroizing::new(shared.to_sec1());
     let x = point.get(1..=COORDINATE_BYTES).ok_or(CryptoError::Library("ECDH"))?;
-    let hash = Sha256::new().chain_update(1_u32.to_be_bytes()).chain_update(x);
-    Ok(Zeroizing::new(hash.chain_update(KDF_INFO).finalize().into()))
+
+    // The Concat KDF hashes a round counter, the shared x coordinate and `OtherInfo`. One round of
+    // SHA-256 yields the whole key.
+    let hash = Sha256::new()
+        .chain_update(1_u32.to_be_bytes())
+        .chain_update(x)
+        .chain_update(KDF_INFO)
+        .finalize();
+    Ok(Zeroizing::new(hash.into()))
 }
 
 /// Encrypts with AES-GCM, and returns the five parts of a compact JWE.
-fn jwe_parts(
+fn encrypt_to_jwe_parts(
     header: &Value,
     key: &[u8; 32],
     plaintext: &[u8],
     rng: &mut impl CryptoRng,
 ) -> Result<[String; 5], CryptoError> {
-    let failed = |_| CryptoError::Library("AES-GCM");
-    let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
-    let protected = encode(header.to_string().as_bytes());
+    let library_error = |_| CryptoError::Library("AES-GCM");
+    let to_base64url = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
+    let protected = to_base64url(header.to_string().as_bytes());
 
     let mut iv = [0; NONCE_LEN];
     let mut text = Zeroizing::new(plaintext.to_vec());
     rng.fill_bytes(&mut iv);
 
-    let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).map_err(failed)?);
+    let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).map_err(library_error)?);
     let nonce = Nonce::assume_unique_for_key(iv);
     let aad = Aad::from(protected.as_bytes());
-    let tag = key.seal_in_place_separate_tag(nonce, aad, text.as_mut_slice()).map_err(failed)?;
-    Ok([protected, String::new(), encode(&iv), encode(&text), encode(tag.as_ref())])
+    let tag =
+        key.seal_in_place_separate_tag(nonce, aad, text.as_mut_slice()).map_err(library_error)?;
+    Ok([
+        protected,
+        String::new(),
+        to_base64url(&iv),
+        to_base64url(&text),
+        to_base64url(tag.as_ref()),
+    ])
 }
 
 #[cfg(test)]
@@ -179,7 +207,7 @@ mod tests {
     }
 
     fn sss(jwe: &Value) -> Value {
-        header(jwe["protected"].as_str().unwrap()).unwrap()["clevis"]["sss"].clone()
+        decode_header(jwe["protected"].as_str().unwrap()).unwrap()["clevis"]["sss"].clone()
     }
 
     fn decrypt(parts: &[&str], key: &[u8]) -> Vec<u8> {
@@ -198,7 +226,7 @@ mod tests {
 
         for index in 0..2_usize {
             let parts: Vec<&str> = sss["jwe"][index].as_str().unwrap().split('.').collect();
-            let epk = header(parts[0]).unwrap()["epk"].to_string();
+            let epk = decode_header(parts[0]).unwrap()["epk"].to_string();
             let shared = key(3).exchange(&Point::from_jwk(epk.as_bytes()).unwrap());
             let share = decrypt(&parts, concat_kdf(&shared).unwrap().as_slice());
             assert_eq!(decrypt(&outer, &share[32..]), b"secret");
@@ -224,7 +252,7 @@ mod tests {
         let sss = sss(&jwe);
         for text in [&jwe["protected"], &sss["jwe"][0]] {
             let encoded = text.as_str().unwrap().split('.').next().unwrap();
-            let mut sorted = header(encoded).unwrap();
+            let mut sorted = decode_header(encoded).unwrap();
             sorted.sort_all_objects();
             assert_eq!(sorted.to_string().into_bytes(), decode(encoded));
         }

@@ -24,7 +24,8 @@ crate::named_enum! {
 }
 
 impl DetailKind {
-    /// Returns true if such a detail is in the record's subject, and is erased with it.
+    /// Returns true if a detail of this kind is personal data. A personal detail belongs to the
+    /// subject part of the record, and is erased with that part.
     pub const fn is_personal(self) -> bool {
         match self {
             Self::Login | Self::Operator | Self::Text => true,

@@ -31,11 +31,12 @@ pub enum ChainFault {
     /// The record's content does not match a hash known from elsewhere (a receipt or a chain head).
     #[error("its content does not match its hash")]
     KnownHash,
-    /// A part of the record is marked as erased but has content, which no hash covers.
+    /// A part of the record is marked as erased but has content. No hash covers that content, so it
+    /// could be forged.
     #[error("a part that is marked as erased has content")]
     ErasedField,
-    /// A part of the record is marked as erased by the record with this number, which does not list
-    /// it: the part was removed without an erasure.
+    /// A part of the record is marked as erased by the record with this number, but that record
+    /// does not list the part. The part was therefore removed without a recorded erasure.
     #[error("it is marked as erased by record {0}, which is not an erasure of it")]
     Unlisted(u64),
 }
@@ -45,9 +46,17 @@ pub enum ChainFault {
 #[derive(Debug, Clone, Default)]
 pub struct ErasureVerifier {
     /// The erased parts whose `erasure` record has not been read yet, by that record's number.
-    awaited: BTreeMap<u64, Vec<(u64, PersonalPart)>>,
+    awaited: BTreeMap<u64, Vec<AwaitedPart>>,
     erased: u64,
     newest_erasure: u64,
+}
+
+/// An erased part of a record that a later `erasure` record must list.
+#[derive(Debug, Clone)]
+struct AwaitedPart {
+    /// The sequence number of the record whose part was erased.
+    sequence: u64,
+    part: PersonalPart,
 }
 
 impl ErasureVerifier {
@@ -56,22 +65,31 @@ impl ErasureVerifier {
     /// # Errors
     /// Returns the first record with an erased part that its `erasure` record does not list.
     pub fn verify_next(&mut self, record: &AuditRecord) -> Result<(), ChainError> {
-        let unlisted = |sequence, by| ChainError { sequence, fault: ChainFault::Unlisted(by) };
+        let unlisted_error =
+            |sequence, by| ChainError { sequence, fault: ChainFault::Unlisted(by) };
 
-        for (sequence, part) in self.awaited.remove(&record.sequence).unwrap_or_default() {
+        // Earlier records may name this record as the one that erased their parts. It must then be
+        // an `erasure` record and list each of those parts.
+        let awaited_parts = self.awaited.remove(&record.sequence).unwrap_or_default();
+        for AwaitedPart { sequence, part } in awaited_parts {
             if record.action != AuditAction::Erasure || !record.erased.of(part).contains(&sequence)
             {
-                return Err(unlisted(sequence, record.sequence));
+                return Err(unlisted_error(sequence, record.sequence));
             }
         }
 
+        // A part can only be erased by a later record. Remember each erased part of this record, to
+        // check it when that later record is read.
         for part in PersonalPart::ALL {
             let Commitment::Erased { by, .. } = record.commitment(part) else { continue };
             if by <= record.sequence {
-                return Err(unlisted(record.sequence, by));
+                return Err(unlisted_error(record.sequence, by));
             }
 
-            self.awaited.entry(by).or_default().push((record.sequence, part));
+            self.awaited
+                .entry(by)
+                .or_default()
+                .push(AwaitedPart { sequence: record.sequence, part });
             self.newest_erasure = self.newest_erasure.max(by);
         }
 

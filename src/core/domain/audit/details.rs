@@ -30,7 +30,7 @@ impl AuditDetails {
     /// would reject is counted in [`Detail::Omitted`] instead.
     #[must_use]
     pub fn with(mut self, detail: Detail, value: impl fmt::Display) -> Self {
-        if self.push(detail, value.to_string()).is_err() {
+        if self.try_add_value(detail, value.to_string()).is_err() {
             let omitted = self.number(Detail::Omitted).unwrap_or_default().saturating_add(1);
             self.0.insert(Detail::Omitted, vec![omitted.to_string()]);
         }
@@ -61,18 +61,23 @@ impl AuditDetails {
     ) -> Result<Self, FieldError> {
         let mut details = Self::default();
         for (name, value) in pairs {
-            let detail = Detail::ALL.iter().find(|detail| detail.name() == name.as_ref());
-            let unknown = || FieldError::new("details", "has a name that this version lacks");
-            details.push(*detail.ok_or_else(unknown)?, value)?;
+            let detail = Detail::ALL
+                .iter()
+                .find(|detail| detail.name() == name.as_ref())
+                .ok_or_else(|| FieldError::new("details", "has a name that this version lacks"))?;
+            details.try_add_value(*detail, value)?;
         }
 
         Ok(details)
     }
 
-    fn push(&mut self, detail: Detail, value: String) -> Result<(), FieldError> {
+    /// Adds a value, after checking that it has the detail's type and that the detail has room for it.
+    fn try_add_value(&mut self, detail: Detail, value: String) -> Result<(), FieldError> {
         Text::free(detail.name(), value.as_str())?;
         let has_type = match detail.kind() {
             DetailKind::Number => {
+                // Only the canonical spelling is accepted (not `007` or `+7`), because the text is
+                // what is hashed.
                 value.parse().is_ok_and(|number: u64| number.to_string() == value)
             }
             DetailKind::Flag => value == SET,
@@ -128,15 +133,26 @@ impl AuditDetails {
             pairs.extend(values.iter().map(|value| (*detail, value.as_str())));
         }
 
+        // The sort is stable, so the values of a list keep their order.
         pairs.sort_by_key(|(detail, _)| detail.name());
         pairs
     }
 
-    /// Returns the alternating names and values of the personal details, or of the others.
-    pub(super) fn hashed(&self, personal: bool) -> impl Iterator<Item = &[u8]> {
-        let pairs = self.pairs().into_iter();
-        let part = pairs.filter(move |(detail, _)| detail.kind().is_personal() == personal);
-        part.flat_map(|(detail, value)| [detail.name().as_bytes(), value.as_bytes()])
+    /// Returns the alternating names and values of the personal details.
+    pub(super) fn hashed_personal(&self) -> impl Iterator<Item = &[u8]> {
+        self.hashed(DetailKind::is_personal)
+    }
+
+    /// Returns the alternating names and values of the details that are not personal.
+    pub(super) fn hashed_non_personal(&self) -> impl Iterator<Item = &[u8]> {
+        self.hashed(|kind| !kind.is_personal())
+    }
+
+    fn hashed(&self, is_selected: fn(DetailKind) -> bool) -> impl Iterator<Item = &[u8]> {
+        self.pairs()
+            .into_iter()
+            .filter(move |(detail, _)| is_selected(detail.kind()))
+            .flat_map(|(detail, value)| [detail.name().as_bytes(), value.as_bytes()])
     }
 
     /// Removes the details that may hold personal data.
@@ -144,7 +160,7 @@ impl AuditDetails {
         self.0.retain(|detail, _| !detail.kind().is_personal());
     }
 
-    /// Renders the details in English. `value` returns how one value of a detail is shown.
+    /// Renders the details in English. `show_value` returns how one value of a detail is shown.
     pub(crate) fn render(
         &self,
         is_shown: impl Fn(Detail) -> bool,
@@ -157,17 +173,20 @@ impl AuditDetails {
                 continue;
             }
 
-            let shown = values.iter().map(|value| show_value(*detail, value));
+            let shown_values: Vec<_> =
+                values.iter().map(|value| show_value(*detail, value)).collect();
 
             // A phrase that begins with a separator continues the previous phrase.
             let separators = [' ', ':'];
-            let phrase = match (text.is_empty(), phrase.starts_with(separators)) {
-                (true, _) => phrase.trim_start_matches(separators).to_owned(),
-                (false, true) => phrase.to_owned(),
-                (false, false) => format!(", {phrase}"),
+            let phrase = if text.is_empty() {
+                phrase.trim_start_matches(separators).to_owned()
+            } else if phrase.starts_with(separators) {
+                phrase.to_owned()
+            } else {
+                format!(", {phrase}")
             };
 
-            text.push_str(&phrase.replace("{}", &shown.collect::<Vec<_>>().join(", ")));
+            text.push_str(&phrase.replace("{}", &shown_values.join(", ")));
         }
 
         text
@@ -180,19 +199,13 @@ impl AuditDetails {
 
     /// Returns the members of the details' JSON object, ordered by name.
     fn members(&self) -> Vec<(String, JsonValue)> {
-        let member = |(detail, values): (&Detail, &Vec<String>)| {
-            let mut typed = values.iter().map(|value| match (detail.kind(), value.parse()) {
-                (DetailKind::Number, Ok(number)) => JsonValue::Number(number),
-                (DetailKind::Flag, _) => JsonValue::Flag(true),
-                _ => JsonValue::Text(value.clone()),
-            });
+        let mut members = Vec::new();
+        for (detail, values) in &self.0 {
+            if let Some(value) = JsonValue::of_detail(*detail, values) {
+                members.push((detail.name().to_owned(), value));
+            }
+        }
 
-            let value =
-                if detail.is_list() { JsonValue::List(typed.collect()) } else { typed.next()? };
-            Some((detail.name().to_owned(), value))
-        };
-
-        let mut members: Vec<_> = self.0.iter().filter_map(member).collect();
         members.sort();
         members
     }
@@ -209,6 +222,21 @@ enum JsonValue {
 }
 
 impl JsonValue {
+    /// Converts the values of a detail, or returns `None` if a single value is missing.
+    fn of_detail(detail: Detail, values: &[String]) -> Option<Self> {
+        let mut typed_values = values.iter().map(|value| match (detail.kind(), value.parse()) {
+            (DetailKind::Number, Ok(number)) => Self::Number(number),
+            (DetailKind::Flag, _) => Self::Flag(true),
+            _ => Self::Text(value.clone()),
+        });
+
+        if detail.is_list() {
+            Some(Self::List(typed_values.collect()))
+        } else {
+            typed_values.next()
+        }
+    }
+
     fn texts(&self) -> Vec<String> {
         match self {
             Self::Number(number) => vec![number.to_string()],
@@ -226,8 +254,8 @@ impl Serialize for AuditDetails {
     }
 }
 
-/// Accepts only the members that [`Serialize`] writes, so that no reader can see a repeated name or
-/// another type than the hash covers.
+/// Accepts only the members that [`Serialize`] writes. Otherwise, a repeated name or a value of
+/// another JSON type could show a reader something other than what the hash covers.
 impl<'de> Deserialize<'de> for AuditDetails {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(DetailsVisitor)

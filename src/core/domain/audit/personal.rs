@@ -41,7 +41,8 @@ crate::named_enum! {
     }
 }
 
-/// What an audit record keeps so that the digest of a personal part can be determined.
+/// The value from which the digest of a personal part is obtained: the salt while the part is
+/// present, or the digest itself after an erasure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Commitment {
     /// The part's fields are present, and are hashed with this salt.
@@ -75,9 +76,11 @@ impl Commitment {
         digest: &[u8],
         erased_by: u64,
     ) -> Result<Self, FieldError> {
+        // Sequence numbers start at 1, so 0 means that no `erasure` record is named.
+        let is_erased = erased_by > 0;
         match (salt.try_into(), digest.try_into()) {
-            (Ok(salt), _) if digest.is_empty() && erased_by == 0 => Ok(Self::Salted(Salt(salt))),
-            (_, Ok(digest)) if salt.is_empty() && erased_by > 0 => {
+            (Ok(salt), _) if digest.is_empty() && !is_erased => Ok(Self::Salted(Salt(salt))),
+            (_, Ok(digest)) if salt.is_empty() && is_erased => {
                 Ok(Self::Erased { digest, by: erased_by })
             }
             _ => Err(FieldError::new(

@@ -209,10 +209,10 @@ fn generated_keys_are_well_formed_and_use_the_whole_range() {
     }
     assert!(all_ones_or_more > 50, "large groups occur: {all_ones_or_more}");
 
-    let smallest = generated_group(BitLockerRecoveryPassword, &[0; 4]);
-    let largest = generated_group(BitLockerRecoveryPassword, &[255; 4]);
+    let smallest = format_group(BitLockerRecoveryPassword, &[0; 4]);
+    let largest = format_group(BitLockerRecoveryPassword, &[255; 4]);
     assert_eq!((smallest.as_str(), largest.as_str()), ("000000", "720885"));
-    assert_eq!(generated_group(Luks2RecoveryKey, &[0x01, 0x23, 0xcd, 0xef]).as_str(), "cbdertuv");
+    assert_eq!(format_group(Luks2RecoveryKey, &[0x01, 0x23, 0xcd, 0xef]).as_str(), "cbdertuv");
 }
 
 #[test]

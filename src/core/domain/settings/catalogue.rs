@@ -75,13 +75,14 @@ impl fmt::Display for SettingKind {
 /// What a change of a setting needs, with the strictest class last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SettingClass {
-    /// One administrator changes the setting in both modes. A secret has this class if its account
-    /// and its host are settings of their own.
+    /// One administrator can change the setting in both modes. A secret has this class if the
+    /// account that it belongs to and the host that receives it are separate settings.
     Alone,
     /// A change needs two administrators in two-person mode, unless it only narrows network unlock.
     Two,
-    /// The setting is a retention period. A shorter one needs two administrators in two-person
-    /// mode, and waits in both modes. One administrator extends it.
+    /// The setting is a retention period. Shortening it needs two administrators in two-person
+    /// mode, and takes effect only after a waiting period in both modes. One administrator can
+    /// extend it.
     Destructive,
 }
 
@@ -280,12 +281,16 @@ impl SettingDefinition {
 
     /// Returns the name of the entry of this table that `key` names, or `None` if it names none.
     pub fn entry<'a>(&self, key: &'a str) -> Option<&'a str> {
-        let entry = key.strip_prefix(self.name)?.strip_prefix('.');
-        entry.filter(|entry| self.kind == SettingKind::Table && !entry.is_empty())
+        if self.kind != SettingKind::Table {
+            return None;
+        }
+
+        key.strip_prefix(self.name)?.strip_prefix('.').filter(|entry| !entry.is_empty())
     }
 
     /// Returns the part of the name before the dot, such as `oidc`.
     pub fn section(&self) -> &'static str {
+        // The fallback is unreachable, because `split` yields at least one item.
         self.name.split('.').next().unwrap_or_default()
     }
 }

@@ -1,5 +1,6 @@
-//! The rule that a stored secret never follows a new host or CA. Without it, an administrator could
-//! read the password of another system at a host of their own.
+//! The rule that a stored secret is never sent to a new host, or to one verified by a new CA.
+//! Without this rule, an administrator could point a setting at a host of their own and receive the
+//! password of another system there.
 
 use super::Settings;
 use crate::domain::FieldError;
@@ -23,15 +24,16 @@ impl Settings {
     /// Returns whether `new` may use the secret of this name with another host or CA.
     pub fn changes_recipient(&self, new: &Self, secret: &str) -> bool {
         let keys = recipients_of(secret);
-        // A removal selects another recipient too, namely the system's CAs or a host of Amazon S3,
-        // unless no host remains.
+        // Removing one of these settings also changes the recipient: the system's CAs, or a host of
+        // Amazon S3, then apply instead. A removal is harmless only if no host remains. Backups
+        // always have a host, because Amazon S3 is the default endpoint.
         let has_host =
             keys.first().is_some_and(|host| *host == "backup.endpoint" || new.get(host).is_some());
         keys.iter().any(|key| new.get(key) != self.get(key) && (has_host || new.get(key).is_some()))
     }
 
-    /// Checks that `new` uses no stored secret with another host or CA. A secret that the change
-    /// supplies again has another ciphertext.
+    /// Checks that `new` uses no stored secret with another host or CA. If the change supplies the
+    /// secret again, its ciphertext differs from the stored one, so it counts as a new secret.
     ///
     /// # Errors
     /// The error names the secret.

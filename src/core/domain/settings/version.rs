@@ -10,34 +10,44 @@ use super::{FieldError, SettingEdit, SettingGroup, Settings};
 
 /// Size of the digest of one group, in bytes.
 const DIGEST_BYTES: usize = 8;
-/// Maximum number of digests in a version. It is not the number of groups, because a version may
-/// come from a program with more or fewer of them. New groups come last.
+/// Maximum number of digests in a version. It is larger than the number of groups, because a
+/// version may come from another release that has more or fewer groups. New groups are added at the
+/// end, so the digests of the existing groups keep their positions.
 const MAX_DIGESTS: usize = 64;
 
-/// A digest of each group's values and pending changes. Changes of different groups therefore do
-/// not conflict. The empty version conflicts with nothing.
+/// A change of the settings that waits for approval.
+#[derive(Debug, Clone, Copy)]
+pub struct PendingEdits<'a> {
+    /// The number of the pending change.
+    pub number: u64,
+    pub edits: &'a [SettingEdit],
+}
+
+/// The version of the settings: one digest for each group, over its values and its pending changes.
+/// Changes of different groups therefore do not conflict. The empty version conflicts with nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SettingsVersion(Vec<u8>);
 
 impl SettingsVersion {
-    /// Computes the version from the settings, and the number and edits of each pending change.
-    pub fn of(settings: &Settings, pending: &[(u64, &[SettingEdit])]) -> Self {
-        let digest = |group| {
+    /// Computes the version from the settings and their pending changes.
+    pub fn of(settings: &Settings, pending: &[PendingEdits<'_>]) -> Self {
+        let mut digests = Vec::new();
+        for group in SettingGroup::ALL {
             let mut hash = Sha256::new();
             for set in settings.group(group) {
                 hash.update([set.key(), "\0", set.value(), "\0"].concat());
             }
 
-            for (number, edits) in pending {
-                if SettingEdit::scope(edits).iter().any(|(affected, _)| *affected == group) {
+            for PendingEdits { number, edits } in pending {
+                if SettingEdit::affect_group(edits, group) {
                     hash.update(number.to_be_bytes());
                 }
             }
 
-            hash.finalize().into_iter().take(DIGEST_BYTES)
-        };
+            digests.extend(hash.finalize().into_iter().take(DIGEST_BYTES));
+        }
 
-        Self(SettingGroup::ALL.into_iter().flat_map(digest).collect())
+        Self(digests)
     }
 }
 
@@ -51,11 +61,14 @@ impl FromStr for SettingsVersion {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let fits =
-            |size: usize| size.is_multiple_of(DIGEST_BYTES) && size <= MAX_DIGESTS * DIGEST_BYTES;
-        let bytes = hex::decode(text).ok().filter(|bytes| fits(bytes.len()));
-        let problem = "is not a version of the settings: read them again";
-        bytes.map(Self).ok_or(FieldError::new("based_on", problem))
+        if let Ok(bytes) = hex::decode(text)
+            && bytes.len().is_multiple_of(DIGEST_BYTES)
+            && bytes.len() <= MAX_DIGESTS * DIGEST_BYTES
+        {
+            return Ok(Self(bytes));
+        }
+
+        Err(FieldError::new("based_on", "is not a version of the settings: read them again"))
     }
 }
 
@@ -71,11 +84,10 @@ pub struct SettingEdits {
 impl SettingEdits {
     /// Returns whether a group that the edits affect has changed since their author saw it.
     pub fn is_outdated(&self, current: &SettingsVersion) -> bool {
-        let scope = SettingEdit::scope(self);
         let digests = self.based_on.0.chunks(DIGEST_BYTES).zip(current.0.chunks(DIGEST_BYTES));
 
-        SettingGroup::ALL.into_iter().zip(digests).any(|(group, (seen, now))| {
-            seen != now && scope.iter().any(|(affected, _)| *affected == group)
+        SettingGroup::ALL.into_iter().zip(digests).any(|(group, (seen_digest, current_digest))| {
+            seen_digest != current_digest && SettingEdit::affect_group(&self.values, group)
         })
     }
 }

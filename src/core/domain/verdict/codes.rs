@@ -13,7 +13,7 @@ pub(super) enum Effect {
     NoKey,
     /// Evidence about a volume is missing. Only an exemption of the volume itself excuses that.
     VolumeUnknown,
-    /// The device's last report is no evidence of its current state. Nothing excuses that.
+    /// The device's last report cannot be trusted to show its current state. Nothing excuses that.
     DeviceUnknown,
     /// The status is not affected.
     Notice,
@@ -68,6 +68,40 @@ pub struct ReasonCodes(u64);
 impl ReasonCodes {
     /// Number of reason codes.
     pub const COUNT: u32 = 34;
+    /// The cipher is weaker than AES 256.
+    pub(super) const BELOW_AES_256: u32 = 0;
+    /// A volume has to be encrypted and is not.
+    pub(super) const ENCRYPTION_REQUIRED: u32 = 1;
+    /// A volume is encrypted and must not be.
+    pub(super) const ENCRYPTION_FORBIDDEN: u32 = 2;
+    /// The system volume has to be unlocked by the TPM.
+    pub(super) const TPM_REQUIRED: u32 = 3;
+    /// The system volume has to be unlocked by the TPM and a PIN.
+    pub(super) const PIN_REQUIRED: u32 = 4;
+    /// The policy needs a TPM, and the machine has none.
+    pub(super) const NO_TPM: u32 = 5;
+    /// A volume is set up for a TPM, and the machine has none.
+    pub(super) const TPM_NOT_FOUND: u32 = 6;
+    /// A data volume needs a password.
+    pub(super) const PASSWORD_REQUIRED: u32 = 7;
+    /// A data volume must not have a password.
+    pub(super) const PASSWORD_FORBIDDEN: u32 = 8;
+    /// A data volume has to unlock automatically.
+    pub(super) const AUTO_UNLOCK_REQUIRED: u32 = 9;
+    /// A data volume must not unlock automatically.
+    pub(super) const AUTO_UNLOCK_FORBIDDEN: u32 = 10;
+    /// The rules of the policy contradict each other.
+    pub(super) const POLICY_CONFLICT: u32 = 11;
+    /// The system volume was not found.
+    pub(super) const NO_OS_VOLUME: u32 = 12;
+    /// The protection of a volume is suspended.
+    pub(super) const PROTECTION_SUSPENDED: u32 = 13;
+    /// A data volume unlocks automatically, and the system volume is not encrypted.
+    pub(super) const AUTO_UNLOCK_UNSAFE: u32 = 14;
+    /// The cipher is weaker than XTS-AES 128.
+    pub(super) const BELOW_XTS_AES_128: u32 = 15;
+    /// The cipher is weaker than XTS-AES 256.
+    pub(super) const BELOW_XTS_AES_256: u32 = 16;
     /// The escrowed key is not on its volume.
     pub const KEY_LOST: u32 = 17;
     /// A key that unlocks a volume can be read from the device.
@@ -98,11 +132,11 @@ impl ReasonCodes {
     pub const RECOVERY_ONLY: u32 = 30;
     /// Another machine has the volume key of the system volume.
     pub const SHARED_VOLUME_KEY: u32 = 31;
-    /// A finding is neither visible nor repaired.
+    /// The agent can no longer observe the cause of a finding, but the cause was not repaired.
     pub const REMEMBERED: u32 = 32;
     /// The policy accepts an unlock method that was not examined.
     pub const METHOD_ACCEPTED: u32 = 33;
-    /// The codes that only an exemption excuses which was given after their cause was reported.
+    /// An exemption excuses these codes only if it was granted after their cause was reported.
     pub const FINDINGS: Self = Self(
         1 << Self::EXPOSED_KEY
             | 1 << Self::KNOWN_PASSWORD
@@ -110,8 +144,14 @@ impl ReasonCodes {
             | 1 << Self::SHARED_VOLUME_KEY,
     );
 
-    pub(super) fn add(&mut self, code: u32, applies: bool) {
-        self.0 |= u64::from(applies) << code;
+    pub(super) fn insert(&mut self, code: u32) {
+        self.0 |= 1 << code;
+    }
+
+    pub(super) fn insert_if(&mut self, code: u32, applies: bool) {
+        if applies {
+            self.insert(code);
+        }
     }
 
     pub(super) const fn union(self, other: Self) -> Self {
@@ -141,6 +181,7 @@ impl ReasonCodes {
 
     /// Returns the codes in the set, in ascending order.
     pub fn iter(self) -> impl Iterator<Item = u32> {
+        // No code above the highest set bit can be in the set.
         let end = u64::BITS - self.0.leading_zeros();
         (0..end).filter(move |code| self.contains(*code))
     }
@@ -199,8 +240,11 @@ impl ReasonCodes {
 impl FromIterator<u32> for ReasonCodes {
     /// Collects reason codes into a set, ignoring numbers that are not valid codes.
     fn from_iter<I: IntoIterator<Item = u32>>(codes: I) -> Self {
-        let known = codes.into_iter().filter(|code| *code < Self::COUNT);
-        Self(known.fold(0, |bits, code| bits | 1 << code))
+        let bits = codes
+            .into_iter()
+            .filter(|code| *code < Self::COUNT)
+            .fold(0, |bits, code| bits | 1 << code);
+        Self(bits)
     }
 }
 

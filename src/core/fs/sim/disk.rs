@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rustix::io::Errno;
 
 use super::Survivors;
-use super::nodes::{DirNode, FileNode, Node};
+use super::nodes::{DirNode, EntryEdit, FileNode, Node};
 use crate::fs::OpenMode;
 
 const ROOT: u64 = 0;
@@ -43,6 +43,13 @@ pub(super) struct OpenFile {
     pub(super) handle: u64,
 }
 
+/// The kind of inode that a removal expects.
+#[derive(Clone, Copy)]
+pub(super) enum NodeKind {
+    File,
+    Dir,
+}
+
 /// What the injected faults do to one sync.
 struct SyncOutcome {
     /// Whether a successful sync persists the data.
@@ -51,7 +58,7 @@ struct SyncOutcome {
 }
 
 /// Decrements a fault's countdown and returns true when the fault fires.
-fn due(countdown: &mut Option<u64>) -> bool {
+fn count_down(countdown: &mut Option<u64>) -> bool {
     match countdown {
         Some(0 | 1) => {
             *countdown = None;
@@ -99,11 +106,14 @@ impl Disk {
     pub(super) fn crash(&self, survivors: Survivors) -> Self {
         let seed = if let Survivors::Random(seed) = survivors { seed } else { 0 };
         let mut rng = StdRng::seed_from_u64(seed);
-        let recover = |node: &Node, rng: &mut StdRng| match node {
-            Node::File(file) => Node::File(file.after_crash(survivors, rng)),
-            Node::Dir(dir) => Node::Dir(dir.after_crash(survivors, rng)),
-        };
-        let nodes = self.nodes.iter().map(|(id, node)| (*id, recover(node, &mut rng))).collect();
+        let mut nodes = BTreeMap::new();
+        for (id, node) in &self.nodes {
+            let recovered_node = match node {
+                Node::File(file) => Node::File(file.after_crash(survivors, &mut rng)),
+                Node::Dir(dir) => Node::Dir(dir.after_crash(survivors, &mut rng)),
+            };
+            nodes.insert(*id, recovered_node);
+        }
 
         let mut disk = Self {
             nodes,
@@ -132,20 +142,20 @@ impl Disk {
         disk
     }
 
-    /// Frees inodes that no directory entry references. Called only after a crash, because an open
-    /// file outlives its entry.
+    /// Frees inodes that no directory entry references. Called only after a crash: until then, a
+    /// removed file may still be open and in use.
     fn drop_unreachable(&mut self) {
-        let mut reached = BTreeMap::new();
+        let mut reachable_nodes = BTreeMap::new();
         let mut todo = vec![ROOT];
         while let Some(id) = todo.pop() {
             let Some(node) = self.nodes.remove(&id) else { continue };
             if let Node::Dir(dir) = &node {
                 todo.extend(dir.live.values());
             }
-            reached.insert(id, node);
+            reachable_nodes.insert(id, node);
         }
 
-        self.nodes = reached;
+        self.nodes = reachable_nodes;
     }
 
     pub(super) fn used(&self) -> u64 {
@@ -163,25 +173,25 @@ impl Disk {
     }
 
     pub(super) fn available(&self) -> io::Result<u64> {
-        self.alive()?;
+        self.check_power()?;
         Ok(self.faults.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(self.used())))
     }
 
-    fn alive(&self) -> io::Result<()> {
+    fn check_power(&self) -> io::Result<()> {
         if self.dead { Err(io::Error::other("the power is off")) } else { Ok(()) }
     }
 
-    fn mutate(&mut self) -> io::Result<()> {
+    fn begin_mutation(&mut self) -> io::Result<()> {
         if self.faults.power_cut_at.is_some_and(|n| self.operations >= n) {
             self.dead = true;
         }
-        self.alive()?;
+        self.check_power()?;
 
         self.operations += 1;
         Ok(())
     }
 
-    fn names(path: &Path) -> impl Iterator<Item = String> + '_ {
+    fn path_names(path: &Path) -> impl Iterator<Item = String> + '_ {
         path.components().filter_map(|component| match component {
             Component::Normal(name) => Some(name.to_string_lossy().into_owned()),
             _ => None,
@@ -189,7 +199,7 @@ impl Disk {
     }
 
     fn find(&self, path: &Path) -> Option<u64> {
-        Self::names(path).try_fold(ROOT, |id, name| match self.nodes.get(&id) {
+        Self::path_names(path).try_fold(ROOT, |id, name| match self.nodes.get(&id) {
             Some(Node::Dir(dir)) => dir.live.get(&name).copied(),
             _ => None,
         })
@@ -221,15 +231,15 @@ impl Disk {
         }
     }
 
-    fn split(path: &Path) -> io::Result<(&Path, String)> {
-        let name = Self::names(path).last().ok_or_else(|| errno(Errno::INVAL))?;
+    fn split_parent_and_name(path: &Path) -> io::Result<(&Path, String)> {
+        let name = Self::path_names(path).last().ok_or_else(|| errno(Errno::INVAL))?;
         Ok((path.parent().unwrap_or(Path::new("")), name))
     }
 
-    fn add(&mut self, path: &Path, node: Node) -> io::Result<u64> {
-        let (parent, name) = Self::split(path)?;
+    fn add_node(&mut self, path: &Path, node: Node) -> io::Result<u64> {
+        let (parent, name) = Self::split_parent_and_name(path)?;
         let id = self.next_node;
-        self.dir_mut(parent)?.change(vec![(name, Some(id))]);
+        self.dir_mut(parent)?.record_change(vec![EntryEdit::link(name, id)]);
 
         self.nodes.insert(id, node);
         self.next_node += 1;
@@ -237,7 +247,7 @@ impl Disk {
     }
 
     pub(super) fn open(&mut self, path: &Path, mode: OpenMode) -> io::Result<OpenFile> {
-        self.alive()?;
+        self.check_power()?;
 
         let node = match (self.find(path), mode) {
             (Some(_), OpenMode::CreateNew | OpenMode::CreatePrivate) => {
@@ -245,11 +255,13 @@ impl Disk {
             }
             (Some(node), _) => node,
             (None, OpenMode::CreateNew | OpenMode::CreatePrivate) => {
-                self.mutate()?;
-                self.add(path, Node::File(FileNode::default()))?
+                self.begin_mutation()?;
+                self.add_node(path, Node::File(FileNode::default()))?
             }
             (None, _) => return Err(errno(Errno::NOENT)),
         };
+
+        // Fails if the path names a directory.
         self.file(node)?;
 
         self.next_handle += 1;
@@ -257,63 +269,66 @@ impl Disk {
     }
 
     pub(super) fn create_dir_all(&mut self, path: &Path) -> io::Result<()> {
-        self.alive()?;
+        self.check_power()?;
 
         for part in path.ancestors().collect::<Vec<_>>().into_iter().rev() {
             if self.find(part).is_none() {
-                self.mutate()?;
-                self.add(part, Node::Dir(DirNode::default()))?;
+                self.begin_mutation()?;
+                self.add_node(part, Node::Dir(DirNode::default()))?;
             }
         }
 
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, path: &Path, directory: bool) -> io::Result<()> {
-        self.mutate()?;
+    pub(super) fn remove(&mut self, path: &Path, kind: NodeKind) -> io::Result<()> {
+        self.begin_mutation()?;
 
         let id = self.find_or_err(path)?;
-        match (self.nodes.get(&id), directory) {
-            (Some(Node::Dir(_)), false) => return Err(errno(Errno::ISDIR)),
-            (Some(Node::File(_)), true) => return Err(errno(Errno::NOTDIR)),
+        match (self.nodes.get(&id), kind) {
+            (Some(Node::Dir(_)), NodeKind::File) => return Err(errno(Errno::ISDIR)),
+            (Some(Node::File(_)), NodeKind::Dir) => return Err(errno(Errno::NOTDIR)),
             _ => {}
         }
 
-        let (parent, name) = Self::split(path)?;
-        self.dir_mut(parent)?.change(vec![(name, None)]);
+        let (parent, name) = Self::split_parent_and_name(path)?;
+        self.dir_mut(parent)?.record_change(vec![EntryEdit::unlink(name)]);
         Ok(())
     }
 
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
-        self.mutate()?;
+        self.begin_mutation()?;
 
         let id = self.find_or_err(from)?;
-        let (old_parent, old) = Self::split(from)?;
-        let (new_parent, new) = Self::split(to)?;
+        let (old_parent, old) = Self::split_parent_and_name(from)?;
+        let (new_parent, new) = Self::split_parent_and_name(to)?;
 
+        // A rename within one directory is a single change, so it survives a power cut entirely or
+        // not at all. Across directories it is two changes, which survive independently.
         if self.find_or_err(old_parent)? == self.find_or_err(new_parent)? {
-            self.dir_mut(old_parent)?.change(vec![(old, None), (new, Some(id))]);
+            self.dir_mut(old_parent)?
+                .record_change(vec![EntryEdit::unlink(old), EntryEdit::link(new, id)]);
         } else {
-            self.dir_mut(new_parent)?.change(vec![(new, Some(id))]);
-            self.dir_mut(old_parent)?.change(vec![(old, None)]);
+            self.dir_mut(new_parent)?.record_change(vec![EntryEdit::link(new, id)]);
+            self.dir_mut(old_parent)?.record_change(vec![EntryEdit::unlink(old)]);
         }
 
         Ok(())
     }
 
-    /// Counts a sync and returns its outcome.
-    fn sync(&mut self) -> io::Result<SyncOutcome> {
-        self.mutate()?;
+    /// Counts a sync, and returns what the injected faults do to it.
+    fn begin_sync(&mut self) -> io::Result<SyncOutcome> {
+        self.begin_mutation()?;
 
         self.syncs += 1;
-        let fails = due(&mut self.faults.fail_sync);
+        let fails = count_down(&mut self.faults.fail_sync);
         self.failed_syncs += u64::from(fails);
 
         Ok(SyncOutcome { honest: !self.faults.lying_sync, fails })
     }
 
     pub(super) fn sync_dir(&mut self, path: &Path) -> io::Result<()> {
-        let SyncOutcome { honest, fails } = self.sync()?;
+        let SyncOutcome { honest, fails } = self.begin_sync()?;
         let dir = self.dir_mut(path)?;
 
         if fails {
@@ -330,7 +345,7 @@ impl Disk {
     }
 
     pub(super) fn sync_file(&mut self, id: u64) -> io::Result<()> {
-        let SyncOutcome { honest, fails } = self.sync()?;
+        let SyncOutcome { honest, fails } = self.begin_sync()?;
         let file = self.file_mut(id)?;
 
         if fails {
@@ -339,19 +354,19 @@ impl Disk {
         }
 
         if honest {
-            file.synced();
+            file.apply_sync();
         }
 
         Ok(())
     }
 
     pub(super) fn read_dir(&mut self, path: &Path) -> io::Result<Vec<String>> {
-        self.alive()?;
+        self.check_power()?;
         Ok(self.dir_mut(path)?.live.keys().cloned().collect())
     }
 
     pub(super) fn exists(&self, path: &Path) -> io::Result<bool> {
-        self.alive()?;
+        self.check_power()?;
         Ok(self.find(path).is_some())
     }
 
@@ -360,12 +375,12 @@ impl Disk {
     }
 
     pub(super) fn len_of(&self, id: u64) -> io::Result<u64> {
-        self.alive()?;
+        self.check_power()?;
         Ok(self.file(id)?.live.len() as u64)
     }
 
     pub(super) fn read(&self, id: u64, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.alive()?;
+        self.check_power()?;
 
         let live = &self.file(id)?.live;
         let start = usize::try_from(offset).unwrap_or(usize::MAX);
@@ -387,8 +402,8 @@ impl Disk {
     }
 
     pub(super) fn write(&mut self, id: u64, buf: &[u8], offset: u64) -> io::Result<()> {
-        self.mutate()?;
-        if due(&mut self.faults.fail_write) {
+        self.begin_mutation()?;
+        if count_down(&mut self.faults.fail_write) {
             return Err(errno(Errno::IO));
         }
 
@@ -396,12 +411,12 @@ impl Disk {
         let start = end - buf.len();
 
         let mut countdown = self.faults.tear_write.map(|tear| tear.countdown);
-        if due(&mut countdown) {
-            let kept = self.faults.tear_write.take().map_or(0, |tear| tear.kept_bytes);
-            self.file_mut(id)?.write(buf.get(..kept).unwrap_or(buf), start);
+        if count_down(&mut countdown) {
+            let kept_bytes = self.faults.tear_write.take().map_or(0, |tear| tear.kept_bytes);
+            self.file_mut(id)?.write(buf.get(..kept_bytes).unwrap_or(buf), start);
             self.torn = true;
             self.dead = true;
-            return self.alive();
+            return self.check_power();
         }
         if let (Some(tear), Some(countdown)) = (&mut self.faults.tear_write, countdown) {
             tear.countdown = countdown;
@@ -412,19 +427,21 @@ impl Disk {
     }
 
     pub(super) fn set_len(&mut self, id: u64, len: u64) -> io::Result<()> {
-        self.mutate()?;
+        self.begin_mutation()?;
         let len = self.check_capacity(id, len)?;
         self.file_mut(id)?.resize(len);
         Ok(())
     }
 
     pub(super) fn allocate(&mut self, id: u64, len: u64) -> io::Result<()> {
-        if self.len_of(id)? < len { self.set_len(id, len) } else { self.mutate() }
+        if self.len_of(id)? < len { self.set_len(id, len) } else { self.begin_mutation() }
     }
 
     pub(super) fn lock(&mut self, id: u64, handle: u64) -> io::Result<bool> {
-        self.alive()?;
+        self.check_power()?;
         let file = self.file_mut(id)?;
+
+        // The handle takes the lock if it is free. The result is true if this handle now holds it.
         Ok(*file.locked.get_or_insert(handle) == handle)
     }
 
@@ -438,14 +455,14 @@ impl Disk {
 
     pub(super) fn flip_bit(&mut self, path: &Path, offset: u64, bit: u8) -> io::Result<()> {
         let id = self.find_or_err(path)?;
-        let at = usize::try_from(offset).unwrap_or(usize::MAX);
+        let index = usize::try_from(offset).unwrap_or(usize::MAX);
         let file = self.file_mut(id)?;
 
-        let copies = [file.live.get_mut(at), file.durable.get_mut(at)];
+        let copies = [file.live.get_mut(index), file.durable.get_mut(index)];
         for byte in copies.into_iter().flatten() {
             *byte ^= 1 << (bit % 8);
         }
 
-        if at < file.live.len() { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+        if index < file.live.len() { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 }

@@ -10,7 +10,8 @@ use super::{SECTOR, Survivors};
 
 type Sector = [u8; SECTOR];
 
-/// Resizes `bytes` like [`Vec::resize`], which writes one byte at a time in an unoptimised build.
+/// Resizes `bytes` and pads it with zeros. [`Vec::resize`] is not used, because it writes one byte
+/// at a time in an unoptimised build.
 fn resize_with_zeros(bytes: &mut Vec<u8>, len: usize) {
     bytes.truncate(len);
     bytes.extend_from_slice(&vec![0; len - bytes.len()]);
@@ -30,9 +31,26 @@ pub(super) struct FileNode {
     pub(super) locked: Option<u64>,
 }
 
-/// One unsynced change of directory entries: each affected name and the inode that it then refers
-/// to (`None` if removed).
-pub(super) type Change = Vec<(String, Option<u64>)>;
+/// One unsynced, atomic change of directory entries.
+pub(super) type Change = Vec<EntryEdit>;
+
+/// The change of one directory entry.
+#[derive(Debug, Clone)]
+pub(super) struct EntryEdit {
+    name: String,
+    /// The inode that the name then refers to; `None` if the entry is removed.
+    node: Option<u64>,
+}
+
+impl EntryEdit {
+    pub(super) fn link(name: String, node: u64) -> Self {
+        Self { name, node: Some(node) }
+    }
+
+    pub(super) fn unlink(name: String) -> Self {
+        Self { name, node: None }
+    }
+}
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct DirNode {
@@ -48,7 +66,7 @@ pub(super) enum Node {
 }
 
 impl FileNode {
-    fn sector(bytes: &[u8], sector: usize) -> Sector {
+    fn copy_sector(bytes: &[u8], sector: usize) -> Sector {
         let mut content = [0; SECTOR];
         let start = (sector * SECTOR).min(bytes.len());
         let end = (start + SECTOR).min(bytes.len());
@@ -70,7 +88,7 @@ impl FileNode {
         }
 
         for sector in offset / SECTOR..end.div_ceil(SECTOR) {
-            let content = Self::sector(&self.live, sector);
+            let content = Self::copy_sector(&self.live, sector);
             self.dirty.entry(sector).or_default().push(content);
         }
     }
@@ -82,10 +100,12 @@ impl FileNode {
 
     /// Applies a successful sync to the file. Only dirty sectors are persisted, so data lost by a
     /// failed sync stays lost.
-    pub(super) fn synced(&mut self) {
-        let newest = |versions: &Vec<Sector>| versions.last().copied();
-        let before = std::mem::take(&mut self.durable);
-        self.durable = Self::outcome(before, self.lengths.last(), &self.dirty, newest);
+    pub(super) fn apply_sync(&mut self) {
+        let old_content = std::mem::take(&mut self.durable);
+        self.durable =
+            Self::apply_writes(old_content, self.lengths.last(), &self.dirty, |versions| {
+                versions.last().copied()
+            });
         self.clear_dirty();
     }
 
@@ -95,23 +115,25 @@ impl FileNode {
     }
 
     pub(super) fn after_crash(&self, survivors: Survivors, rng: &mut StdRng) -> Self {
-        let mut choose = |versions: usize| match survivors {
+        // Chooses the index of the unsynced version that survives, or `None` to keep the synced
+        // state.
+        let mut choose_version = |versions: usize| match survivors {
             Survivors::None => None,
             Survivors::All => versions.checked_sub(1),
             Survivors::Random(_) => rng.random_range(0..=versions).checked_sub(1),
         };
 
-        let length = choose(self.lengths.len()).and_then(|n| self.lengths.get(n));
-        let content = Self::outcome(self.durable.clone(), length, &self.dirty, |versions| {
-            choose(versions.len()).and_then(|n| versions.get(n)).copied()
+        let length = choose_version(self.lengths.len()).and_then(|n| self.lengths.get(n));
+        let content = Self::apply_writes(self.durable.clone(), length, &self.dirty, |versions| {
+            choose_version(versions.len()).and_then(|n| versions.get(n)).copied()
         });
 
         Self { live: content.clone(), durable: content, ..Self::default() }
     }
 
-    /// Returns the durable `content` with the chosen length, and the chosen version of each dirty
-    /// sector, applied.
-    fn outcome(
+    /// Returns the durable `content` after applying the chosen length and the chosen version of
+    /// each dirty sector.
+    fn apply_writes(
         mut content: Vec<u8>,
         length: Option<&usize>,
         dirty: &BTreeMap<usize, Vec<Sector>>,
@@ -137,13 +159,13 @@ impl FileNode {
 }
 
 impl DirNode {
-    pub(super) fn change(&mut self, change: Change) {
+    pub(super) fn record_change(&mut self, change: Change) {
         Self::apply(&mut self.live, &change);
         self.pending.push(change);
     }
 
     fn apply(names: &mut BTreeMap<String, u64>, change: &Change) {
-        for (name, node) in change {
+        for EntryEdit { name, node } in change {
             match node {
                 Some(node) => names.insert(name.clone(), *node),
                 None => names.remove(name),

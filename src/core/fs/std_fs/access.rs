@@ -33,16 +33,17 @@ const DIRECTORY_ITSELF: u32 = 0x0220_0000;
 
 /// Applies the restrictive ACL to a directory.
 ///
-/// Under `C:\ProgramData`, any user can create the directory before the agent does, and an owner
-/// can always regain access, so a directory owned by another user is rejected. A link is rejected
-/// too, because that user could use it to have another directory locked down. So is a directory
-/// that is probably shared, such as `C:\ProgramData` itself.
+/// Under `C:\ProgramData`, any user can create the directory before the agent does. An owner can
+/// always regain access, so a directory owned by another user is rejected. A link is rejected too,
+/// because that user could use it to have another directory locked down. A directory that is
+/// probably shared, such as `C:\ProgramData` itself, is also rejected.
 ///
 /// While the directory inherits its ACL, users can also add files to it, such as a configuration
-/// that names their own servers. It is rejected if it contains such a file.
+/// that names their own servers. The directory is therefore rejected if it contains another user's
+/// file.
 pub(super) fn restrict(directory: &Path) -> io::Result<()> {
-    let names = directory.components().filter(|part| matches!(part, Component::Normal(_)));
-    if names.count() < 2 {
+    let depth = directory.components().filter(|part| matches!(part, Component::Normal(_))).count();
+    if depth < 2 {
         return Err(refused(
             "restricting it would lock out all other users: specify a subdirectory",
         ));
@@ -52,14 +53,14 @@ pub(super) fn restrict(directory: &Path) -> io::Result<()> {
     options.access_mode(LOOK_AND_RESTRICT).custom_flags(DIRECTORY_ITSELF);
     // Use one handle for the check and the change, so that swapping the path in between has no
     // effect.
-    let mut opened = options.open(directory)?;
-    if opened.metadata()?.is_symlink() {
+    let mut handle = options.open(directory)?;
+    if handle.metadata()?.is_symlink() {
         return Err(refused("it is a link: name the directory itself"));
     }
 
     let kind = SeObjectType::SE_FILE_OBJECT;
-    let old_descriptor = GetSecurityInfo(&opened, kind, SecurityInformation::Dacl)?;
-    let owner = owner_of(&opened)?;
+    let old_descriptor = GetSecurityInfo(&handle, kind, SecurityInformation::Dacl)?;
+    let owner = owner_of(&handle)?;
 
     let mut changed_parts = SecurityInformation::Dacl | SecurityInformation::ProtectedDacl;
     if !is_master(&owner) {
@@ -74,19 +75,25 @@ pub(super) fn restrict(directory: &Path) -> io::Result<()> {
         SecurityInformation::Dacl,
     )?;
     let access: LocalBox<SecurityDescriptor> = ACCESS.parse()?;
-    SetSecurityInfo(&mut opened, kind, changed_parts, access.owner(), None, access.dacl(), None)?;
+    SetSecurityInfo(&mut handle, kind, changed_parts, access.owner(), None, access.dacl(), None)?;
 
+    // `D:P` marks a protected ACL. If the directory did not inherit its ACL before this call, its
+    // contents need no check.
     if old_sddl.to_string_lossy().starts_with("D:P") {
         return Ok(());
     }
 
-    // The contents are checked only now, when no user can add to them.
-    check_contents(directory).or_else(|error| {
-        // With the old ACL, the next attempt checks them again.
+    // Check the contents only after the new ACL is in place, so that no user can add a file after
+    // the check.
+    if let Err(error) = check_contents(directory) {
+        // Restore the old ACL. With the protected ACL left in place, the next attempt would skip
+        // this check.
         let changed_parts = SecurityInformation::Dacl | SecurityInformation::UnprotectedDacl;
-        SetSecurityInfo(&mut opened, kind, changed_parts, None, None, old_descriptor.dacl(), None)?;
-        Err(error)
-    })
+        SetSecurityInfo(&mut handle, kind, changed_parts, None, None, old_descriptor.dacl(), None)?;
+        return Err(error);
+    }
+
+    Ok(())
 }
 
 /// Fails if an entry of the directory belongs to another user.
@@ -99,7 +106,8 @@ fn check_contents(directory: &Path) -> io::Result<()> {
         let owner = match options.open(&path) {
             // Another agent process has just renamed a temporary file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            opened => owner_of(&opened?)?,
+            Err(error) => return Err(error),
+            Ok(file) => owner_of(&file)?,
         };
         if !is_master(&owner) {
             refuse_other_user(&path.to_string_lossy(), &owner)?;
@@ -113,7 +121,8 @@ fn check_contents(directory: &Path) -> io::Result<()> {
 fn owner_of(file: &File) -> io::Result<OsString> {
     let descriptor =
         GetSecurityInfo(file, SeObjectType::SE_FILE_OBJECT, SecurityInformation::Owner)?;
-    Ok(descriptor.owner().map(ConvertSidToStringSid).transpose()?.unwrap_or_default())
+    let Some(owner) = descriptor.owner() else { return Ok(OsString::new()) };
+    ConvertSidToStringSid(owner)
 }
 
 fn is_master(owner: &OsStr) -> bool {

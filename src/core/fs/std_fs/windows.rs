@@ -13,6 +13,7 @@ pub(super) fn read_exact_at(file: &File, mut buf: &mut [u8], mut offset: u64) ->
         match file.seek_read(buf, offset) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(read) => {
+                // The range is always valid, because a read never returns more than `buf.len()`.
                 buf = buf.get_mut(read..).unwrap_or_default();
                 offset = offset.saturating_add(read as u64);
             }
@@ -29,6 +30,7 @@ pub(super) fn write_all_at(file: &File, mut buf: &[u8], mut offset: u64) -> io::
         match file.seek_write(buf, offset) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(written) => {
+                // The range is always valid, because a write never returns more than `buf.len()`.
                 buf = buf.get(written..).unwrap_or_default();
                 offset = offset.saturating_add(written as u64);
             }
@@ -54,13 +56,14 @@ pub(super) fn try_lock_exclusive(file: &File) -> io::Result<bool> {
     }
 }
 
-/// Replaces a directory sync on Windows, and only checks that the directory is readable.
+/// Stands in for a directory sync on Windows, and only checks that the directory is readable.
 /// Windows has no documented way to make directory entries durable (`FlushFileBuffers` does not
 /// accept a directory). NTFS is journalled, so after a power cut the entries are consistent, but
 /// the latest may be missing. The agent loses no key as a result: it can read spooled BitLocker
-/// keys from the volume again, and losing its volume state costs one new key.
+/// keys from the volume again, and if it loses its volume state, it only has to create one new key.
 pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
-    path.read_dir().map(drop)
+    path.read_dir()?;
+    Ok(())
 }
 
 /// Always fails as unsupported: only servers query free disk space, and they do not run on Windows.
