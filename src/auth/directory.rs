@@ -37,8 +37,8 @@ const OUTAGE_BACKOFF: Duration = Duration::from_secs(30);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a lookup waits for one controller before it asks the next one too.
 const LOOKUP_STAGGER_DELAY: Duration = Duration::from_millis(500);
-/// How long a failed lookup is repeated as the result of further ones. Retries with an outdated
-/// password would otherwise lock the service account within seconds.
+/// How long further lookups return the error of a failed lookup without asking a controller.
+/// Retries with an outdated password would otherwise lock the service account within seconds.
 const LOOKUP_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Interval between checks of the domain controllers while all of them work.
@@ -122,21 +122,26 @@ impl Directory {
         loop {
             let mut faults = Vec::new();
             for controller in &self.rules.controllers {
-                let answer = self.at_controller(controller, async {
-                    let mut connection = Connection::open(controller, &self.tls).await?;
-                    connection.read("", &["defaultNamingContext"]).await
-                });
-                faults.extend(answer.await.err().map(|error| format!("{controller}: {error}")));
+                if let Err(error) = self.run_at_controller(controller, self.probe(controller)).await
+                {
+                    faults.push(format!("{controller}: {error}"));
+                }
             }
 
-            // Requests of existing sessions need not find out about an outage by waiting.
+            // Record an outage, so that requests of existing sessions do not have to wait for a
+            // timeout to detect it. Clear `failed_at` only when an outage that this loop saw has
+            // ended, because `find` also sets it.
             let is_down = faults.len() == self.rules.controllers.len();
             if is_down || was_down {
                 *self.failed_at.lock() = is_down.then(Instant::now);
             }
             was_down = is_down;
 
-            faults.extend(self.refusal.lock().clone());
+            let refusal = self.refusal.lock().clone();
+            if let Some(refusal) = refusal {
+                faults.push(refusal);
+            }
+
             let pause = if faults.is_empty() {
                 fault.clear();
                 CHECK_INTERVAL
@@ -146,6 +151,13 @@ impl Directory {
             };
             tokio::time::sleep(pause).await;
         }
+    }
+
+    /// Checks anonymously that a controller answers.
+    async fn probe(&self, controller: &str) -> Result<(), String> {
+        let mut connection = Connection::open(controller, &self.tls).await?;
+        connection.read("", &["defaultNamingContext"]).await?;
+        Ok(())
     }
 
     /// Connects to a controller as the service account.
@@ -171,7 +183,7 @@ impl Directory {
     /// Returns true if a lookup by SID or a check has failed at all controllers within the last 30
     /// seconds. Requests that can do without the directory should then not wait for it.
     pub fn is_unavailable(&self) -> bool {
-        self.failed_at.lock().is_some_and(|at| at.elapsed() < OUTAGE_BACKOFF)
+        self.failed_at.lock().is_some_and(|failure_time| failure_time.elapsed() < OUTAGE_BACKOFF)
     }
 
     /// Looks up an account at the first controller that answers. Returns `None` if there is none.
@@ -187,7 +199,7 @@ impl Directory {
         for turn in first..first + controllers.len() {
             let index = turn % controllers.len();
             let Some(controller) = controllers.get(index) else { continue };
-            match self.at_controller(controller, self.find_at(controller, query, now)).await {
+            match self.run_at_controller(controller, self.find_at(controller, query, now)).await {
                 Ok(account) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     *self.failed_at.lock() = None;
@@ -205,8 +217,10 @@ impl Directory {
             }
         }
 
-        // Anybody can send a name, such as that of an account that may not be read. That must not
-        // suspend the refresh that ends the sessions of disabled accounts.
+        // Only a failed query by SID marks the directory as unavailable. Anybody can make a query
+        // by name fail, for example by naming an account that the service account may not read.
+        // Marking the directory as unavailable then would suspend the refresh that ends the
+        // sessions of disabled accounts.
         if matches!(query, AccountQuery::Sid(_)) {
             *self.failed_at.lock() = Some(Instant::now());
         }
@@ -223,13 +237,15 @@ impl Directory {
         kind: PrincipalKind,
         names: &[PrincipalName<'_>],
     ) -> Result<Vec<Option<Principal>>, DirectoryError> {
-        if let Some(failed) = &*self.failed_lookup.lock()
-            && failed.at.elapsed() < LOOKUP_BACKOFF
+        if let Some(failure) = &*self.failed_lookup.lock()
+            && failure.at.elapsed() < LOOKUP_BACKOFF
         {
-            return Err(failed.error.clone());
+            return Err(failure.error.clone());
         }
 
-        let mut controllers = Vec::from_iter(&self.rules.controllers);
+        // Ask the controllers concurrently, but with staggered starts that begin with the preferred
+        // controller. The first successful answer wins.
+        let mut controllers: Vec<_> = self.rules.controllers.iter().collect();
         controllers.rotate_left(self.preferred.load(Ordering::Relaxed));
         let mut attempts = FuturesUnordered::new();
         for (turn, controller) in (0..).zip(controllers) {
@@ -263,19 +279,20 @@ impl Directory {
             lookup::read(&mut connection, &self.rules, kind, names).await
         };
 
-        let timed_out = |_| Err(format!("no answer within {LOOKUP_TIMEOUT:?}"));
-        let answer = tokio::time::timeout(LOOKUP_TIMEOUT, attempt).await.unwrap_or_else(timed_out);
-        answer.map_err(|error| format!("{controller}: {error}"))
+        tokio::time::timeout(LOOKUP_TIMEOUT, attempt)
+            .await
+            .unwrap_or_else(|_| Err(format!("no answer within {LOOKUP_TIMEOUT:?}")))
+            .map_err(|error| format!("{controller}: {error}"))
     }
 
     /// Connects to every controller as the service account, and returns the fault of each.
     pub async fn check_controllers(&self) -> Vec<(String, Option<String>)> {
-        let mut checked = Vec::new();
+        let mut checks = Vec::new();
         for controller in &self.rules.controllers {
-            let opened = self.at_controller(controller, self.connect(controller)).await;
-            checked.push((controller.clone(), opened.err()));
+            let fault = self.run_at_controller(controller, self.connect(controller)).await.err();
+            checks.push((controller.clone(), fault));
         }
-        checked
+        checks
     }
 
     /// Logs in at each controller as the service account, and calls `begin` before each step. Stops
@@ -283,8 +300,8 @@ impl Directory {
     pub async fn test(&self, mut begin: impl FnMut(String)) -> Result<(), String> {
         for controller in &self.rules.controllers {
             begin(format!("Connection to {controller}"));
-            let opened = self.at_controller(controller, Connection::open(controller, &self.tls));
-            let mut connection = opened.await?;
+            let mut connection =
+                self.run_at_controller(controller, Connection::open(controller, &self.tls)).await?;
 
             begin(format!("Login of the service account at {controller}"));
             let problem = match connection.bind(&self.rules.user, &self.rules.password).await {
@@ -303,15 +320,21 @@ impl Directory {
         Ok(())
     }
 
-    /// Resolves a controller's name, and then runs `work` within the controller's timeout, which
-    /// is too short for slow name servers. The other names are resolved meanwhile.
-    async fn at_controller<T>(
+    /// Resolves a controller's name, and then runs `work` within the controller's timeout. The name
+    /// is resolved first because that timeout is too short for slow name servers. The names of the
+    /// other controllers are resolved in the background.
+    async fn run_at_controller<T>(
         &self,
         controller: &str,
         work: impl Future<Output = Result<T, String>>,
     ) -> Result<T, String> {
-        self.rules.controllers.iter().for_each(|url| net::prefetch(&host_and_port(url).0));
-        net::resolve(&host_and_port(controller).0).await.map_err(|error| error.to_string())?;
+        for url in &self.rules.controllers {
+            let (host, _) = host_and_port(url);
+            net::prefetch(&host);
+        }
+
+        let (host, _) = host_and_port(controller);
+        net::resolve(&host).await.map_err(|error| error.to_string())?;
         within_timeout(work).await
     }
 
@@ -322,27 +345,29 @@ impl Directory {
         now: Timestamp,
     ) -> Result<Option<FoundAccount>, String> {
         let mut connection = self.connect(controller).await?;
-        let found = account::read(&mut connection, &self.rules, query, now).await?;
+        let account = account::read(&mut connection, &self.rules, query, now).await?;
         let controller = controller.to_owned();
-        Ok(found.map(|account| FoundAccount { account, connection, controller }))
+        Ok(account.map(|account| FoundAccount { account, connection, controller }))
     }
 }
 
 impl FoundAccount {
-    /// Binds as the account. A failure is not repeated at another controller, because the first may
-    /// already have counted the password.
+    /// Binds as the account. A failed bind is not retried at another controller, because the first
+    /// controller may already have counted the attempt towards the lockout.
     pub async fn check_password(
         &mut self,
         password: &str,
     ) -> Result<PasswordCheck, DirectoryError> {
-        let checked = within_timeout(self.connection.bind(&self.account.dn, password)).await;
-        checked.map_err(|error| DirectoryError(format!("{}: {error}", self.controller)))
+        within_timeout(self.connection.bind(&self.account.dn, password))
+            .await
+            .map_err(|error| DirectoryError(format!("{}: {error}", self.controller)))
     }
 }
 
 async fn within_timeout<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let timed_out = |_| Err(format!("no answer within {CONTROLLER_TIMEOUT:?}"));
-    tokio::time::timeout(CONTROLLER_TIMEOUT, work).await.unwrap_or_else(timed_out)
+    tokio::time::timeout(CONTROLLER_TIMEOUT, work)
+        .await
+        .unwrap_or_else(|_| Err(format!("no answer within {CONTROLLER_TIMEOUT:?}")))
 }
 
 #[cfg(test)]

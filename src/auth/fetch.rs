@@ -81,8 +81,9 @@ pub struct Fetcher {
     /// `None` if the system's CAs apply. Each request then has a client with the current ones.
     client: Option<reqwest::Client>,
     options: FetchOptions,
-    /// Whether `HTTPS_PROXY` is invalid. Requests then fail instead of bypassing the proxy, and a
-    /// server still starts and serves everything that needs no third party.
+    /// Whether `HTTPS_PROXY` is invalid. Requests then fail instead of bypassing the proxy.
+    /// Creating the client does not fail, so that a server still starts and serves everything that
+    /// needs no third party.
     proxy_is_invalid: bool,
     proxy: Option<ProxySettings>,
     resolver: SharedResolver,
@@ -91,9 +92,9 @@ pub struct Fetcher {
 /// The resolver of the process, in the form that `reqwest` needs.
 #[derive(Clone, Default)]
 struct SharedResolver {
-    /// The address of the last response, unless that was a server error. It is tried first, because
-    /// `reqwest` tries the addresses of one family in turn, and each request would otherwise wait
-    /// for a silent one.
+    /// The address that sent the last response, unless the response was a server error. This
+    /// address is tried first: `reqwest` tries the addresses of one family in turn, so every
+    /// request could otherwise wait for an address that does not answer.
     preferred: Arc<Mutex<Option<IpAddr>>>,
 }
 
@@ -158,29 +159,33 @@ impl Fetcher {
             .retry(reqwest::retry::never())
             .dns_resolver(self.resolver.clone())
             .connect_timeout(self.options.connect_timeout)
-            // The proxy detection of `reqwest` has no exception for loopback addresses, and
-            // connects directly if a variable is invalid.
+            // Turn off the proxy detection of `reqwest`, because it has no exception for loopback
+            // addresses, and connects directly if a variable is invalid. The proxy is set below
+            // instead.
             .no_proxy();
         if !self.options.keep_alive {
             builder = builder.pool_max_idle_per_host(0);
         }
-        if let Some(Ok(parsed)) = self.proxy.as_ref().map(proxy::parse) {
-            builder = builder.proxy(parsed);
+        if let Some(Ok(configured_proxy)) = self.proxy.as_ref().map(proxy::parse) {
+            builder = builder.proxy(configured_proxy);
         }
 
         Ok(builder.build().map_err(|error| rustls::Error::General(with_causes(&error)))?)
     }
 
-    async fn client(&self) -> Result<reqwest::Client, FetchError> {
+    async fn get_or_build_client(&self) -> Result<reqwest::Client, FetchError> {
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
 
-        let roots = TrustedCas::System.certificates().await;
-        let roots = roots.map_err(|error| FetchError::Connect(error.to_string()))?;
+        let roots = TrustedCas::System
+            .certificates()
+            .await
+            .map_err(|error| FetchError::Connect(error.to_string()))?;
 
-        let client = provider_config(&roots).and_then(|tls| self.build_client(&tls));
-        client.map_err(|error| FetchError::Connect(with_causes(&error)))
+        provider_config(&roots)
+            .and_then(|tls| self.build_client(&tls))
+            .map_err(|error| FetchError::Connect(with_causes(&error)))
     }
 
     /// Returns true if `url` is an `https://` URL with a valid port and without user information.
@@ -188,7 +193,8 @@ impl Fetcher {
         let Ok(uri) = url.parse::<Uri>() else { return false };
         uri.scheme_str() == Some("https")
             && uri.authority().is_some_and(|authority| {
-                // An invalid port is parsed as part of neither the port nor the host.
+                // An invalid port appears in neither `port()` nor `host()`. So if there is no port,
+                // the host must be the whole authority.
                 !authority.as_str().contains('@')
                     && (authority.port().is_some() || authority.as_str() == authority.host())
             })
@@ -217,8 +223,10 @@ impl Fetcher {
             return Err(FetchError::Url(url.to_owned()));
         }
 
-        let request = request.uri(url).body(Full::new(body));
-        let request = request.map_err(|error| FetchError::Http(error.to_string()))?;
+        let request = request
+            .uri(url)
+            .body(Full::new(body))
+            .map_err(|error| FetchError::Http(error.to_string()))?;
         self.resolve(request.uri()).await?;
 
         self.with_timeout(async {
@@ -249,8 +257,9 @@ impl Fetcher {
         Ok(response.map(|body| body.map_err(|error| FetchError::Http(describe(&error))).boxed()))
     }
 
-    /// Resolves the host to which a request connects, so that slow name servers do not use up the
-    /// request's timeout. `reqwest` then gets the addresses at once.
+    /// Resolves the host to which a request connects before the request's timeout starts, so that
+    /// slow name servers do not use up the timeout. The later lookup by `reqwest` then returns at
+    /// once.
     async fn resolve(&self, url: &Uri) -> Result<(), FetchError> {
         let host = url.host().unwrap_or_default();
         if self.proxy_is_invalid && url.scheme_str() == Some("https") && !proxy::is_loopback(host) {
@@ -260,33 +269,37 @@ impl Fetcher {
         let proxy = self.proxy.as_ref().and_then(|settings| settings.proxy_for(url));
         let host = proxy.as_ref().and_then(|proxy| proxy.uri().host()).unwrap_or(host);
 
-        let resolved = net::resolve(host).await.map(drop);
-        resolved.map_err(|error| FetchError::Connect(error.context(host).to_string()))
+        net::resolve(host)
+            .await
+            .map_err(|error| FetchError::Connect(error.context(host).to_string()))?;
+        Ok(())
     }
 
     async fn with_timeout<T>(
         &self,
         request: impl Future<Output = Result<T, FetchError>>,
     ) -> Result<T, FetchError> {
-        let result = tokio::time::timeout(self.options.request_timeout, request).await;
-        result.unwrap_or(Err(FetchError::Timeout(self.options.request_timeout)))
+        tokio::time::timeout(self.options.request_timeout, request)
+            .await
+            .unwrap_or(Err(FetchError::Timeout(self.options.request_timeout)))
     }
 
     async fn execute<B>(&self, request: Request<B>) -> Result<Response<reqwest::Body>, FetchError>
     where
         B: Body<Data = Bytes, Error: Error + Send + Sync> + Send + Sync + 'static,
     {
-        let request = reqwest::Request::try_from(request.map(reqwest::Body::wrap));
-        let request = request.map_err(|error| FetchError::Http(describe(&error)))?;
+        let request = reqwest::Request::try_from(request.map(reqwest::Body::wrap))
+            .map_err(|error| FetchError::Http(describe(&error)))?;
 
         let url = request.url();
         let host = url.host_str().unwrap_or_default();
         let address = format!("{host}:{}", url.port_or_known_default().unwrap_or_default());
 
-        let client = self.client().await?;
+        let client = self.get_or_build_client().await?;
         match client.execute(request).await {
             Ok(response) => {
-                let peer = response.remote_addr().filter(|_| !response.status().is_server_error());
+                let peer =
+                    if response.status().is_server_error() { None } else { response.remote_addr() };
                 *self.resolver.preferred.lock() = peer.map(|peer| peer.ip());
                 Ok(response.into())
             }
@@ -301,11 +314,15 @@ impl Fetcher {
 /// Formats the causes of an error. Omits the messages of `reqwest` itself, because they contain the
 /// URL, whose query may be secret.
 fn describe(error: &(dyn Error + 'static)) -> String {
-    let causes = std::iter::successors(Some(error), |&error| error.source());
-    let messages = causes.filter(|cause| !cause.is::<reqwest::Error>()).map(|cause| {
-        cause.downcast_ref::<io::Error>().map_or_else(|| cause.to_string(), describe_connect_error)
-    });
-    messages.collect::<Vec<_>>().join(": ")
+    std::iter::successors(Some(error), |&error| error.source())
+        .filter(|cause| !cause.is::<reqwest::Error>())
+        .map(|cause| {
+            cause
+                .downcast_ref::<io::Error>()
+                .map_or_else(|| cause.to_string(), describe_connect_error)
+        })
+        .collect::<Vec<_>>()
+        .join(": ")
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use super::identity::identify;
 /// through the CA of its kind, and its leaf certificate must carry exactly its name.
 pub fn certificate(bytes: &[u8]) -> bool {
     let chain: Vec<Vec<u8>> = parts(bytes).into_iter().map(<[u8]>::to_vec).collect();
-    // Code that stores evidence calls this on unverified chains.
+    // Check that this does not panic: code that stores evidence calls it on unverified chains.
     drop(chain_not_before(&chain));
 
     let leaf = chain.first().map(|der| Leaf::read(der));
@@ -29,12 +29,11 @@ pub fn certificate(bytes: &[u8]) -> bool {
 pub(crate) fn certificate_name(bytes: &[u8]) -> bool {
     let Ok(uri) = std::str::from_utf8(bytes) else { return false };
 
-    let actor = Actor::from_spiffe_uri(uri, CLUSTER);
-    actor.is_ok_and(|actor| {
-        assert_eq!(actor.spiffe_uri(CLUSTER), uri);
-        assert_eq!(actor.to_string().parse().as_ref(), Ok(&actor));
-        true
-    })
+    let Ok(actor) = Actor::from_spiffe_uri(uri, CLUSTER) else { return false };
+
+    assert_eq!(actor.spiffe_uri(CLUSTER), uri);
+    assert_eq!(actor.to_string().parse().as_ref(), Ok(&actor));
+    true
 }
 
 #[cfg(test)]

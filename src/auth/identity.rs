@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use holdfast_core::crypto::{Authority, CertificateError, Leaf, Purpose};
+use holdfast_core::crypto::{AnchoredLeaf, Authority, CertificateError, Leaf, Purpose};
 use holdfast_core::domain::{
     Actor, ClusterId, Fingerprint, LoginClaims, OidcSubject, OperatorName, PresentedCertificate,
     ProviderGroup, SpiffeError, Text, Timestamp, User, UserCertificate,
@@ -135,8 +135,11 @@ impl Authorities {
     /// Maps an index into [`Authorities::agent`] to the number of the cluster's own CA, or to 0 for
     /// a configured CA.
     fn agent_ca_number(&self, anchor_index: usize) -> u32 {
-        let configured = self.0.read().agent.certificates().len();
-        let number = anchor_index.saturating_add(1).saturating_sub(configured);
+        let configured_count = self.0.read().agent.certificates().len();
+
+        // The configured CAs come first in the list. The cluster's own CAs follow and are numbered
+        // from 1, so the subtraction saturates at 0 for every configured CA.
+        let number = anchor_index.saturating_add(1).saturating_sub(configured_count);
         u32::try_from(number).unwrap_or(u32::MAX)
     }
 
@@ -189,8 +192,8 @@ pub struct Caller {
     accounts: Vec<User>,
     /// Whether the person who has logged in had a role when their groups were last asserted.
     has_role: bool,
-    /// The description of the groups in a verified token, for a person who turns out to have no
-    /// role.
+    /// The error to report if the person turns out to have no role. It describes the groups in the
+    /// verified token.
     no_role_error: Option<Arc<TokenError>>,
 }
 
@@ -344,9 +347,9 @@ impl Caller {
         &self.serial
     }
 
-    /// Returns the certificate that authenticated the caller or accompanied its token, if any. A
-    /// renewed certificate of a server or a user is represented by the first one, so that a renewal
-    /// does not escape a denial.
+    /// Returns the certificate that authenticated the caller or accompanied its token, if any. For
+    /// a renewed certificate of a server or a user, returns the original certificate, so that a
+    /// denial of the original also applies to its renewals.
     pub const fn certificate(&self) -> Option<PresentedCertificate> {
         self.certificate
     }
@@ -414,33 +417,37 @@ pub fn identify(
     cluster: ClusterId,
     now: Timestamp,
 ) -> Result<Caller, IdentityError> {
-    let first = peer.chain().first().ok_or(CertificateError::Missing)?;
+    let leaf_der = peer.chain().first().ok_or(CertificateError::Missing)?;
     // Read the claimed identity first, because it determines which CA must have issued the
     // certificate.
-    let claimed = Actor::from_spiffe_uri(&Leaf::read(first)?.uri, cluster)?;
-    let authority = authorities.for_actor(&claimed).ok_or(SpiffeError::Malformed)?;
-    let (leaf, anchor_index) = authority.verify_with_anchor(peer.chain(), Purpose::Client, now)?;
+    let actor = Actor::from_spiffe_uri(&Leaf::read(leaf_der)?.uri, cluster)?;
+    let authority = authorities.for_actor(&actor).ok_or(SpiffeError::Malformed)?;
+    let AnchoredLeaf { leaf, anchor_index } =
+        authority.verify_with_anchor(peer.chain(), Purpose::Client, now)?;
 
-    let agent_ca =
-        matches!(claimed, Actor::Agent(_)).then(|| authorities.agent_ca_number(anchor_index));
+    let is_agent = matches!(actor, Actor::Agent(_));
+    let agent_ca = is_agent.then(|| authorities.agent_ca_number(anchor_index));
 
-    let presented = Fingerprint::of(first);
-    // A device's fingerprint proves which keys are its own. The holder of a stolen agent CA must
-    // not be able to claim the fingerprint of another certificate.
-    let renews = leaf.renews.filter(|_| agent_ca.is_none());
-    let fingerprint = renews.unwrap_or(presented);
+    let leaf_fingerprint = Fingerprint::of(leaf_der);
+    // Ignore `renews` in an agent's certificate. A device's fingerprint proves which keys belong to
+    // the device, so the holder of a stolen agent CA must not be able to claim the fingerprint of
+    // another certificate.
+    let first_fingerprint = if is_agent { None } else { leaf.renews };
+    let fingerprint = first_fingerprint.unwrap_or(leaf_fingerprint);
 
-    let anchor = authority.certificates().get(anchor_index);
-    let issuer =
-        anchor.filter(|_| matches!(claimed, Actor::Operator(_))).map(|der| Fingerprint::of(der));
+    let issuer = if matches!(actor, Actor::Operator(_)) {
+        authority.certificates().get(anchor_index).map(|der| Fingerprint::of(der))
+    } else {
+        None
+    };
 
     let caller = Caller {
-        actor: claimed,
+        actor,
         not_before: leaf.not_before,
         not_after: leaf.not_after,
         serial: leaf.serial,
         certificate: Some(PresentedCertificate { fingerprint, agent_ca }),
-        renewal: renews.map(|_| presented),
+        renewal: first_fingerprint.is_some().then_some(leaf_fingerprint),
         issuer,
         address: None,
         claims: LoginClaims::default(),
@@ -459,8 +466,9 @@ pub fn identify_cached(
     cluster: ClusterId,
     now: Timestamp,
 ) -> Result<Arc<Caller>, IdentityError> {
-    let identified = || identify(peer, authorities, cluster, now).map(Arc::new);
-    let caller = peer.memo(authorities.generation(), identified)?;
+    let caller = peer.memo(authorities.generation(), || {
+        identify(peer, authorities, cluster, now).map(Arc::new)
+    })?;
     caller.check_valid(now)?;
     Ok(caller)
 }

@@ -196,7 +196,8 @@ impl Operation {
     pub fn needs_second_factor(self) -> bool {
         match self {
             Self::DiscloseOwnKey => true,
-            // These are reads, although only those who may change their subject may call them.
+            // These operations only read, although they require the permission to change what they
+            // list.
             Self::ListSettingHistory | Self::ListHostNameMatches => false,
             _ => self.right().is_some_and(Right::is_sensitive),
         }

@@ -1,7 +1,6 @@
 //! Authorisation of an operation, and the [`Permit`] that results from it.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::domain::{
@@ -102,7 +101,7 @@ impl Permit {
 
     /// Repeats the authorisation with the caller's current roles.
     pub fn check(&self, roles: &BTreeSet<Role>) -> Result<(), Denied> {
-        decide(self.actor(), self.operation, self.device, roles)
+        check_rule(self.actor(), self.operation, self.device, roles)
     }
 }
 
@@ -115,7 +114,7 @@ pub fn authorize(
     device: Option<DeviceId>,
     roles: &BTreeSet<Role>,
 ) -> Result<Permit, Denied> {
-    decide(caller.actor(), operation, device, roles)?;
+    check_rule(caller.actor(), operation, device, roles)?;
 
     if caller.claims().lacks_second_factor && operation.needs_second_factor() {
         let message = if caller.claims().is_from_login_link {
@@ -150,19 +149,14 @@ fn describe_operation(operation: Operation) -> String {
     }
 }
 
-fn decide(
+/// Checks the operation's access rule against the actor and its roles.
+fn check_rule(
     actor: &Actor,
     operation: Operation,
     device: Option<DeviceId>,
     roles: &BTreeSet<Role>,
 ) -> Result<(), Denied> {
-    let denied = |reason, requirement: &dyn fmt::Display| {
-        let action = describe_operation(operation);
-        let requirement = requirement.to_string();
-        let message = format!("{actor} may not {action}: {requirement}");
-        Denied { reason, message, forbidden: Some(Box::new(Forbidden { action, requirement })) }
-    };
-    let missing = |requirement: &dyn fmt::Display| Err(denied("ROLE_MISSING", requirement));
+    let deny = |reason, requirement: &str| Err(forbid(actor, operation, reason, requirement));
 
     match (operation.rule(), actor) {
         (Rule::AnyAgent | Rule::AnyAgentOr(_), Actor::Agent(_))
@@ -170,13 +164,13 @@ fn decide(
         | (Rule::OwnServerOr(_), Actor::Node(_))
         | (Rule::Person, Actor::Oidc(_)) => Ok(()),
         (Rule::Person, Actor::Operator(_) | Actor::Agent(_) | Actor::Node(_)) => {
-            Err(denied("NOT_A_PERSON", &"this requires an identity provider login"))
+            deny("NOT_A_PERSON", "this requires an identity provider login")
         }
         (Rule::OwnAgent | Rule::OwnAgentOr(_), Actor::Agent(agent)) if device == Some(*agent) => {
             Ok(())
         }
         (Rule::OwnAgent | Rule::OwnAgentOr(_), Actor::Agent(_)) => {
-            Err(denied("FOREIGN_DEVICE", &"an agent may act only for its own device"))
+            deny("FOREIGN_DEVICE", "an agent may act only for its own device")
         }
         (
             Rule::Has(right)
@@ -185,30 +179,38 @@ fn decide(
             | Rule::OwnServerOr(right),
             _,
         ) if actor.can_hold(right) => {
-            let accepted = right.roles();
+            let accepted_roles = right.roles();
             let role_names =
-                accepted.iter().map(|role| role.as_str()).collect::<Vec<_>>().join(" or ");
-            if accepted.iter().any(|role| roles.contains(role))
+                accepted_roles.iter().map(|role| role.as_str()).collect::<Vec<_>>().join(" or ");
+            if accepted_roles.iter().any(|role| roles.contains(role))
                 || bug_injection::is(InjectedBug::RolesUnchecked)
             {
                 Ok(())
             } else {
-                missing(&format_args!("this requires the role {role_names}"))
+                deny("ROLE_MISSING", &format!("this requires the role {role_names}"))
             }
         }
         (Rule::AnyAgent | Rule::OwnAgent, Actor::Node(_) | Actor::Operator(_) | Actor::Oidc(_))
         | (Rule::AnyAgentOr(_) | Rule::OwnAgentOr(_), Actor::Node(_)) => {
-            Err(denied("NOT_AN_AGENT", &"only agents may do this"))
+            deny("NOT_AN_AGENT", "only agents may do this")
         }
         (Rule::AnyRole, Actor::Operator(_) | Actor::Oidc(_)) => {
             if roles.is_empty() {
-                missing(&"this requires a role")
+                deny("ROLE_MISSING", "this requires a role")
             } else {
                 Ok(())
             }
         }
-        _ => Err(denied("NOT_AN_OPERATOR", &"only users may do this")),
+        _ => deny("NOT_AN_OPERATOR", "only users may do this"),
     }
+}
+
+/// Creates the error for an operation whose `requirement` the actor does not meet.
+fn forbid(actor: &Actor, operation: Operation, reason: &'static str, requirement: &str) -> Denied {
+    let action = describe_operation(operation);
+    let message = format!("{actor} may not {action}: {requirement}");
+    let forbidden = Forbidden { action, requirement: requirement.to_owned() };
+    Denied { reason, message, forbidden: Some(Box::new(forbidden)) }
 }
 
 #[cfg(test)]

@@ -14,6 +14,9 @@ use crate::Caller;
 /// Size of the server's half of a command-line session's secret, in bytes.
 pub const CODE_BYTES: usize = 16;
 
+/// The number in the key of a session to which the log has not assigned a number yet.
+const UNASSIGNED_NUMBER: u64 = 0;
+
 /// The credential that a browser presents to continue a session: the session number and its secret.
 /// Only [`SessionKey::expose_text`] reveals the secret.
 #[derive(Clone, PartialEq, Eq)]
@@ -37,9 +40,9 @@ pub enum KeyKind {
     LoginLink,
 }
 
-/// Returns the digest of a command-line session. Its secret has two halves, as in PKCE: a code
-/// that reaches `holdfast login` through the browser, and a verifier that never enters the browser,
-/// of which `challenge` is the SHA-256.
+/// Returns the digest of a command-line session. The session's secret has two halves, as in PKCE.
+/// The `code` reaches `holdfast login` through the browser. The verifier never enters the browser;
+/// `challenge` is its SHA-256.
 pub fn command_line_digest(code: &[u8], challenge: &[u8]) -> [u8; 32] {
     Sha256::new()
         .chain_update(b"command line\0")
@@ -65,7 +68,7 @@ impl SessionKey {
     pub fn generate(kind: KeyKind) -> Self {
         let mut secret = Zeroizing::new([0; 32]);
         system_rng().fill(secret.as_mut_slice());
-        Self { number: 0, secret, kind }
+        Self { number: UNASSIGNED_NUMBER, secret, kind }
     }
 
     /// Returns the key with the number that the log has assigned to its session.
@@ -99,13 +102,18 @@ impl FromStr for SessionKey {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let bad = || FieldError::new("session", "is not one of this portal");
-        let (number, digits) = text.split_once('.').ok_or_else(bad)?;
+        let invalid_session_error = || FieldError::new("session", "is not one of this portal");
+        let (number, digits) = text.split_once('.').ok_or_else(invalid_session_error)?;
         let mut secret = Zeroizing::new([0; 32]);
-        hex::decode_to_slice(digits, secret.as_mut()).map_err(|_| bad())?;
+        hex::decode_to_slice(digits, secret.as_mut()).map_err(|_| invalid_session_error())?;
 
-        // Number 0 would start a new session with a secret that an attacker has chosen.
-        let number = number.parse().ok().filter(|number| *number != 0).ok_or_else(bad)?;
+        // Reject the number of a new session. It would start a session with a secret that an
+        // attacker has chosen.
+        let number = number
+            .parse()
+            .ok()
+            .filter(|number| *number != UNASSIGNED_NUMBER)
+            .ok_or_else(invalid_session_error)?;
         Ok(Self { number, secret, kind: KeyKind::Internal })
     }
 }

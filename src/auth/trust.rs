@@ -13,11 +13,17 @@ use rustls_pki_types::CertificateDer;
 
 /// Timeout for reading the system's CAs.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the system's CAs are cached. A change of them needs no restart, so a connection test
-/// and the running services agree.
+/// How long the system's CAs are cached. The time is short, so that a change of the CAs takes
+/// effect without a restart, and a connection test uses the same CAs as the running services.
 const CACHE_TTL: Duration = Duration::from_secs(5);
 
 type Certificates = Arc<[CertificateDer<'static>]>;
+
+/// The system's CAs as they were last read.
+struct CachedCas {
+    read_at: Instant,
+    certificates: Certificates,
+}
 
 /// The CAs of one third-party server: only those of its file, or else those of the system.
 #[derive(Debug, Clone)]
@@ -29,7 +35,7 @@ pub enum TrustedCas {
 impl TrustedCas {
     /// Selects the certificates of a file if one is given, without any I/O.
     pub fn new(file: Option<Vec<CertificateDer<'static>>>) -> Self {
-        file.map_or(Self::System, |certificates| Self::Only(usable(certificates)))
+        file.map_or(Self::System, |certificates| Self::Only(retain_usable(certificates)))
     }
 
     /// Returns the certificates of the CAs.
@@ -52,26 +58,30 @@ impl TrustedCas {
 }
 
 fn read_system_cas() -> io::Result<Certificates> {
-    static CACHE: Mutex<Option<(Instant, Certificates)>> = Mutex::new(None);
+    static CACHE: Mutex<Option<CachedCas>> = Mutex::new(None);
 
     let mut cache = CACHE.lock();
-    if let Some((_, cached)) = cache.as_ref().filter(|(at, _)| at.elapsed() < CACHE_TTL) {
-        return Ok(Arc::clone(cached));
+    if let Some(cached) = cache.as_ref()
+        && cached.read_at.elapsed() < CACHE_TTL
+    {
+        return Ok(Arc::clone(&cached.certificates));
     }
 
     let loaded = rustls_native_certs::load_native_certs();
-    let certificates = usable(loaded.certs);
+    let certificates = retain_usable(loaded.certs);
     if certificates.is_empty() {
-        let cause = loaded.errors.first().map(ToString::to_string);
-        return Err(io::Error::other(cause.unwrap_or_else(|| "there are none".to_owned())));
+        let cause =
+            loaded.errors.first().map_or_else(|| "there are none".to_owned(), ToString::to_string);
+        return Err(io::Error::other(cause));
     }
 
-    *cache = Some((Instant::now(), Arc::clone(&certificates)));
+    *cache = Some(CachedCas { read_at: Instant::now(), certificates: Arc::clone(&certificates) });
     Ok(certificates)
 }
 
-/// Drops the certificates that rustls cannot parse, so that one does not invalidate a whole bundle.
-fn usable(mut certificates: Vec<CertificateDer<'static>>) -> Certificates {
+/// Drops the certificates that rustls cannot parse, so that one bad certificate does not invalidate
+/// a whole bundle.
+fn retain_usable(mut certificates: Vec<CertificateDer<'static>>) -> Certificates {
     certificates.retain(|der| RootCertStore::empty().add(der.clone()).is_ok());
     certificates.into()
 }

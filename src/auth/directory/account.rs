@@ -15,8 +15,8 @@ const MAX_ATTEMPTS: u32 = 5;
 const ATTEMPTS_UNDER_UNREADABLE_POLICY: u32 = 2;
 /// How long attempts are counted if the domain never locks accounts, in milliseconds.
 const DEFAULT_WINDOW_MS: u64 = 15 * 60_000;
-/// How much longer than the domain Holdfast counts an attempt, in milliseconds. It covers the time
-/// between counting a password and sending it.
+/// How much longer Holdfast counts an attempt than the domain does, in milliseconds. The margin
+/// covers the time between counting a password and sending it.
 const WINDOW_MARGIN_MS: u64 = 60_000;
 /// Milliseconds from 1601, where the times of Active Directory begin, to the Unix epoch.
 const WINDOWS_EPOCH_OFFSET_MS: u64 = 11_644_473_600_000;
@@ -92,6 +92,8 @@ impl Lockout {
     fn new(threshold: Option<u32>, domain_window_ms: u64) -> Self {
         let (domain_limit, window_ms) = match threshold {
             Some(0) => (u32::MAX, DEFAULT_WINDOW_MS),
+
+            // Stay one attempt below the threshold, but always allow one attempt.
             Some(threshold) => ((threshold - 1).max(1), domain_window_ms),
             None => (ATTEMPTS_UNDER_UNREADABLE_POLICY, domain_window_ms.max(DEFAULT_WINDOW_MS)),
         };
@@ -125,28 +127,32 @@ pub(super) async fn read(
 
     let mut matches = Vec::new();
     for filter in filters(query, base) {
-        if matches.is_empty() {
-            matches = connection.search(base, &format!("(&{IS_PERSON}{filter})"), &["1.1"]).await?;
+        // The attribute list "1.1" requests no attributes (RFC 4511), since only the DN is needed.
+        matches = connection.search(base, &format!("(&{IS_PERSON}{filter})"), &["1.1"]).await?;
+        if !matches.is_empty() {
+            break;
         }
     }
     let [Entry { dn, .. }] = matches.as_slice() else { return Ok(None) };
 
     // A controller computes `tokenGroups` only when a single object is read.
     let entry = connection.read(dn, ACCOUNT_ATTRIBUTES).await?;
-    let hidden = |attribute: &str| {
+    let read_error = |attribute: &str| {
         format!(
             "directory.user may not read {attribute} of {dn}: see \"Set up login with Active \
              Directory\" in the manual"
         )
     };
-    let sid = entry.all("objectSid").find_map(sid_text).ok_or_else(|| hidden("objectSid"))?;
-    let name = entry.text("sAMAccountName").ok_or_else(|| hidden("sAMAccountName"))?;
-    let flags = entry.number("userAccountControl").ok_or_else(|| hidden("userAccountControl"))?;
+    let sid = entry.all("objectSid").find_map(format_sid).ok_or_else(|| read_error("objectSid"))?;
+    let name = entry.text("sAMAccountName").ok_or_else(|| read_error("sAMAccountName"))?;
+    let flags =
+        entry.number("userAccountControl").ok_or_else(|| read_error("userAccountControl"))?;
 
-    // Every account is in its primary group at least.
-    let member_of: BTreeSet<_> = entry.all("tokenGroups").filter_map(sid_text).collect();
+    // Every account is at least in its primary group, so an empty list means that the attribute may
+    // not be read.
+    let member_of: BTreeSet<_> = entry.all("tokenGroups").filter_map(format_sid).collect();
     if member_of.is_empty() {
-        return Err(hidden("tokenGroups"));
+        return Err(read_error("tokenGroups"));
     }
 
     let names = group_names(connection, base, &member_of).await?;
@@ -154,32 +160,38 @@ pub(super) async fn read(
     let claims = LoginClaims::new(entry.text("displayName").unwrap_or_default(), name, groups);
     let claims = LoginClaims { login_digest: rules.login_digest, ..claims };
 
-    let accounts = rules.account_domains.iter().map(|domain| User::new(domain.as_str(), name));
-    let accounts = accounts.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
+    let accounts = rules
+        .account_domains
+        .iter()
+        .map(|domain| User::new(domain.as_str(), name))
+        .collect::<Result<_, _>>()
+        .map_err(|error| error.to_string())?;
     let subject = OidcSubject::of_directory(&sid).map_err(|error| error.to_string())?;
 
     let end = now.as_millis().saturating_add(limits::MAX_ACCESS_TOKEN_AGE_S * 1000);
     let caller = Caller::from_token(subject, Timestamp::from_millis(end), claims, None);
 
-    let has_expired = time_ms(&entry, "accountExpires").is_some_and(|at| at <= now.as_millis());
+    let has_expired =
+        time_ms(&entry, "accountExpires").is_some_and(|expiry_ms| expiry_ms <= now.as_millis());
     Ok(Some(Account {
         dn: dn.clone(),
         caller: caller.with_accounts(accounts),
         is_enabled: flags & DISABLED == 0 && !has_expired,
-        lockout: lockout(connection, base, &entry, now).await?,
+        lockout: read_lockout(connection, base, &entry, now).await?,
     }))
 }
 
 /// Returns the LDAP filters that may find the account, in the order in which they are tried.
 fn filters(query: AccountQuery<'_>, base: &str) -> Vec<String> {
-    let equals = |attribute: &str, value: &str| format!("({attribute}={})", ldap_escape(value));
+    let equality_filter =
+        |attribute: &str, value: &str| format!("({attribute}={})", ldap_escape(value));
     let text = match query {
-        AccountQuery::Sid(sid) => return vec![equals("objectSid", sid)],
+        AccountQuery::Sid(sid) => return vec![equality_filter("objectSid", sid)],
         AccountQuery::Name(text) => text.trim(),
     };
     let Ok(user) = text.parse::<User>() else { return Vec::new() };
 
-    let by_account_name = equals("sAMAccountName", user.name());
+    let by_account_name = equality_filter("sAMAccountName", user.name());
     if text.contains('\\') || user.domain().is_empty() {
         return vec![by_account_name];
     }
@@ -187,8 +199,11 @@ fn filters(query: AccountQuery<'_>, base: &str) -> Vec<String> {
     // An account can log in as `name@dns.domain` even if its user principal name differs.
     let is_own_domain =
         format!("DC={}", user.domain().replace('.', ",DC=")).eq_ignore_ascii_case(base);
-    let by_principal_name = Some(equals("userPrincipalName", text));
-    by_principal_name.into_iter().chain(is_own_domain.then_some(by_account_name)).collect()
+    let mut filters = vec![equality_filter("userPrincipalName", text)];
+    if is_own_domain {
+        filters.push(by_account_name);
+    }
+    filters
 }
 
 /// Returns the account names of the groups with these SIDs.
@@ -198,49 +213,67 @@ async fn group_names(
     sids: &BTreeSet<String>,
 ) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
-    for chunk in Vec::from_iter(sids).chunks(GROUPS_PER_SEARCH) {
+    let sids: Vec<&String> = sids.iter().collect();
+    for chunk in sids.chunks(GROUPS_PER_SEARCH) {
         let any_sid: String = chunk.iter().map(|sid| format!("(objectSid={sid})")).collect();
         let filter = format!("(&(objectClass=group)(|{any_sid}))");
         let groups = connection.search(base, &filter, &["sAMAccountName"]).await?;
-        let account_names = groups.iter().filter_map(|group| group.text("sAMAccountName"));
-        names.extend(account_names.map(str::to_owned));
+        names.extend(
+            groups.iter().filter_map(|group| group.text("sAMAccountName")).map(str::to_owned),
+        );
     }
 
-    // A group must not be able to take the place of a SID by having it as its name.
+    // Drop names that look like a SID. Names and SIDs end up in one list, so a group with a SID as
+    // its name could impersonate the group that has that SID.
     names.retain(|name| OidcSubject::of_directory(&name.to_uppercase()).is_err());
     Ok(names)
 }
 
+/// The lockout settings of a domain or of a fine-grained password policy.
+#[derive(Clone, Copy)]
+struct LockoutPolicy {
+    /// The number of wrong passwords that locks an account; 0 if none does.
+    threshold: u32,
+    /// How long wrong passwords are counted, in milliseconds.
+    window_ms: u64,
+}
+
+impl LockoutPolicy {
+    /// Reads the attributes with these names; `None` if one is missing or invalid.
+    fn parse(entry: &Entry, [threshold, window]: [&str; 2]) -> Option<Self> {
+        // A duration is a negative number of units of 100 nanoseconds.
+        let window_ms = entry.number(window)?.unsigned_abs() / 10_000;
+        let threshold = u32::try_from(entry.number(threshold)?).ok()?;
+        Some(Self { threshold, window_ms })
+    }
+}
+
 /// Reads the lockout policy that applies to an account.
-async fn lockout(
+async fn read_lockout(
     connection: &mut Connection,
     base: &str,
     account: &Entry,
     now: Timestamp,
 ) -> Result<Lockout, String> {
-    let values = |entry: Entry, [threshold, window]: [&str; 2]| {
-        // A duration is a negative number of units of 100 nanoseconds.
-        let window_ms = entry.number(window)?.unsigned_abs() / 10_000;
-        Some((u32::try_from(entry.number(threshold)?).ok()?, window_ms))
-    };
-
-    let domain = values(connection.read(base, &DOMAIN_POLICY).await?, DOMAIN_POLICY);
-    let domain = domain.ok_or("directory.user may not read the domain's lockout policy")?;
+    let domain_entry = connection.read(base, &DOMAIN_POLICY).await?;
+    let domain_policy = LockoutPolicy::parse(&domain_entry, DOMAIN_POLICY)
+        .ok_or("directory.user may not read the domain's lockout policy")?;
     let policy = match account.text("msDS-ResultantPSO") {
-        Some(dn) => values(connection.read(dn, &ACCOUNT_POLICY).await?, ACCOUNT_POLICY),
-        None => Some(domain),
+        Some(dn) => {
+            let policy_entry = connection.read(dn, &ACCOUNT_POLICY).await?;
+            LockoutPolicy::parse(&policy_entry, ACCOUNT_POLICY)
+        }
+        None => Some(domain_policy),
     };
 
-    let (threshold, window_ms) = policy.unzip();
-    let window_ms = window_ms.unwrap_or(domain.1);
+    let threshold = policy.map(|policy| policy.threshold);
+    let window_ms = policy.unwrap_or(domain_policy).window_ms;
 
-    let is_recent = |at: u64| now.as_millis() < at.saturating_add(window_ms);
-    let wrong_passwords = account.number("badPwdCount").unwrap_or_default();
-    let wrong_passwords = if time_ms(account, "badPasswordTime").is_some_and(is_recent) {
-        wrong_passwords
-    } else {
-        0
-    };
+    // Wrong passwords count only if the last one is still within the observation window.
+    let has_recent_failure = time_ms(account, "badPasswordTime")
+        .is_some_and(|failure_ms| now.as_millis() < failure_ms.saturating_add(window_ms));
+    let wrong_passwords =
+        if has_recent_failure { account.number("badPwdCount").unwrap_or_default() } else { 0 };
 
     let flags = account.number("msDS-User-Account-Control-Computed").unwrap_or_default();
     let is_exhausted = flags & LOCKED != 0
@@ -248,7 +281,7 @@ async fn lockout(
             .is_some_and(|threshold| threshold > 1 && wrong_passwords >= i64::from(threshold - 1));
     // Without a known threshold and window, the controller's count has no meaning.
     let domain_count =
-        threshold.and_then(|_| u32::try_from(wrong_passwords).ok()).unwrap_or_default();
+        if threshold.is_some() { u32::try_from(wrong_passwords).unwrap_or_default() } else { 0 };
     Ok(Lockout { is_exhausted, domain_count, ..Lockout::new(threshold, window_ms) })
 }
 
@@ -259,7 +292,9 @@ fn time_ms(entry: &Entry, attribute: &str) -> Option<u64> {
 }
 
 /// Converts a binary SID to its text form ([MS-DTYP] 2.4.2).
-pub(super) fn sid_text(bytes: &[u8]) -> Option<String> {
+pub(super) fn format_sid(bytes: &[u8]) -> Option<String> {
+    // The header has the revision (1), the number of sub-authorities, and a big-endian authority of
+    // six bytes. The sub-authorities follow as little-endian 32-bit numbers.
     let ([1, count, authority @ ..], rest) = bytes.split_first_chunk::<8>()? else { return None };
     let (parts, []) = rest.as_chunks::<4>() else { return None };
 
@@ -315,9 +350,9 @@ mod tests {
     #[test]
     fn binary_sid_is_converted_only_if_it_is_complete() {
         let administrators = [1, 2, 0, 0, 0, 0, 0, 5, 32, 0, 0, 0, 32, 2, 0, 0];
-        assert_eq!(sid_text(&administrators).unwrap(), "S-1-5-32-544");
+        assert_eq!(format_sid(&administrators).unwrap(), "S-1-5-32-544");
         for length in 0..administrators.len() {
-            assert_eq!(sid_text(&administrators[..length]), None);
+            assert_eq!(format_sid(&administrators[..length]), None);
         }
     }
 }

@@ -35,8 +35,8 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Parses a search result. The parser of `ldap3` panics on malformed input, and treats a SID as
-    /// text if it happens to be valid UTF-8.
+    /// Parses a search result. The parser of `ldap3` is not used, because it panics on malformed
+    /// input, and treats a binary SID as text if the SID happens to be valid UTF-8.
     fn parse(raw: ResultEntry) -> Option<Self> {
         let mut parts = raw.0.expect_constructed()?.into_iter();
         let dn = String::from_utf8(parts.next()?.expect_primitive()?).ok()?;
@@ -54,9 +54,10 @@ impl Entry {
     }
 
     pub(super) fn all<'a>(&'a self, attribute: &'a str) -> impl Iterator<Item = &'a [u8]> {
-        let matching =
-            self.values.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(attribute));
-        matching.map(|(_, value)| value.as_slice())
+        self.values
+            .iter()
+            .filter(move |(name, _)| name.eq_ignore_ascii_case(attribute))
+            .map(|(_, value)| value.as_slice())
     }
 
     pub(super) fn text<'a>(&'a self, attribute: &'a str) -> Option<&'a str> {
@@ -78,14 +79,20 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) async fn open(url: &str, tls: &Arc<ClientConfig>) -> Result<Self, String> {
         let (host, port) = host_and_port(url);
-        let tcp = net::connect(&host, port).await.map_err(|error| error.to_string())?;
-        let tcp = StdStream::Tcp(tcp.into_std().map_err(|error| error.to_string())?);
+        let tcp = net::connect(&host, port)
+            .await
+            .map_err(|error| error.to_string())?
+            .into_std()
+            .map_err(|error| error.to_string())?;
 
-        let settings = LdapConnSettings::new().set_config(Arc::clone(tls)).set_std_stream(tcp);
-        let (io, ldap) = LdapConnAsync::with_settings(settings, url).await.map_err(describe)?;
+        let settings =
+            LdapConnSettings::new().set_config(Arc::clone(tls)).set_std_stream(StdStream::Tcp(tcp));
+        let (io, ldap) =
+            LdapConnAsync::with_settings(settings, url).await.map_err(describe_error)?;
 
         let mut driver = JoinSet::new();
-        // An I/O error also fails the pending operation, which reports it.
+        // The result can be dropped: an I/O error also fails the pending operation, which reports
+        // the error.
         driver.spawn(async move { drop(io.drive().await) });
         Ok(Self { ldap, _driver: driver })
     }
@@ -101,13 +108,16 @@ impl Connection {
             return Ok(PasswordCheck::Refused);
         }
 
-        let result = self.ldap.simple_bind(name, password).await.map_err(describe)?;
+        let result = self.ldap.simple_bind(name, password).await.map_err(describe_error)?;
+
+        // Active Directory gives the reason in the text: 532 means that the password has expired,
+        // and 773 that it must be changed.
         let must_change = ["data 532", "data 773"].iter().any(|code| result.text.contains(code));
         match result.rc {
             0 => Ok(PasswordCheck::Accepted),
             INVALID_CREDENTIALS if must_change => Ok(PasswordCheck::MustChange),
             INVALID_CREDENTIALS => Ok(PasswordCheck::Refused),
-            _ => Err(describe(result.into())),
+            _ => Err(describe_error(result.into())),
         }
     }
 
@@ -118,29 +128,34 @@ impl Connection {
         filter: &str,
         attributes: &[&str],
     ) -> Result<Vec<Entry>, String> {
-        self.entries(base, Scope::Subtree, filter, attributes).await
+        self.search_scope(base, Scope::Subtree, filter, attributes).await
     }
 
     /// Returns one object. It has no attributes if it does not exist or may not be read.
     pub(super) async fn read(&mut self, dn: &str, attributes: &[&str]) -> Result<Entry, String> {
-        let mut entries = self.entries(dn, Scope::Base, "(objectClass=*)", attributes).await?;
+        let mut entries = self.search_scope(dn, Scope::Base, "(objectClass=*)", attributes).await?;
         Ok(entries.pop().unwrap_or_default())
     }
 
-    async fn entries(
+    async fn search_scope(
         &mut self,
         base: &str,
         scope: Scope,
         filter: &str,
         attributes: &[&str],
     ) -> Result<Vec<Entry>, String> {
-        let response = self.ldap.search(base, scope, filter, attributes).await.map_err(describe)?;
+        let response =
+            self.ldap.search(base, scope, filter, attributes).await.map_err(describe_error)?;
         if response.1.rc == NO_SUCH_OBJECT {
             return Ok(Vec::new());
         }
 
-        let entries = response.success().map_err(describe)?.0.into_iter().map(Entry::parse);
-        entries.collect::<Option<_>>().ok_or_else(|| "a search result is malformed".to_owned())
+        let (entries, _) = response.success().map_err(describe_error)?;
+        entries
+            .into_iter()
+            .map(Entry::parse)
+            .collect::<Option<_>>()
+            .ok_or_else(|| "a search result is malformed".to_owned())
     }
 }
 
@@ -150,7 +165,7 @@ pub(super) fn host_and_port(url: &str) -> (String, u16) {
     (url.host().unwrap_or_default().to_owned(), url.port_u16().unwrap_or(LDAPS_PORT))
 }
 
-fn describe(error: LdapError) -> String {
+fn describe_error(error: LdapError) -> String {
     if let LdapError::Io { source } = &error
         && let Some((reason, fingerprint)) = rejected_certificate(source)
     {

@@ -6,7 +6,7 @@ use holdfast_core::domain::{OidcSubject, Text, User, UserDomains, display_name};
 use ldap3::ldap_escape;
 
 use super::DirectoryRules;
-use super::account::{IS_PERSON, sid_text};
+use super::account::{IS_PERSON, format_sid};
 use super::connection::{Connection, Entry};
 
 /// Selects the groups that can appear in a login, and so excludes distribution groups.
@@ -63,19 +63,19 @@ impl Condition {
     }
 
     fn matches(&self, entry: &Entry) -> bool {
-        let has = |attribute, name: &str| {
+        let has_value = |attribute, name: &str| {
             entry.text(attribute).is_some_and(|value| value.to_lowercase() == name.to_lowercase())
         };
 
         match self {
-            Self::Sid(sid) => entry.all("objectSid").find_map(sid_text).as_ref() == Some(sid),
-            Self::AccountName(name) => has("sAMAccountName", name),
-            Self::UserPrincipalName(name) => has("userPrincipalName", name),
+            Self::Sid(sid) => entry.all("objectSid").find_map(format_sid).as_ref() == Some(sid),
+            Self::AccountName(name) => has_value("sAMAccountName", name),
+            Self::UserPrincipalName(name) => has_value("userPrincipalName", name),
         }
     }
 }
 
-/// Returns the object of each name, or `None` unless exactly one has it.
+/// Returns, for each name, the person or group that has it; `None` unless exactly one has it.
 pub(super) async fn read(
     connection: &mut Connection,
     rules: &DirectoryRules,
@@ -90,25 +90,29 @@ pub(super) async fn read(
 
     let mut own_domains = domain_names(connection, base, configuration).await?;
     own_domains.extend(rules.account_domains.iter().cloned());
-    let wanted: Vec<_> = names.iter().map(|name| conditions(*name, kind, &own_domains)).collect();
+    let conditions_by_name: Vec<_> =
+        names.iter().map(|name| conditions(*name, kind, &own_domains)).collect();
 
     let class = match kind {
         PrincipalKind::Person => IS_PERSON,
         PrincipalKind::SecurityGroup => IS_SECURITY_GROUP,
     };
-    let distinct: BTreeSet<_> = wanted.iter().flatten().collect();
+    let distinct_conditions: BTreeSet<_> = conditions_by_name.iter().flatten().collect();
+    let distinct_conditions: Vec<_> = distinct_conditions.into_iter().collect();
     let mut entries = Vec::new();
-    for chunk in Vec::from_iter(distinct).chunks(NAMES_PER_SEARCH) {
+    for chunk in distinct_conditions.chunks(NAMES_PER_SEARCH) {
         let any_condition: String = chunk.iter().map(|condition| condition.filter()).collect();
-        entries.extend(
-            connection.search(base, &format!("(&{class}(|{any_condition}))"), ATTRIBUTES).await?,
-        );
+        let filter = format!("(&{class}(|{any_condition}))");
+        let chunk_entries = connection.search(base, &filter, ATTRIBUTES).await?;
+        entries.extend(chunk_entries);
     }
 
+    // Searches for different chunks can return the same object, which `select_principal` would
+    // mistake for an ambiguous name.
     entries.sort_by(|first, second| first.dn.cmp(&second.dn));
     entries.dedup_by(|first, second| first.dn == second.dn);
 
-    Ok(wanted.iter().map(|conditions| select(&entries, conditions)).collect())
+    Ok(conditions_by_name.iter().map(|conditions| select_principal(&entries, conditions)).collect())
 }
 
 /// Returns the NetBIOS name and the DNS name of the domain.
@@ -122,12 +126,18 @@ async fn domain_names(
     let attributes = ["nETBIOSName", "dnsRoot"];
     let references = connection.search(&partitions, &filter, &attributes).await?;
 
-    let names = references.iter().flat_map(|entry| attributes.map(|name| entry.text(name)));
-    Ok(names.flatten().map(str::to_owned).collect())
+    let names = references
+        .iter()
+        .flat_map(|entry| attributes.map(|name| entry.text(name)))
+        .flatten()
+        .map(str::to_owned)
+        .collect();
+    Ok(names)
 }
 
-/// Returns the conditions that may find a name, in the order in which they are tried. A name of
-/// another domain or of a local account must not find its namesake in this domain.
+/// Returns the search conditions for a name, in the order in which they are tried. If the name
+/// belongs to another domain or to a local account, the conditions must not match an account of the
+/// same name in this domain.
 fn conditions(
     name: PrincipalName<'_>,
     kind: PrincipalKind,
@@ -135,15 +145,17 @@ fn conditions(
 ) -> Vec<Condition> {
     let is_own =
         |domain: &str| own_domains.iter().any(|own_domain| own_domain.eq_ignore_ascii_case(domain));
-    let account = |name: &str| Condition::AccountName(name.to_owned());
+    let account_condition = |name: &str| Condition::AccountName(name.to_owned());
 
     let text = match name {
         PrincipalName::Typed(text) => text.trim(),
         PrincipalName::Reported(user, domains) => {
-            let mut spellings =
-                own_domains.iter().flat_map(|domain| User::new(domain, user.name()));
-            return if spellings.any(|spelling| domains.is_same_person(&spelling, user)) {
-                vec![account(user.name())]
+            let is_own_account = own_domains
+                .iter()
+                .flat_map(|domain| User::new(domain, user.name()))
+                .any(|spelling| domains.is_same_person(&spelling, user));
+            return if is_own_account {
+                vec![account_condition(user.name())]
             } else if user.domain().contains('.') {
                 vec![Condition::UserPrincipalName(format!("{}@{}", user.name(), user.domain()))]
             } else {
@@ -158,30 +170,39 @@ fn conditions(
 
     let mut conditions = Vec::new();
     match (text.split_once('\\'), text.rsplit_once('@')) {
-        (Some((domain, name)), _) => conditions.extend(is_own(domain).then(|| account(name))),
+        (Some((domain, name)), _) => {
+            if is_own(domain) {
+                conditions.push(account_condition(name));
+            }
+        }
         (None, Some((name, domain))) => {
             conditions.push(match kind {
                 PrincipalKind::Person => Condition::UserPrincipalName(text.to_owned()),
-                PrincipalKind::SecurityGroup => account(text),
+                PrincipalKind::SecurityGroup => account_condition(text),
             });
-            conditions.extend(is_own(domain).then(|| account(name)));
+            if is_own(domain) {
+                conditions.push(account_condition(name));
+            }
         }
-        (None, None) => conditions.push(account(text)),
+        (None, None) => conditions.push(account_condition(text)),
     }
 
     // A controller rejects a filter with an empty value.
-    conditions.retain(|condition| *condition != account(""));
+    conditions.retain(|condition| *condition != account_condition(""));
     conditions
 }
 
-/// Returns the only entry that meets the first condition that any entry meets.
-fn select(entries: &[Entry], conditions: &[Condition]) -> Option<Principal> {
-    let is_met = |condition: &&Condition| entries.iter().any(|entry| condition.matches(entry));
-    let condition = conditions.iter().find(is_met)?;
-    let matching: Vec<_> = entries.iter().filter(|entry| condition.matches(entry)).collect();
-    let [entry] = matching.as_slice() else { return None };
+/// Takes the first condition that any entry meets, and returns the entry that meets it. Returns
+/// `None` if several entries do.
+fn select_principal(entries: &[Entry], conditions: &[Condition]) -> Option<Principal> {
+    let condition = conditions
+        .iter()
+        .find(|condition: &&Condition| entries.iter().any(|entry| condition.matches(entry)))?;
+    let matching_entries: Vec<_> =
+        entries.iter().filter(|entry| condition.matches(entry)).collect();
+    let [entry] = matching_entries.as_slice() else { return None };
 
-    let sid = entry.all("objectSid").find_map(sid_text)?;
+    let sid = entry.all("objectSid").find_map(format_sid)?;
     let account_name = entry.text("sAMAccountName")?;
     Some(Principal {
         sid: OidcSubject::of_directory(&sid).ok()?,

@@ -27,7 +27,8 @@ fn parse_url(value: &str) -> Option<Url> {
     let default_scheme = if value.contains("://") { "" } else { "http://" };
     let url = Url::parse(&format!("{default_scheme}{value}")).ok()?;
 
-    // `reqwest` parses the URL again as a `Uri`, and connects directly if that fails.
+    // Reject a URL that is not a valid `Uri`. `reqwest` parses the URL again as a `Uri`, and
+    // bypasses the proxy if that fails.
     let uri: Uri = url.as_str().parse().ok()?;
     matches!(uri.scheme_str(), Some("http" | "https")).then_some(url)
 }

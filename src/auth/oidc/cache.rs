@@ -51,9 +51,10 @@ impl KeyRefreshTimes {
 /// The OIDC provider's metadata and signing keys from the last successful refresh.
 struct CachedProvider {
     metadata: Metadata,
-    /// `None` if the API accepts no access tokens of the provider, which then may publish no keys.
+    /// `None` if the API accepts no access tokens of the provider. The provider then does not have
+    /// to publish keys.
     signer: Option<Arc<Signer>>,
-    at: Instant,
+    fetched_at: Instant,
 }
 
 /// Whether a refresh of the OIDC provider's keys is running, and when the last one started.
@@ -106,7 +107,7 @@ impl TokenVerifier {
     /// Returns the age of the OIDC provider's cached keys, or `None` before the first successful
     /// refresh.
     pub fn keys_age(&self) -> Option<Duration> {
-        self.cached.read().as_ref().map(|cached| cached.at.elapsed())
+        self.cached.read().as_ref().map(|cached| cached.fetched_at.elapsed())
     }
 
     /// Returns the provider's metadata for a login, or `None` if the provider is currently
@@ -116,11 +117,12 @@ impl TokenVerifier {
             self.wait_for_refresh().await;
         }
 
-        let cached = self.cached.read();
-        cached
-            .as_ref()
-            .filter(|_| !self.refresh_state.lock().failed)
-            .map(|cached| cached.metadata.clone())
+        let cache = self.cached.read();
+        let provider = cache.as_ref()?;
+        if self.refresh_state.lock().failed {
+            return None;
+        }
+        Some(provider.metadata.clone())
     }
 
     /// Returns the rules by which claims are interpreted.
@@ -140,25 +142,40 @@ impl TokenVerifier {
 
     /// Authenticates a caller by its access token and the connection's certificate, if any. Waits
     /// briefly for a key refresh only if no cached key verifies the token.
-    pub async fn caller(
+    pub async fn authenticate(
         &self,
         token: &str,
         certificate: Option<Fingerprint>,
         now: Timestamp,
     ) -> Result<Caller, TokenRejection> {
-        let checked = match self.check(token, now) {
-            // Refresh on a bad signature too: some providers reuse the old key's id for a new key.
-            Err(TokenRejection {
-                error: TokenError::UnknownKey | TokenError::NoKeys | TokenError::Signature,
-                ..
-            }) if self.wait_for_refresh().await => self.check(token, now),
-            checked => checked,
-        };
-        checked?.caller(certificate)
+        let mut outcome = self.validate_token(token, now);
+
+        // Refresh on a bad signature too: some providers reuse the old key's id for a new key.
+        let may_need_new_keys = outcome.as_ref().is_err_and(|rejection| {
+            matches!(
+                rejection.error,
+                TokenError::UnknownKey | TokenError::NoKeys | TokenError::Signature
+            )
+        });
+        if may_need_new_keys {
+            let is_refreshed = self.wait_for_refresh().await;
+            if is_refreshed {
+                outcome = self.validate_token(token, now);
+            }
+        }
+
+        outcome?.into_caller(certificate)
     }
 
-    fn check(&self, token: &str, now: Timestamp) -> Result<ValidatedToken, TokenRejection> {
-        self.rules.audience.as_ref().ok_or(TokenError::Off)?;
+    fn validate_token(
+        &self,
+        token: &str,
+        now: Timestamp,
+    ) -> Result<ValidatedToken, TokenRejection> {
+        if self.rules.audience.is_none() {
+            return Err(TokenError::Off.into());
+        }
+
         let signer = self.signer().ok_or(TokenError::NoKeys)?;
         self.rules.check(&signer, token, now)
     }
@@ -166,22 +183,26 @@ impl TokenVerifier {
     /// Returns the OIDC provider's cached issuer name and keys, or `None` if there are none or they
     /// are too old.
     fn signer(&self) -> Option<Arc<Signer>> {
-        let cached = self.cached.read();
-        let cached = cached.as_ref().filter(|cached| cached.at.elapsed() <= self.times.max_age)?;
-        cached.signer.clone()
+        let cache = self.cached.read();
+        let provider = cache
+            .as_ref()
+            .filter(|provider| provider.fetched_at.elapsed() <= self.times.max_age)?;
+        provider.signer.clone()
     }
 
     /// Requests a refresh of the OIDC provider's keys and waits for it. Returns `false` if too many
     /// calls are waiting, the request is rate-limited or the wait times out.
     async fn wait_for_refresh(&self) -> bool {
         let Ok(_permit) = self.waiting.try_acquire() else { return false };
+
+        // Subscribe before requesting the refresh, so that its completion cannot be missed.
         let mut rounds = self.rounds.subscribe();
         if !self.request_refresh() {
             return false;
         }
 
-        let changed = tokio::time::timeout(self.times.wait_timeout, rounds.changed()).await;
-        matches!(changed, Ok(Ok(())))
+        let outcome = tokio::time::timeout(self.times.wait_timeout, rounds.changed()).await;
+        matches!(outcome, Ok(Ok(())))
     }
 
     /// Triggers a refresh of the OIDC provider's keys unless one has just been done. Returns true
@@ -203,10 +224,10 @@ impl TokenVerifier {
     /// `fault`. Never returns.
     pub async fn refresh_loop(self: Arc<Self>, fault: FaultReporter) {
         loop {
-            let refreshed = self.refresh().await;
-            fault.record(&refreshed);
+            let outcome = self.refresh().await;
+            fault.report_or_clear(&outcome);
 
-            let pause = match refreshed {
+            let pause = match outcome {
                 Ok(()) => self.times.refresh,
                 Err(_) => self.times.min_interval.min(self.times.refresh),
             };
@@ -226,12 +247,9 @@ impl TokenVerifier {
             refresh_state.began = Some(Instant::now());
         }
 
-        let fetched = self.fetch().await;
-        let outcome = match fetched {
-            Ok((metadata, signer)) => {
-                let signer = signer.map(Arc::new);
-                let at = Instant::now();
-                *self.cached.write() = Some(CachedProvider { metadata, signer, at });
+        let outcome = match self.fetch().await {
+            Ok(provider) => {
+                *self.cached.write() = Some(provider);
                 Ok(())
             }
             Err(error) => {
@@ -250,12 +268,12 @@ impl TokenVerifier {
         outcome
     }
 
-    async fn fetch(&self) -> Result<(Metadata, Option<Signer>), ProviderError> {
+    async fn fetch(&self) -> Result<CachedProvider, ProviderError> {
         let metadata = Metadata::discover(&self.fetcher, &self.rules.issuer).await?;
         let signer = match self.rules.audience {
-            Some(_) => Some(metadata.signer(&self.fetcher).await?),
+            Some(_) => Some(metadata.fetch_signer(&self.fetcher).await?),
             None => None,
         };
-        Ok((metadata, signer))
+        Ok(CachedProvider { metadata, signer: signer.map(Arc::new), fetched_at: Instant::now() })
     }
 }

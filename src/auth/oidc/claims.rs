@@ -16,16 +16,20 @@ const MAX_QUOTED_CHARS: usize = 80;
 
 /// Quotes untrusted values for an error message, with bounded length and escaped control
 /// characters.
-pub(super) fn quoted<'a>(values: impl IntoIterator<Item = &'a str>) -> String {
+pub(super) fn quote_values<'a>(values: impl IntoIterator<Item = &'a str>) -> String {
     let mut values = values.into_iter();
-    let quote =
-        |text: &str| format!("{:?}", text.chars().take(MAX_QUOTED_CHARS).collect::<String>());
-    let first: Vec<_> = values.by_ref().take(MAX_QUOTED_VALUES).map(quote).collect();
+    let quotes: Vec<_> = values
+        .by_ref()
+        .take(MAX_QUOTED_VALUES)
+        .map(|text| format!("{:?}", text.chars().take(MAX_QUOTED_CHARS).collect::<String>()))
+        .collect();
+    if quotes.is_empty() {
+        return "no value".to_owned();
+    }
 
     match values.count() {
-        _ if first.is_empty() => "no value".to_owned(),
-        0 => first.join(", "),
-        more => format!("{} and {more} more", first.join(", ")),
+        0 => quotes.join(", "),
+        more => format!("{} and {more} more", quotes.join(", ")),
     }
 }
 
@@ -50,34 +54,42 @@ impl Claims {
     /// for a token. It then indicates where to query them (`_claim_names`), or only that some exist
     /// (`hasgroups`).
     pub(super) fn groups_omitted(&self, group_claim: &str) -> bool {
-        let elsewhere = self.0.get("_claim_names").and_then(|names| names.get(group_claim));
-        elsewhere.is_some() || (group_claim == "groups" && self.0.contains_key("hasgroups"))
+        let group_source = self.0.get("_claim_names").and_then(|names| names.get(group_claim));
+        group_source.is_some() || (group_claim == "groups" && self.0.contains_key("hasgroups"))
     }
 
     /// Returns a time claim in seconds since the Unix epoch, with fractions truncated.
     pub(super) fn seconds(&self, name: &'static str) -> Result<Option<u64>, TokenError> {
         let Some(value) = self.0.get(name) else { return Ok(None) };
 
-        let whole = value.as_u64().or_else(|| {
-            let seconds = value.as_f64().filter(|seconds| (0.0..1e15).contains(seconds))?;
-            #[allow(
-                clippy::cast_possible_truncation,
-                clippy::cast_sign_loss,
-                reason = "within the range just checked"
-            )]
-            Some(seconds as u64)
-        });
-        whole.map(Some).ok_or(TokenError::Claim(name))
+        if let Some(seconds) = value.as_u64() {
+            return Ok(Some(seconds));
+        }
+
+        let seconds = value
+            .as_f64()
+            .filter(|seconds| (0.0..1e15).contains(seconds))
+            .ok_or(TokenError::Claim(name))?;
+        #[allow(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "within the range just checked"
+        )]
+        let whole_seconds = seconds as u64;
+        Ok(Some(whole_seconds))
     }
 
     /// Returns the certificate that the token is bound to (RFC 8705). A token with a binding that
     /// cannot be checked here is rejected.
-    pub(super) fn binding(&self) -> Result<Option<Fingerprint>, TokenError> {
+    pub(super) fn parse_binding(&self) -> Result<Option<Fingerprint>, TokenError> {
         let Some(confirmation) = self.0.get("cnf") else { return Ok(None) };
 
-        let thumbprint = confirmation.get("x5t#S256").and_then(Value::as_str);
-        let bytes = thumbprint.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
-        let bound = bytes.and_then(|bytes| Fingerprint::from_slice(&bytes).ok());
-        bound.map(Some).ok_or(TokenError::Binding)
+        let fingerprint = confirmation
+            .get("x5t#S256")
+            .and_then(Value::as_str)
+            .and_then(|text| URL_SAFE_NO_PAD.decode(text).ok())
+            .and_then(|bytes| Fingerprint::from_slice(&bytes).ok())
+            .ok_or(TokenError::Binding)?;
+        Ok(Some(fingerprint))
     }
 }

@@ -15,7 +15,7 @@ use super::{KeySet, SigningAlgorithm, TokenRules};
 const KEYS: &str = r#"{"keys":[{"kty":"OKP","crv":"Ed25519","kid":"k1","use":"sig","alg":"EdDSA","x":"6kpsY-KcUgq-9VB7Ey7F-ZVHdq6-vnuSQh7qaRRG0iw"}]}"#;
 const ISSUER: &str = "https://idp.example";
 
-fn fixed() -> &'static (TokenRules, Signer) {
+fn rules_and_signer() -> &'static (TokenRules, Signer) {
     static FIXED: OnceLock<(TokenRules, Signer)> = OnceLock::new();
     #[allow(clippy::unwrap_used, reason = "both are constants")]
     FIXED.get_or_init(|| {
@@ -39,20 +39,21 @@ fn fixed() -> &'static (TokenRules, Signer) {
 }
 
 /// Checks that an authenticated caller has a name that round-trips, and no role of its own.
-fn check_caller(checked: ValidatedToken) -> bool {
-    let caller = checked.caller(Some(Fingerprint::from_bytes([7; 32])));
-    caller.is_ok_and(|caller| {
-        let actor = caller.actor();
-        assert!(matches!(actor, Actor::Oidc(_)));
-        assert_eq!(actor.to_string().parse().as_ref(), Ok(actor));
-        assert!(!caller.has_role(), "only the state gives roles");
-        true
-    })
+fn check_caller(token: ValidatedToken) -> bool {
+    let Ok(caller) = token.into_caller(Some(Fingerprint::from_bytes([7; 32]))) else {
+        return false;
+    };
+
+    let actor = caller.actor();
+    assert!(matches!(actor, Actor::Oidc(_)));
+    assert_eq!(actor.to_string().parse().as_ref(), Ok(actor));
+    assert!(!caller.has_role(), "only the state gives roles");
+    true
 }
 
 /// Verifies the input as a token, and also as claims that a provider has signed.
 pub fn access_token(bytes: &[u8]) -> bool {
-    let (rules, signer) = fixed();
+    let (rules, signer) = rules_and_signer();
     let token =
         std::str::from_utf8(bytes).ok().and_then(|text| rules.check(signer, text, NOW).ok());
     let claims = serde_json::from_slice(bytes).ok().and_then(|claims| match claims {
@@ -85,14 +86,15 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     });
 
     let key = EncodingKey::from_ed_der(&pkcs8);
-    let token = |header: Value| {
-        let part = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
-        let message = format!("{}.{}", part(&header), part(&claims));
-        let signed = jsonwebtoken::crypto::sign(message.as_bytes(), &key, Algorithm::EdDSA);
-        format!("{message}.{}", signed.unwrap()).into_bytes()
+    let sign_token = |header: Value| {
+        let encode_part = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
+        let message = format!("{}.{}", encode_part(&header), encode_part(&claims));
+        let signature =
+            jsonwebtoken::crypto::sign(message.as_bytes(), &key, Algorithm::EdDSA).unwrap();
+        format!("{message}.{signature}").into_bytes()
     };
-    let by_id = token(json!({ "alg": "EdDSA", "kid": "k1", "typ": "at+jwt" }));
-    let without_id = token(json!({ "alg": "EdDSA", "x5t": "t1", "typ": "JWT" }));
+    let by_id = sign_token(json!({ "alg": "EdDSA", "kid": "k1", "typ": "at+jwt" }));
+    let without_id = sign_token(json!({ "alg": "EdDSA", "x5t": "t1", "typ": "JWT" }));
 
     let metadata = json!({
         "issuer": ISSUER, "jwks_uri": "https://idp.example/keys",

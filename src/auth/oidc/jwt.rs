@@ -16,7 +16,7 @@ use jsonwebtoken::{Algorithm, Validation};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::claims::{ACCOUNT_NAME_CLAIMS, Claims, quoted};
+use super::claims::{ACCOUNT_NAME_CLAIMS, Claims, quote_values};
 use super::provider::Signer;
 use crate::{Caller, TokenError};
 
@@ -105,8 +105,8 @@ pub struct TokenRejection {
     pub subject: Option<OidcSubject>,
 }
 
-/// Returns a caller with a token of the OIDC provider, unless the caller has neither a role nor an
-/// account for self-service. The caller's groups must have been resolved.
+/// Returns the caller unchanged, unless the caller has a token of the OIDC provider but neither a
+/// role nor an account for self-service. The caller's groups must have been resolved.
 pub fn check_access(caller: Caller) -> Result<Caller, TokenRejection> {
     match (caller.no_role_error(), caller.actor()) {
         (Some(error), Actor::Oidc(subject)) if !caller.has_access() => {
@@ -139,15 +139,19 @@ pub(super) struct ValidatedToken {
 impl ValidatedToken {
     /// Converts the validated token to a caller. Fails if the token is bound to a certificate other
     /// than the connection's `certificate`.
-    pub(super) fn caller(self, certificate: Option<Fingerprint>) -> Result<Caller, TokenRejection> {
+    pub(super) fn into_caller(
+        self,
+        certificate: Option<Fingerprint>,
+    ) -> Result<Caller, TokenRejection> {
         let Self { subject, claims, accounts, no_role_error, not_after, binding } = self;
-        let refused = |error| Err(TokenRejection { error, subject: Some(subject.clone()) });
         if binding.is_some() && binding != certificate {
-            return refused(TokenError::Binding);
+            return Err(TokenRejection { error: TokenError::Binding, subject: Some(subject) });
         }
 
-        let caller = Caller::from_token(subject, not_after, claims, certificate);
-        Ok(caller.with_accounts(accounts).with_no_role_error(no_role_error))
+        let caller = Caller::from_token(subject, not_after, claims, certificate)
+            .with_accounts(accounts)
+            .with_no_role_error(no_role_error);
+        Ok(caller)
     }
 }
 
@@ -173,7 +177,8 @@ impl TokenRules {
         token: &str,
         now: Timestamp,
     ) -> Result<ValidatedToken, TokenRejection> {
-        self.check_claims(&signer.issuer, &Claims(self.verify_signature(signer, token)?), now)
+        let claims = Claims(self.verify_signature(signer, token)?);
+        self.check_claims(&signer.issuer, &claims, now)
     }
 
     /// Validates claims whose signature has been verified. `issuer` is the expected `iss` value.
@@ -184,11 +189,11 @@ impl TokenRules {
         now: Timestamp,
     ) -> Result<ValidatedToken, TokenRejection> {
         self.check_issuer_audience_and_type(issuer, claims)?;
-        let subject = self.subject(claims)?;
+        let subject = self.extract_subject(claims)?;
 
-        let refused = |error| TokenRejection { error, subject: Some(subject.clone()) };
-        let not_after = self.check_time(claims, now).map_err(refused)?;
-        let binding = claims.binding().map_err(refused)?;
+        let to_rejection = |error| TokenRejection { error, subject: Some(subject.clone()) };
+        let not_after = self.check_time(claims, now).map_err(to_rejection)?;
+        let binding = claims.parse_binding().map_err(to_rejection)?;
 
         Ok(ValidatedToken { binding, ..self.interpret(subject, claims, not_after) })
     }
@@ -201,21 +206,19 @@ impl TokenRules {
         not_after: Timestamp,
     ) -> ValidatedToken {
         let name = &self.group_claim;
-        let no_role_error = match claims.texts(name) {
-            _ if claims.groups_omitted(name) => TokenError::GroupsOmitted,
-            Some(groups) => {
-                TokenError::NoRole(format!("the claim {name:?} has {}", quoted(groups)))
-            }
-            None => {
-                let others = quoted(claims.0.keys().map(String::as_str));
-                TokenError::NoRole(format!("the claim {name:?} is not among the claims {others}"))
-            }
+        let no_role_error = if claims.groups_omitted(name) {
+            TokenError::GroupsOmitted
+        } else if let Some(groups) = claims.texts(name) {
+            TokenError::NoRole(format!("the claim {name:?} has {}", quote_values(groups)))
+        } else {
+            let others = quote_values(claims.0.keys().map(String::as_str));
+            TokenError::NoRole(format!("the claim {name:?} is not among the claims {others}"))
         };
 
         let account = ACCOUNT_NAME_CLAIMS.iter().find_map(|name| claims.text(name));
         let full_name = claims.text("name").unwrap_or_default();
         let groups = claims.texts(name).unwrap_or_default();
-        let asserted = LoginClaims {
+        let login_claims = LoginClaims {
             lacks_second_factor: self.lacks_second_factor(claims),
             login_digest: self.login_digest,
             ..LoginClaims::new(full_name, account.unwrap_or_default(), groups)
@@ -224,7 +227,7 @@ impl TokenRules {
 
         ValidatedToken {
             subject,
-            claims: asserted,
+            claims: login_claims,
             accounts,
             no_role_error,
             not_after,
@@ -233,13 +236,10 @@ impl TokenRules {
     }
 
     fn lacks_second_factor(&self, claims: &Claims) -> bool {
-        let required = [("acr", &self.second_factor_acr), ("amr", &self.second_factor_amr)];
-        let is_proven = |(name, accepted): &(&str, &Vec<String>)| {
-            let values = claims.texts(name).unwrap_or_default();
-            accepted.iter().any(|value| values.contains(&value.as_str()))
-        };
-
-        required.iter().any(|(_, accepted)| !accepted.is_empty()) && !required.iter().any(is_proven)
+        let is_required = !self.second_factor_acr.is_empty() || !self.second_factor_amr.is_empty();
+        let is_proven = has_any_value(claims, "acr", &self.second_factor_acr)
+            || has_any_value(claims, "amr", &self.second_factor_amr);
+        is_required && !is_proven
     }
 
     /// Verifies an access token's header and signature, and returns its claims.
@@ -252,11 +252,15 @@ impl TokenRules {
             return Err(TokenError::TooLarge(token.len()));
         }
 
-        let header = header_of(token)?;
-        let wrong_algorithm = || TokenError::Algorithm(quoted([header.alg.as_str()]));
-        let pinned = header.alg.parse::<SigningAlgorithm>().ok();
-        let algorithm = pinned.filter(|alg| self.algorithms.contains(alg));
-        let algorithm = algorithm.ok_or_else(wrong_algorithm)?.jwt();
+        let header = parse_header(token)?;
+        let wrong_algorithm = || TokenError::Algorithm(quote_values([header.alg.as_str()]));
+        let algorithm = header
+            .alg
+            .parse::<SigningAlgorithm>()
+            .ok()
+            .filter(|alg| self.algorithms.contains(alg))
+            .ok_or_else(wrong_algorithm)?
+            .jwt();
 
         if header.crit.is_some() {
             return Err(TokenError::Malformed("it has critical extensions"));
@@ -265,6 +269,8 @@ impl TokenRules {
             return Err(TokenError::NotAnAccessToken);
         }
 
+        // Try every key that may have signed the token. `refusal` holds the error to return if no
+        // further key verifies it.
         let candidates = signer.keys.candidates(header.kid.as_deref());
         let mut refusal =
             if candidates.is_empty() { TokenError::UnknownKey } else { wrong_algorithm() };
@@ -273,7 +279,8 @@ impl TokenRules {
             refusal = match decoded {
                 Ok(decoded) => return Ok(decoded.claims),
                 Err(error) => match error.kind() {
-                    // The token may be signed by a key that is newer than the cached ones.
+                    // The token names no key, so a mismatch may mean that it is signed by a key
+                    // that is newer than the cached keys.
                     ErrorKind::InvalidSignature if header.kid.is_none() => TokenError::UnknownKey,
                     ErrorKind::InvalidSignature => TokenError::Signature,
                     ErrorKind::InvalidAlgorithm => wrong_algorithm(),
@@ -297,12 +304,13 @@ impl TokenRules {
 
         let audience = claims.texts("aud").ok_or(TokenError::Claim("aud"))?;
         if !audience.contains(&self.audience.as_deref().ok_or(TokenError::Off)?) {
-            return Err(TokenError::Audience(quoted(audience)));
+            return Err(TokenError::Audience(quote_values(audience)));
         }
 
-        // These claims mark an ID token, which describes a login to a client. The client may pass
-        // it on to anyone, so it must not grant access. Keycloak before 25 puts the nonce into all
-        // tokens, but marks access tokens with `typ: Bearer`.
+        // Reject an ID token, which these claims identify. An ID token describes a login to a
+        // client, and the client may pass it on to anyone, so it must not grant access. A nonce is
+        // tolerated if the token has `typ: Bearer`, because Keycloak before 25 also puts the nonce
+        // into its access tokens.
         let is_bearer = claims.text("typ").is_some_and(|typ| typ.eq_ignore_ascii_case("Bearer"));
         let id_token_claims =
             if is_bearer { &["at_hash", "c_hash"][..] } else { &["nonce", "at_hash", "c_hash"] };
@@ -315,9 +323,10 @@ impl TokenRules {
 
     /// Returns the subject from the configured claim only, because another claim may identify a
     /// different user.
-    pub(super) fn subject(&self, claims: &Claims) -> Result<OidcSubject, TokenError> {
-        let subject = claims.text(&self.subject_claim);
-        let subject = subject.ok_or_else(|| TokenError::NoSubject(self.subject_claim.clone()))?;
+    pub(super) fn extract_subject(&self, claims: &Claims) -> Result<OidcSubject, TokenError> {
+        let subject = claims
+            .text(&self.subject_claim)
+            .ok_or_else(|| TokenError::NoSubject(self.subject_claim.clone()))?;
         Ok(OidcSubject::new(self.issuer.clone(), subject)?)
     }
 
@@ -326,51 +335,69 @@ impl TokenRules {
     fn check_time(&self, claims: &Claims, now: Timestamp) -> Result<Timestamp, TokenError> {
         let now = now.as_millis() / 1000;
         let latest = now.saturating_add(self.leeway_s);
-        let expires = claims.seconds("exp")?.ok_or(TokenError::Claim("exp"))?;
-        let issued = claims.seconds("iat")?.ok_or(TokenError::Claim("iat"))?;
+        let expires_at = claims.seconds("exp")?.ok_or(TokenError::Claim("exp"))?;
+        let issued_at = claims.seconds("iat")?.ok_or(TokenError::Claim("iat"))?;
 
-        if claims.seconds("nbf")?.is_some_and(|from| from > latest) || issued > latest {
+        if claims.seconds("nbf")?.is_some_and(|from| from > latest) || issued_at > latest {
             return Err(TokenError::NotYetValid);
         }
-        if expires.saturating_add(self.leeway_s) <= now {
+        if expires_at.saturating_add(self.leeway_s) <= now {
             return Err(TokenError::Expired);
         }
 
         // No leeway here: the maximum age is the cluster's own limit, measured by its own clock.
-        let oldest = issued.saturating_add(self.max_age_s);
+        let oldest = issued_at.saturating_add(self.max_age_s);
         if oldest < now {
             return Err(TokenError::TooOld);
         }
 
-        let until = expires.saturating_add(self.leeway_s).min(oldest);
-        Ok(Timestamp::from_millis(until.saturating_mul(1000)))
+        let valid_until = expires_at.saturating_add(self.leeway_s).min(oldest);
+        Ok(Timestamp::from_millis(valid_until.saturating_mul(1000)))
     }
 
     /// Returns the user's accounts. Values that are not plain account names are ignored; for
     /// example, the name of an Entra ID guest contains `#EXT#`. A value may include its domain only
     /// if that is exactly the domain for which the claim is configured.
     fn accounts_of(&self, claims: &Claims) -> Vec<User> {
-        let account = |(domain, claim): (&String, &String)| {
-            let value: User = claims.text(claim)?.parse().ok()?;
+        let mut accounts = Vec::new();
+        for (domain, claim) in &self.accounts {
+            let Some(value) = claims.text(claim).and_then(|text| text.parse::<User>().ok()) else {
+                continue;
+            };
+
             let is_plain = !value.name().contains(['#', '@', '\\', '/']);
             let is_own = value.domain().is_empty() || value.domain().eq_ignore_ascii_case(domain);
-            User::new(domain, value.name()).ok().filter(|_| is_plain && is_own)
-        };
+            if is_plain
+                && is_own
+                && let Ok(account) = User::new(domain, value.name())
+            {
+                accounts.push(account);
+            }
+        }
 
-        self.accounts.iter().filter_map(account).collect()
+        accounts
     }
 }
 
-pub(super) fn header_of(token: &str) -> Result<Header, TokenError> {
+/// Returns true if the claim `name` has one of the `accepted` values.
+fn has_any_value(claims: &Claims, name: &str, accepted: &[String]) -> bool {
+    let values = claims.texts(name).unwrap_or_default();
+    accepted.iter().any(|value| values.contains(&value.as_str()))
+}
+
+pub(super) fn parse_header(token: &str) -> Result<Header, TokenError> {
     let malformed = TokenError::Malformed("it doesn't have the three parts of a signed JWT");
+
+    // Split into at most four parts, so that a token with too many dots fails the pattern below.
     let parts: Vec<&str> = token.splitn(4, '.').collect();
     let [header, payload, _] = parts[..] else { return Err(malformed) };
     if header.is_empty() || payload.is_empty() {
         return Err(malformed);
     }
 
-    let bytes = URL_SAFE_NO_PAD.decode(header);
-    let bytes = bytes.map_err(|_| TokenError::Malformed("its header is not base64url"))?;
+    let bytes = URL_SAFE_NO_PAD
+        .decode(header)
+        .map_err(|_| TokenError::Malformed("its header is not base64url"))?;
     serde_json::from_slice(&bytes).map_err(|_| TokenError::Malformed("its header can't be read"))
 }
 

@@ -52,8 +52,9 @@ pub struct KeySet {
 }
 
 impl KeySet {
-    /// Parses a key set. Keys that are not for signatures or are of an unknown type are skipped. So
-    /// are symmetric keys: a signature that the verifier could also create authenticates nothing.
+    /// Parses a key set. Keys that are not for signatures or are of an unknown type are skipped.
+    /// Symmetric keys are skipped too, because a signature that the verifier could also create
+    /// authenticates nothing.
     ///
     /// # Errors
     /// Fails if the document is not a key set, has too many keys, or has no usable key.
@@ -68,7 +69,7 @@ impl KeySet {
             return Err(KeySetError::TooMany(set.keys.len()));
         }
 
-        let keys: Vec<_> = set.keys.into_iter().filter_map(usable).collect();
+        let keys: Vec<_> = set.keys.into_iter().filter_map(parse_signing_key).collect();
         if keys.is_empty() { Err(KeySetError::NoneUsable) } else { Ok(Self { keys }) }
     }
 
@@ -85,19 +86,18 @@ impl KeySet {
     /// AD FS omits `kid` in access tokens, and a provider with a single key may do so too (OpenID
     /// Connect Core 10.1).
     pub(super) fn candidates(&self, id: Option<&str>) -> Vec<&Key> {
-        let is_candidate = |key: &&Key| id.is_none() || key.id.as_deref() == id;
-        self.keys.iter().filter(is_candidate).collect()
+        self.keys.iter().filter(|key: &&Key| id.is_none() || key.id.as_deref() == id).collect()
     }
 }
 
-fn usable(value: Value) -> Option<Key> {
+fn parse_signing_key(value: Value) -> Option<Key> {
     let jwk: Jwk = serde_json::from_value(value).ok()?;
     if !matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature)) {
         return None;
     }
 
     let decoding = match &jwk.algorithm {
-        AlgorithmParameters::RSA(key) => rsa(key)?,
+        AlgorithmParameters::RSA(key) => decode_rsa(key)?,
         _ => DecodingKey::from_jwk(&jwk).ok()?,
     };
 
@@ -108,9 +108,9 @@ fn usable(value: Value) -> Option<Key> {
 
 /// Decodes an RSA key, tolerating a leading zero byte or `=` padding in the modulus, which some
 /// providers add (RFC 7518 6.3.1.1 warns of the former).
-fn rsa(key: &RSAKeyParameters) -> Option<DecodingKey> {
-    let number = |text: &str| URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok();
-    let modulus = number(&key.n)?;
+fn decode_rsa(key: &RSAKeyParameters) -> Option<DecodingKey> {
+    let decode_number = |text: &str| URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok();
+    let modulus = decode_number(&key.n)?;
     let first = modulus.iter().position(|byte| *byte != 0)?;
-    Some(DecodingKey::from_rsa_raw_components(modulus.get(first..)?, &number(&key.e)?))
+    Some(DecodingKey::from_rsa_raw_components(modulus.get(first..)?, &decode_number(&key.e)?))
 }

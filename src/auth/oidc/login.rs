@@ -235,16 +235,19 @@ impl Login<'_> {
                 description.map_or("", String::as_str),
             );
             let description = description.map(|text| format!(": {text}")).unwrap_or_default();
-            return Err(refused(&(plain(error) + &description), advice));
+            return Err(refused(&(sanitise_text(error) + &description), advice));
         }
 
-        let code = fields.remove("code").filter(|code| !code.is_empty());
-        code.map(Zeroizing::new).ok_or(LoginError::Foreign("no code"))
+        fields
+            .remove("code")
+            .filter(|code| !code.is_empty())
+            .map(Zeroizing::new)
+            .ok_or(LoginError::Foreign("no code"))
     }
 
     /// Checks that the person authenticated recently enough, unless `portal.reauthentication`
-    /// waives that. A provider may ignore `max_age`, and the browser's user can remove it from the
-    /// authorization URL.
+    /// waives the check. Sending `max_age` is not sufficient: a provider may ignore it, and the
+    /// browser's user can remove it from the authorization URL.
     ///
     /// # Errors
     /// Fails with the remedy if `auth_time` is missing, is in the future, or is too old for a login
@@ -262,7 +265,7 @@ impl Login<'_> {
 
         let now_s = now.as_millis() / 1000;
         let leeway_s = self.rules.leeway_s;
-        let allowed = self.max_age_s(kind);
+        let max_age_s = self.max_age_s(kind);
         let fault = match login.claims.seconds("auth_time") {
             Err(_) | Ok(None) => "the ID token has no auth_time, although max_age was sent. If \
                  the provider cannot add that claim"
@@ -270,16 +273,17 @@ impl Login<'_> {
             Ok(Some(0)) => "the ID token's auth_time is 0, so the provider does not report when \
                  you authenticated. To log in with this provider"
                 .to_owned(),
-            // A time in the future, such as one in milliseconds, would count as recent permanently.
+            // Reject a time in the future, such as a time given in milliseconds, because it would
+            // always count as recent.
             Ok(Some(time)) if time > now_s.saturating_add(leeway_s) => format!(
                 "the ID token's auth_time is {} seconds in the future. Synchronise the clocks of \
                  the provider and the servers. If they are correct",
                 time - now_s
             ),
-            Ok(Some(time)) if now_s.saturating_sub(time) > allowed.saturating_add(leeway_s) => {
+            Ok(Some(time)) if now_s.saturating_sub(time) > max_age_s.saturating_add(leeway_s) => {
                 format!(
                     "you authenticated at the provider {} seconds ago (auth_time), and at most \
-                 {allowed} are allowed. Log out at the provider, and log in again. If this \
+                 {max_age_s} are allowed. Log out at the provider, and log in again. If this \
                  happens at every login although the clocks are correct",
                     now_s - time
                 )
@@ -296,36 +300,40 @@ impl Login<'_> {
     /// # Errors
     /// Fails if the claims have no usable subject.
     pub fn caller(&self, login: &ProviderLogin, now: Timestamp) -> Result<Caller, TokenRejection> {
-        let subject = self.rules.subject(&login.claims)?;
+        let subject = self.rules.extract_subject(&login.claims)?;
         let end = now.as_millis().saturating_add(limits::MAX_ACCESS_TOKEN_AGE_S * 1000);
-        self.rules.interpret(subject, &login.claims, Timestamp::from_millis(end)).caller(None)
+        self.rules.interpret(subject, &login.claims, Timestamp::from_millis(end)).into_caller(None)
     }
 
-    /// Returns the advice that a test gives before the login, because a provider that loops or
-    /// shows an error page never redirects.
+    /// Returns the advice that a test login shows beforehand. It cannot be shown afterwards,
+    /// because a provider that loops or shows an error page never redirects back.
     pub fn advice_beforehand(&self) -> Vec<String> {
-        let without_callback = self.client.reauthentication.advice_without_callback();
-        self.metadata.advice_without_pkce().into_iter().chain(without_callback).collect()
+        let mut advice = Vec::new();
+        advice.extend(self.metadata.advice_without_pkce());
+        advice.extend(self.client.reauthentication.advice_without_callback());
+        advice
     }
 
     /// Returns the faults that do not prevent a login, for the result of a test.
     pub fn warnings(&self, login: &ProviderLogin) -> Vec<String> {
-        let reauthentication = self.client.reauthentication;
-        let no_logout =
-            "the provider lists no end_session_endpoint, so a logout leaves its session open";
-        let warnings = [
-            login.userinfo_error.as_ref().map(|error| format!("userinfo failed: {error}")),
-            self.client.logout_url(self.metadata, None).is_none().then(|| no_logout.to_owned()),
-            self.metadata.advice_without_pkce(),
-            reauthentication.cost().map(|cost| {
-                format!(
-                    "the cost of portal.reauthentication = {:?}: {cost}",
-                    reauthentication.as_str()
-                )
-            }),
-        ];
+        let mut warnings = Vec::new();
+        if let Some(error) = &login.userinfo_error {
+            warnings.push(format!("userinfo failed: {error}"));
+        }
+        if self.client.logout_url(self.metadata, None).is_none() {
+            let no_logout =
+                "the provider lists no end_session_endpoint, so a logout leaves its session open";
+            warnings.push(no_logout.to_owned());
+        }
+        warnings.extend(self.metadata.advice_without_pkce());
 
-        warnings.into_iter().flatten().collect()
+        let reauthentication = self.client.reauthentication;
+        if let Some(cost) = reauthentication.cost() {
+            let setting = reauthentication.as_str();
+            warnings.push(format!("the cost of portal.reauthentication = {setting:?}: {cost}"));
+        }
+
+        warnings
     }
 
     const fn max_age_s(&self, kind: LoginKind) -> u64 {
@@ -339,10 +347,10 @@ impl Login<'_> {
     fn scopes(&self) -> Vec<&str> {
         match (&self.client.scope, &self.metadata.scopes_supported) {
             (Some(scope), _) => scope.split_whitespace().filter(|name| *name != "openid").collect(),
-            (None, Some(listed)) => {
-                let is_listed = |scope: &&str| listed.iter().any(|name| name == scope);
-                DEFAULT_SCOPES.into_iter().filter(is_listed).collect()
-            }
+            (None, Some(listed)) => DEFAULT_SCOPES
+                .into_iter()
+                .filter(|scope: &&str| listed.iter().any(|name| name == scope))
+                .collect(),
             (None, None) => vec!["profile"],
         }
     }
@@ -382,13 +390,15 @@ fn parse_url<T>(
     text: &str,
     parse: fn(String) -> Result<T, url::ParseError>,
 ) -> Result<T, LoginError> {
-    let is_usable = Fetcher::accepts_url(text) && !text.contains('#');
-    parse(text.to_owned()).ok().filter(|_| is_usable).ok_or(LoginError::Endpoint(name))
+    if !Fetcher::accepts_url(text) || text.contains('#') {
+        return Err(LoginError::Endpoint(name));
+    }
+    parse(text.to_owned()).map_err(|_| LoginError::Endpoint(name))
 }
 
 /// Creates the error for the provider's own text of a refusal, followed by the advice.
 fn refused(text: &str, advice: Option<String>) -> LoginError {
-    let text = plain(text);
+    let text = sanitise_text(text);
     LoginError::Refused(match advice {
         Some(advice) => format!("{}. {advice}", text.trim_end_matches('.')),
         None => text,
@@ -396,7 +406,9 @@ fn refused(text: &str, advice: Option<String>) -> LoginError {
 }
 
 /// Sanitises untrusted text for display on a terminal.
-fn plain(text: &str) -> String {
-    let is_printable = |c: &char| c.is_ascii_graphic() || *c == ' ';
-    text.chars().filter(is_printable).take(MAX_DISPLAYED_CHARS).collect()
+fn sanitise_text(text: &str) -> String {
+    text.chars()
+        .filter(|c: &char| c.is_ascii_graphic() || *c == ' ')
+        .take(MAX_DISPLAYED_CHARS)
+        .collect()
 }

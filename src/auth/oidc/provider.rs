@@ -67,8 +67,8 @@ impl Metadata {
         };
 
         let problem = match serde_json::from_slice::<Self>(&bytes) {
-            // Compare exactly: another spelling would be another issuer, so each of its tokens
-            // would identify another user.
+            // Compare exactly. The issuer is part of a user's identity, so another spelling would
+            // make every token identify a different user.
             Ok(metadata) if metadata.issuer == issuer.as_str() => return Ok(metadata),
             Ok(metadata) => format!("its issuer is {:?}, not {issuer}", metadata.issuer),
             Err(error) => error.to_string(),
@@ -79,13 +79,15 @@ impl Metadata {
     /// Fetches the keys that access tokens are verified with. Taking the issuer name from this
     /// metadata does not weaken the check: the metadata comes from the configured provider and
     /// already determines the trusted keys.
-    pub async fn signer(&self, fetcher: &Fetcher) -> Result<Signer, ProviderError> {
-        let url = || self.jwks_uri.clone();
-        let bytes = fetcher.get(&self.jwks_uri, MAX_KEY_SET_BYTES).await;
-        let bytes = bytes.map_err(|source| ProviderError::Fetch { url: url(), source })?;
+    pub async fn fetch_signer(&self, fetcher: &Fetcher) -> Result<Signer, ProviderError> {
+        let key_set_url = || self.jwks_uri.clone();
+        let bytes = fetcher
+            .get(&self.jwks_uri, MAX_KEY_SET_BYTES)
+            .await
+            .map_err(|source| ProviderError::Fetch { url: key_set_url(), source })?;
 
-        let keys = KeySet::parse(&bytes);
-        let keys = keys.map_err(|source| ProviderError::Keys { url: url(), source })?;
+        let keys = KeySet::parse(&bytes)
+            .map_err(|source| ProviderError::Keys { url: key_set_url(), source })?;
 
         let issuer = self.access_token_issuer.as_ref().unwrap_or(&self.issuer).clone();
         Ok(Signer { issuer, keys })

@@ -50,7 +50,7 @@ pub struct TestKey {
     public: Value,
 }
 
-fn part(bytes: &[u8]) -> String {
+fn encode_base64url(bytes: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
@@ -58,7 +58,8 @@ impl TestKey {
     pub fn ed(id: &'static str) -> Self {
         let pair = KeyPair::generate_for(&PKCS_ED25519).unwrap();
         let key = EncodingKey::from_ed_der(&pair.serialize_der());
-        let public = json!({ "kty": "OKP", "crv": "Ed25519", "x": part(pair.public_key_raw()) });
+        let public =
+            json!({ "kty": "OKP", "crv": "Ed25519", "x": encode_base64url(pair.public_key_raw()) });
         Self { id, algorithm: Algorithm::EdDSA, key, public }
     }
 
@@ -67,7 +68,8 @@ impl TestKey {
         let key = EncodingKey::from_ec_der(&pair.serialize_der());
         // An uncompressed point: a marker byte, then both coordinates.
         let (x, y) = pair.public_key_raw()[1..].split_at(32);
-        let public = json!({ "kty": "EC", "crv": "P-256", "x": part(x), "y": part(y) });
+        let (x, y) = (encode_base64url(x), encode_base64url(y));
+        let public = json!({ "kty": "EC", "crv": "P-256", "x": x, "y": y });
         Self { id, algorithm: Algorithm::ES256, key, public }
     }
 
@@ -76,9 +78,12 @@ impl TestKey {
         let pair = KeyPair::generate_for(&PKCS_RSA_SHA256).unwrap();
         // The raw key follows a 26-byte PKCS #8 header.
         let key = EncodingKey::from_rsa_der(&pair.serialize_der()[26..]);
-        // A SEQUENCE of two integers, the first with a leading zero byte.
+        // The public key is a DER SEQUENCE of two integers: the modulus of 256 bytes after a
+        // leading zero byte, and the exponent. The ranges skip the DER headers and the zero byte.
         let public = pair.public_key_raw();
-        let public = json!({ "kty": "RSA", "n": part(&public[9..265]), "e": part(&public[267..]) });
+        let modulus = encode_base64url(&public[9..265]);
+        let exponent = encode_base64url(&public[267..]);
+        let public = json!({ "kty": "RSA", "n": modulus, "e": exponent });
         Self { id, algorithm: Algorithm::RS256, key, public }
     }
 
@@ -93,8 +98,9 @@ impl TestKey {
     /// Signs a token with an arbitrary header and claims.
     pub fn sign(&self, header: &Value, claims: &Value) -> String {
         let message = unsigned(header, claims);
-        let signed = jsonwebtoken::crypto::sign(message.as_bytes(), &self.key, self.algorithm);
-        format!("{message}.{}", signed.unwrap())
+        let signature =
+            jsonwebtoken::crypto::sign(message.as_bytes(), &self.key, self.algorithm).unwrap();
+        format!("{message}.{signature}")
     }
 
     fn algorithm_name(&self) -> Value {
@@ -112,7 +118,11 @@ impl TestKey {
 }
 
 pub fn unsigned(header: &Value, claims: &Value) -> String {
-    format!("{}.{}", part(header.to_string().as_bytes()), part(claims.to_string().as_bytes()))
+    format!(
+        "{}.{}",
+        encode_base64url(header.to_string().as_bytes()),
+        encode_base64url(claims.to_string().as_bytes())
+    )
 }
 
 pub(crate) fn now_s() -> u64 {
@@ -224,11 +234,11 @@ impl TestProvider {
         let mut header = key.header();
         header["typ"] = "JWT".into();
         let answer = json!({
-            "access_token": part(userinfo.to_string().as_bytes()),
+            "access_token": encode_base64url(userinfo.to_string().as_bytes()),
             "token_type": "Bearer",
             "id_token": key.sign(&header, claims),
         });
-        part(answer.to_string().as_bytes())
+        encode_base64url(answer.to_string().as_bytes())
     }
 
     /// Returns the number of metadata requests.
@@ -294,12 +304,12 @@ async fn serve(
 
                 async move {
                     if request.uri().path() == "/userinfo" {
-                        return Ok(userinfo(&request));
+                        return Ok(serve_userinfo(&request));
                     }
                     if is_token_request {
-                        return Ok::<_, Infallible>(redeemed(request).await);
+                        return Ok::<_, Infallible>(redeem_code(request).await);
                     }
-                    Ok(answer(is_discovery, &state, &issuer).await)
+                    Ok(serve_metadata_or_keys(is_discovery, &state, &issuer).await)
                 }
             });
             drop(http1::Builder::new().serve_connection(TokioIo::new(stream), service).await);
@@ -308,19 +318,23 @@ async fn serve(
 }
 
 /// Handles a token request. The code is the response itself: a JSON object in base64url.
-async fn redeemed(request: Request<Incoming>) -> Response<Full<Bytes>> {
+async fn redeem_code(request: Request<Incoming>) -> Response<Full<Bytes>> {
     let form = request.into_body().collect().await.unwrap().to_bytes();
     let code = form_urlencoded::parse(&form).find(|(name, _)| name == "code").unwrap().1;
     Response::new(Full::new(URL_SAFE_NO_PAD.decode(code.as_bytes()).unwrap().into()))
 }
 
 /// Handles a userinfo request. The access token is the response itself, in base64url.
-fn userinfo(request: &Request<Incoming>) -> Response<Full<Bytes>> {
+fn serve_userinfo(request: &Request<Incoming>) -> Response<Full<Bytes>> {
     let token = &request.headers()["authorization"].as_bytes()["Bearer ".len()..];
     Response::new(Full::new(URL_SAFE_NO_PAD.decode(token).unwrap().into()))
 }
 
-async fn answer(is_discovery: bool, state: &Mutex<State>, issuer: &str) -> Response<Full<Bytes>> {
+async fn serve_metadata_or_keys(
+    is_discovery: bool,
+    state: &Mutex<State>,
+    issuer: &str,
+) -> Response<Full<Bytes>> {
     let (behaviour, mut metadata, keys) = {
         let mut state = state.lock();
         state.metadata_requests += u64::from(is_discovery);

@@ -41,7 +41,7 @@ impl Bench {
         now: Timestamp,
         certificate: Option<Fingerprint>,
     ) -> Result<crate::Caller, TokenRejection> {
-        self.rules.check(&self.signer, token, now)?.caller(certificate)
+        self.rules.check(&self.signer, token, now)?.into_caller(certificate)
     }
 
     /// Returns the error for a token whose valid claims are overridden by `changed`.

@@ -20,10 +20,10 @@ use serde_json::{Map, Value};
 use zeroize::Zeroizing;
 
 use super::reauthentication::advice_if_pkce_is_named;
-use super::{Login, LoginError, ProviderLogin, parse_url, plain, refused};
+use super::{Login, LoginError, ProviderLogin, parse_url, refused, sanitise_text};
 use crate::fetch::{FetchError, Fetcher};
-use crate::oidc::claims::{ACCOUNT_NAME_CLAIMS, Claims, quoted};
-use crate::oidc::jwt::header_of;
+use crate::oidc::claims::{ACCOUNT_NAME_CLAIMS, Claims, quote_values};
+use crate::oidc::jwt::parse_header;
 use crate::oidc::provider::MAX_KEY_SET_BYTES;
 
 /// Maximum size of a response of the token endpoint or the userinfo endpoint, in bytes.
@@ -54,10 +54,10 @@ impl<'c> AsyncHttpClient<'c> for Fetcher {
 
             let url = head.uri.to_string();
             let response = self.send(&url, request, body.into(), MAX_RESPONSE_BYTES).await?;
-            match response.status() {
-                status if status.is_server_error() => Err(FetchError::Status(status)),
-                _ => Ok(response.map(Vec::from)),
+            if response.status().is_server_error() {
+                return Err(FetchError::Status(response.status()));
             }
+            Ok(response.map(Vec::from))
         })
     }
 }
@@ -79,24 +79,30 @@ impl Login<'_> {
             refused(&text, advice_if_pkce_is_named(&text).or(advice))
         })?;
 
-        let id_token = tokens.extra_fields().id_token();
-        let id_token =
-            id_token.ok_or_else(|| unusable("it has no ID token: allow the scope openid"))?;
+        let id_token = tokens
+            .extra_fields()
+            .id_token()
+            .ok_or_else(|| unusable("it has no ID token: allow the scope openid"))?;
         let text = Zeroizing::new(id_token.to_string());
-        let algorithm = header_of(&text).map_err(|_| unusable("the ID token is malformed"))?.alg;
+        let algorithm = parse_header(&text).map_err(|_| unusable("the ID token is malformed"))?.alg;
 
-        // The client secret verifies these algorithms, and such a provider may publish no keys.
+        // The HS algorithms are verified with the client secret. Do not fetch keys for them,
+        // because a provider that uses them may publish none.
         let is_symmetric = algorithm.starts_with("HS");
-        let keys =
-            if is_symmetric { CoreJsonWebKeySet::default() } else { self.keys(fetcher).await? };
+        let keys = if is_symmetric {
+            CoreJsonWebKeySet::default()
+        } else {
+            self.fetch_keys(fetcher).await?
+        };
         let subject = self.verify(id_token, keys.clone(), now).map_err(|problem| {
             unusable(&format!(
                 "the ID token (algorithm {}): {problem}",
-                quoted([algorithm.as_str()])
+                quote_values([algorithm.as_str()])
             ))
         })?;
 
-        let mut claims = payload(&text).ok_or_else(|| unusable("the ID token is malformed"))?;
+        let mut claims =
+            decode_unverified_claims(&text).ok_or_else(|| unusable("the ID token is malformed"))?;
         let mut userinfo_error = None;
         if let Some(endpoint) = &self.metadata.userinfo_endpoint
             && self.lacks_claims(&claims)
@@ -104,15 +110,18 @@ impl Login<'_> {
             let endpoint = parse_url("userinfo_endpoint", endpoint, UserInfoUrl::new)?;
             let client = self.oidc_client(keys)?.set_user_info_url(endpoint);
             let request = client.user_info(tokens.access_token().clone(), Some(subject));
+
+            // If the userinfo endpoint cannot be reached, the login fails only if the ID token
+            // lacks the groups.
             let has_groups = claims.0.contains_key(&self.rules.group_claim);
             match request.request_async(fetcher).await {
-                Ok(userinfo) => supplement(&mut claims, &userinfo)?,
+                Ok(userinfo) => add_userinfo_claims(&mut claims, &userinfo)?,
                 Err(UserInfoError::Request(error)) if !has_groups => return Err(error.into()),
                 Err(UserInfoError::ClaimsVerification(error)) => {
                     return Err(unusable(&format!("userinfo: {}", with_causes(&error))));
                 }
                 // Some providers refuse userinfo for an access token that is meant for an API.
-                Err(error) => userinfo_error = Some(plain(&with_causes(&error))),
+                Err(error) => userinfo_error = Some(sanitise_text(&with_causes(&error))),
             }
         }
 
@@ -120,8 +129,9 @@ impl Login<'_> {
         Ok(ProviderLogin { claims, id_token: text, algorithm, userinfo_error })
     }
 
-    /// Redeems a code that does not exist, and returns whether the provider refuses the client. Any
-    /// other result proves nothing, because a provider may check the code first.
+    /// Redeems a code that does not exist, and returns true if the provider refuses the client.
+    /// `false` does not prove that the client is accepted, because a provider may check the code
+    /// first.
     pub async fn is_client_refused(&self, fetcher: &Fetcher) -> bool {
         let response = self.request_tokens(fetcher, "holdfast-connection-test").await;
         matches!(response, Ok(Err(refusal)) if is_about_client(&refusal))
@@ -130,37 +140,42 @@ impl Login<'_> {
     /// Refuses a login whose access token the API would attribute to another identity. The person
     /// could otherwise approve their own requests, and evade a denial.
     fn check_one_identity(&self, claims: &Claims, access_token: &str) -> Result<(), LoginError> {
-        let (Some(audience), Some(token)) = (&self.rules.audience, payload(access_token)) else {
+        let (Some(audience), Some(token)) =
+            (&self.rules.audience, decode_unverified_claims(access_token))
+        else {
             return Ok(());
         };
 
         let is_for_api =
             token.texts("aud").is_some_and(|audiences| audiences.contains(&audience.as_str()));
         let name = &self.rules.subject_claim;
-        match (claims.text(name), token.text(name)) {
-            (Some(in_id_token), Some(in_access_token))
-                if is_for_api && in_id_token != in_access_token =>
-            {
-                Err(unusable(&format!(
-                    "the ID token and the access token differ in the claim {name:?}, so one person \
+        if let (Some(in_id_token), Some(in_access_token)) = (claims.text(name), token.text(name))
+            && is_for_api
+            && in_id_token != in_access_token
+        {
+            return Err(unusable(&format!(
+                "the ID token and the access token differ in the claim {name:?}, so one person \
                  would have two identities: set oidc.subject_claim to a claim that is the same in \
                  both"
-                )))
-            }
-            _ => Ok(()),
+            )));
         }
+
+        Ok(())
     }
 
-    /// Calls the token endpoint. The metadata lists how clients may authenticate, but not which
-    /// method this client was registered with, so a refused client tries the other method.
+    /// Calls the token endpoint. The metadata lists the ways in which clients may authenticate, but
+    /// not the method that this client was registered with. So if the provider refuses the client
+    /// with HTTP Basic, the request is repeated with the secret in the body.
     async fn request_tokens(
         &self,
         fetcher: &Fetcher,
         code: &str,
     ) -> Result<Result<CoreTokenResponse, StandardErrorResponse<CoreErrorResponseType>>, LoginError>
     {
-        let listed = self.metadata.token_endpoint_auth_methods_supported.as_ref();
-        let has_basic = listed
+        let has_basic = self
+            .metadata
+            .token_endpoint_auth_methods_supported
+            .as_ref()
             .is_none_or(|methods| methods.iter().any(|method| method == "client_secret_basic"));
         let mut uses_basic = has_basic && self.client.secret.is_some();
 
@@ -168,8 +183,10 @@ impl Login<'_> {
             let endpoint =
                 parse_url("token_endpoint", &self.metadata.token_endpoint, TokenUrl::new)?;
             let method = if uses_basic { AuthType::BasicAuth } else { AuthType::RequestBody };
-            let client = self.oidc_client(CoreJsonWebKeySet::default())?;
-            let client = client.set_token_uri(endpoint).set_auth_type(method);
+            let client = self
+                .oidc_client(CoreJsonWebKeySet::default())?
+                .set_token_uri(endpoint)
+                .set_auth_type(method);
 
             let mut request = client
                 .exchange_code(AuthorizationCode::new(code.to_owned()))
@@ -197,8 +214,9 @@ impl Login<'_> {
         }
     }
 
-    /// Fetches the provider's keys. Logins are rare, so no cache can delay a key rotation.
-    async fn keys(&self, fetcher: &Fetcher) -> Result<CoreJsonWebKeySet, LoginError> {
+    /// Fetches the provider's keys. They are not cached: logins are rare, and a cache could delay a
+    /// key rotation.
+    async fn fetch_keys(&self, fetcher: &Fetcher) -> Result<CoreJsonWebKeySet, LoginError> {
         let bytes = fetcher.get(&self.metadata.jwks_uri, MAX_KEY_SET_BYTES).await?;
         serde_json::from_slice(&bytes).map_err(|error| unusable(&format!("its key set: {error}")))
     }
@@ -210,25 +228,30 @@ impl Login<'_> {
         keys: CoreJsonWebKeySet,
         now: Timestamp,
     ) -> Result<SubjectIdentifier, String> {
+        // The verifier gets a time that is earlier by the leeway, so that it tolerates clock skew
+        // when it checks the expiry.
         let earliest = now.as_millis().saturating_sub(self.rules.leeway_s.saturating_mul(1000));
         let client = self.oidc_client(keys).map_err(|error| error.to_string())?;
 
         let verifier = client
             .id_token_verifier()
-            // An unsigned token is still refused.
+            // Despite its name, `allow_any_alg` still refuses an unsigned token.
             .allow_any_alg()
             .set_other_audience_verifier_fn(|_| true)
             .set_time_fn(move || (UNIX_EPOCH + Duration::from_millis(earliest)).into());
-        let claims = id_token.claims(&verifier, &self.secret.nonce());
-        let claims = claims.map_err(|error| with_causes(&error))?;
+        let claims = id_token
+            .claims(&verifier, &self.secret.nonce())
+            .map_err(|error| with_causes(&error))?;
 
+        // The verifier above accepts additional audiences. A token that has several must therefore
+        // name this client as its authorized party (`azp`).
         let audiences = claims.audiences();
         let is_ours = match claims.authorized_party() {
             Some(party) => party.as_str() == self.client.client_id,
             None => audiences.len() == 1,
         };
         if !is_ours {
-            let audiences = quoted(audiences.iter().map(|audience| audience.as_str()));
+            let audiences = quote_values(audiences.iter().map(|audience| audience.as_str()));
             return Err(format!("its audience is {audiences}, and azp is not portal.client_id"));
         }
 
@@ -236,11 +259,13 @@ impl Login<'_> {
     }
 
     fn lacks_claims(&self, claims: &Claims) -> bool {
-        let has = |name: &str| claims.0.contains_key(name);
+        let has_claim = |name: &str| claims.0.contains_key(name);
         let configured = [&self.rules.group_claim, &self.rules.subject_claim];
-        !configured.into_iter().chain(self.rules.accounts.values()).all(|name| has(name))
-            || !has("name")
-            || !ACCOUNT_NAME_CLAIMS.into_iter().any(has)
+        let has_configured_claims =
+            configured.into_iter().chain(self.rules.accounts.values()).all(|name| has_claim(name));
+        !has_configured_claims
+            || !has_claim("name")
+            || !ACCOUNT_NAME_CLAIMS.into_iter().any(has_claim)
     }
 }
 
@@ -251,7 +276,7 @@ fn is_about_client(refusal: &StandardErrorResponse<CoreErrorResponseType>) -> bo
 }
 
 /// Adds the userinfo claims that the ID token does not have.
-fn supplement(
+fn add_userinfo_claims(
     claims: &mut Claims,
     userinfo: &UserInfoClaims<OtherClaims, CoreGenderClaim>,
 ) -> Result<(), LoginError> {
@@ -269,11 +294,11 @@ fn supplement(
 }
 
 /// Returns all claims of a JWT, without verifying it.
-fn payload(token: &str) -> Option<Claims> {
+fn decode_unverified_claims(token: &str) -> Option<Claims> {
     let bytes = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
     serde_json::from_slice(&bytes).ok().map(Claims)
 }
 
 fn unusable(problem: &str) -> LoginError {
-    LoginError::Answer(plain(problem))
+    LoginError::Answer(sanitise_text(problem))
 }

@@ -69,17 +69,18 @@ impl Reauthentication {
         description: &str,
     ) -> Option<String> {
         let description = description.to_ascii_lowercase();
-        let prompt = self.without_prompt();
-        let max_age = self.without_max_age();
-        let named = [("prompt", prompt), ("max_age", max_age)]
-            .into_iter()
-            .find_map(|(name, weaker)| weaker.filter(|_| description.contains(name)));
-
         if let Some(advice) = advice_if_pkce_is_named(&description) {
             return Some(advice);
         }
-        if let Some(weaker) = named {
-            return Some(format!("An administrator can {}", weaker.remedy()));
+
+        let prompt = self.without_prompt();
+        let max_age = self.without_max_age();
+        for (name, weaker) in [("prompt", prompt), ("max_age", max_age)] {
+            if let Some(weaker) = weaker
+                && description.contains(name)
+            {
+                return Some(format!("An administrator can {}", weaker.remedy()));
+            }
         }
 
         let mut candidates = Vec::new();
@@ -90,13 +91,12 @@ impl Reauthentication {
         }
 
         for (name, weaker) in [("prompt=login", prompt), ("max_age", max_age)] {
+            let Some(weaker) = weaker else { continue };
             let start = if candidates.is_empty() { "If" } else { "If instead" };
-            candidates.extend(weaker.map(|weaker| {
-                format!(
-                    "{start} the provider refuses {name}, an administrator can {}",
-                    weaker.remedy()
-                )
-            }));
+            let remedy = weaker.remedy();
+            candidates.push(format!(
+                "{start} the provider refuses {name}, an administrator can {remedy}"
+            ));
         }
 
         (!candidates.is_empty()).then(|| candidates.join(".\n\n"))
@@ -134,7 +134,7 @@ impl Reauthentication {
 }
 
 impl Metadata {
-    /// Returns advice if the provider does not list PKCE with S256. That does not refuse the login,
+    /// Returns advice if the provider does not list PKCE with S256. The login is still attempted,
     /// because some providers support PKCE without listing it.
     pub fn advice_without_pkce(&self) -> Option<String> {
         let is_listed =

@@ -24,7 +24,7 @@ pub struct ProviderProfile {
 }
 
 /// Merges `fields` into an object.
-fn with(mut object: Value, fields: Value) -> Value {
+fn merge_fields(mut object: Value, fields: Value) -> Value {
     let Value::Object(fields) = fields else { panic!("{fields}") };
     object.as_object_mut().unwrap().extend(fields);
     object
@@ -60,8 +60,11 @@ pub fn entra(issuer: &str, key: &TestKey, groups: usize) -> ProviderProfile {
     ProviderProfile {
         metadata: json!({}),
         // Entra ID marks its keys for signing but specifies no algorithm.
-        keys: vec![with(key.jwk(), json!({ "alg": null, "x5t": key.id, "issuer": issuer }))],
-        token: key.sign(&header, &with(claims, group_claims)),
+        keys: vec![merge_fields(
+            key.jwk(),
+            json!({ "alg": null, "x5t": key.id, "issuer": issuer }),
+        )],
+        token: key.sign(&header, &merge_fields(claims, group_claims)),
         audience: APP.to_owned(),
         subject_claim: "sub",
         group,
@@ -83,7 +86,7 @@ pub fn ad_fs(issuer: &str, key: &TestKey) -> ProviderProfile {
 
     ProviderProfile {
         metadata: json!({ "access_token_issuer": own_name, "capabilities": ["kdf_ver2"] }),
-        keys: vec![with(key.jwk(), json!({ "x5t": key.id, "x5c": ["MIIC"] }))],
+        keys: vec![merge_fields(key.jwk(), json!({ "x5t": key.id, "x5c": ["MIIC"] }))],
         token: key.sign(&json!({ "typ": "JWT", "alg": "RS256", "x5t": key.id }), &claims),
         audience,
         subject_claim: "primarysid",
@@ -102,11 +105,11 @@ pub fn keycloak(issuer: &str, key: &TestKey) -> ProviderProfile {
         "groups": ["/staff", "/staff/help-desk"],
     });
 
-    let for_algorithm =
-        |name: &str| with(key.jwk(), json!({ "alg": name, "x5t": "x", "x5t#S256": "y" }));
+    let keys = ["PS256", "RS512", "RS256"]
+        .map(|name| merge_fields(key.jwk(), json!({ "alg": name, "x5t": "x", "x5t#S256": "y" })));
     ProviderProfile {
         metadata: json!({}),
-        keys: ["PS256", "RS512", "RS256"].map(for_algorithm).to_vec(),
+        keys: keys.to_vec(),
         token: key.sign(&json!({ "alg": "RS256", "typ": "JWT", "kid": key.id }), &claims),
         audience: "holdfast".to_owned(),
         subject_claim: "sub",
@@ -126,8 +129,8 @@ pub fn ping_federate(issuer: &str, key: &TestKey) -> ProviderProfile {
     ProviderProfile {
         metadata: json!({}),
         keys: vec![
-            with(key.jwk(), json!({ "alg": null })),
-            with(key.jwk(), json!({ "kid": "other" })),
+            merge_fields(key.jwk(), json!({ "alg": null })),
+            merge_fields(key.jwk(), json!({ "kid": "other" })),
         ],
         token: key.sign(&json!({ "alg": "RS256", "kid": key.id, "pi.atm": "4" }), &claims),
         audience: "holdfast".to_owned(),

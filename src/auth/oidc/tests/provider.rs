@@ -35,7 +35,7 @@ async fn until(description: &str, mut done: impl AsyncFnMut() -> bool) {
 }
 
 async fn refusal(tokens: &TokenVerifier, token: &str) -> TokenError {
-    tokens.caller(token, None, now()).await.unwrap_err().error
+    tokens.authenticate(token, None, now()).await.unwrap_err().error
 }
 
 #[tokio::test]
@@ -46,7 +46,7 @@ async fn the_keys_come_from_the_provider_and_the_first_call_waits_for_them() {
     let token = key.token(&provider.claims("alice", &["auditor"]));
     let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
 
-    let caller = tokens.caller(&token, None, now()).await.unwrap();
+    let caller = tokens.authenticate(&token, None, now()).await.unwrap();
     assert_eq!(groups_of(&caller), ["auditor"]);
     assert!(tokens.keys_age().unwrap() < WAIT_TIMEOUT);
 
@@ -64,14 +64,16 @@ async fn unknown_key_triggers_a_refresh_that_is_rate_limited() {
     until("the first keys", async || tokens.keys_age().is_some()).await;
 
     provider.publish_keys(&[&new]);
-    until("the new key", async || tokens.caller(&token(&new), None, now()).await.is_ok()).await;
+    until("the new key", async || tokens.authenticate(&token(&new), None, now()).await.is_ok())
+        .await;
     // A key that the provider no longer publishes is no longer accepted.
     assert_eq!(refusal(&tokens, &token(&old)).await, TokenError::UnknownKey);
 
     // A different key under the same id.
     let next = TestKey::ed("new");
     provider.publish_keys(&[&next]);
-    until("the next key", async || tokens.caller(&token(&next), None, now()).await.is_ok()).await;
+    until("the next key", async || tokens.authenticate(&token(&next), None, now()).await.is_ok())
+        .await;
 
     let requests_before = provider.metadata_requests();
     let began = Instant::now();
@@ -103,13 +105,13 @@ async fn cached_keys_outlast_an_outage_until_their_maximum_age() {
     provider.set(Behaviour::Fails);
     let failures = tokens.failures();
     until("a failed question", async || tokens.failures() > failures).await;
-    assert!(tokens.caller(&token, None, now()).await.is_ok(), "the keys are young enough");
+    assert!(tokens.authenticate(&token, None, now()).await.is_ok(), "the keys are young enough");
 
     skip(times.max_age).await;
     assert_eq!(refusal(&tokens, &token).await, TokenError::NoKeys);
 
     provider.set(Behaviour::Normal);
-    until("new keys", async || tokens.caller(&token, None, now()).await.is_ok()).await;
+    until("new keys", async || tokens.authenticate(&token, None, now()).await.is_ok()).await;
     refresher.abort();
 }
 
@@ -134,7 +136,7 @@ async fn hung_provider_delays_only_unknown_keys_and_only_briefly() {
     .await;
 
     let good = key.token(&provider.claims("alice", &["auditor"]));
-    assert!(tokens.caller(&good, None, now()).await.is_ok());
+    assert!(tokens.authenticate(&good, None, now()).await.is_ok());
     refresher.abort();
 }
 
@@ -170,5 +172,5 @@ async fn discovery_fails_for_a_faulty_or_untrusted_provider() {
     assert!(error.to_string().contains("by none of the CAs"), "{error}");
 
     let metadata = Metadata::discover(&provider.fetcher(), &issuer).await.unwrap();
-    assert_eq!(metadata.signer(&provider.fetcher()).await.unwrap().keys.len(), 1);
+    assert_eq!(metadata.fetch_signer(&provider.fetcher()).await.unwrap().keys.len(), 1);
 }
