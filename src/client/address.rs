@@ -16,8 +16,12 @@ pub struct Address {
 impl Address {
     /// Parses `host:port,host:port,...`.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, FieldError> {
-        let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-        let addresses = parts.map(str::parse).collect::<Result<Vec<Self>, FieldError>>()?;
+        let addresses = text
+            .split(',')
+            .map(str::trim)
+            .filter(|part| !part.is_empty())
+            .map(str::parse)
+            .collect::<Result<Vec<Self>, FieldError>>()?;
         if addresses.is_empty() {
             return Err(FieldError::new("addr", "names no server; give host:port,host:port,..."));
         }
@@ -29,8 +33,8 @@ impl Address {
         &self.host
     }
 
-    /// Returns true if the host is an IP address or a valid DNS name. Only then can a certificate
-    /// name it, and a client be opened for the address.
+    /// Returns true if the host is an IP address or a valid DNS name. A certificate cannot name any
+    /// other host, so no client can be opened for an address with an invalid host.
     pub fn has_valid_host(&self) -> bool {
         rustls_pki_types::ServerName::try_from(self.host.as_str()).is_ok()
     }
@@ -44,22 +48,26 @@ impl FromStr for Address {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let bad = || FieldError::new("addr", format!("{text:?} is not host:port"));
-        let bare = text.strip_prefix("https://").unwrap_or(text);
-        let (host, port) = bare.rsplit_once(':').ok_or_else(bad)?;
+        let syntax_error = || FieldError::new("addr", format!("{text:?} is not host:port"));
+        let (host, port) = text
+            .strip_prefix("https://")
+            .unwrap_or(text)
+            .rsplit_once(':')
+            .ok_or_else(syntax_error)?;
 
         let host = match host.strip_prefix('[') {
-            Some(rest) => rest.strip_suffix(']').ok_or_else(bad)?,
-            None if host.contains(':') => return Err(bad()),
+            Some(rest) => rest.strip_suffix(']').ok_or_else(syntax_error)?,
+            None if host.contains(':') => return Err(syntax_error()),
             None => host,
         };
 
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
-        if host.is_empty() || !host.bytes().all(is_allowed) {
-            return Err(bad());
+        if host.is_empty()
+            || !host.bytes().all(|byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte))
+        {
+            return Err(syntax_error());
         }
 
-        let port = port.parse().ok().filter(|port| *port != 0).ok_or_else(bad)?;
+        let port = port.parse().ok().filter(|port| *port != 0).ok_or_else(syntax_error)?;
         Ok(Self { host: host.to_owned(), port })
     }
 }

@@ -108,8 +108,7 @@ impl Client {
         let message = wire::present(response.checkpoint, "checkpoint")?;
         let checkpoint = wire::well_formed(Checkpoint::from_message(message))?;
 
-        let verified = checkpoint.verify(&self.inner.anchors, self.inner.clock.now());
-        verified.map_err(|error| {
+        checkpoint.verify(&self.inner.anchors, self.inner.clock.now()).map_err(|error| {
             ClientError::BadResponse(format!(
                 "the checkpoint doesn't verify: {}",
                 with_causes(&error)
@@ -166,7 +165,9 @@ impl AuditListing {
         }
     }
 
-    /// Records where to resume and where to stop, so that a reopened listing does not grow.
+    /// Updates the request after a page, so that a reopened stream resumes after the last record
+    /// received. An open-ended request is limited to the first head that a server reported, so that
+    /// reopening does not add newer records to the listing.
     fn record_progress(&mut self, page: &v1::ListRecordsResponse) {
         self.archived.clone_from(&page.archived);
         if let Some(last) = page.records.last() {
@@ -177,7 +178,8 @@ impl AuditListing {
         if self.head.is_none()
             && let Some(head) = page.head.clone()
         {
-            if self.request.last_sequence == 0 {
+            let is_open_ended = self.request.last_sequence == 0;
+            if is_open_ended {
                 self.request.last_sequence = head.sequence;
             }
             self.head = Some(head);

@@ -28,8 +28,9 @@ use crate::reason::ErrorReason;
 
 /// gRPC metadata key that carries the bearer access token.
 const AUTHORIZATION: &str = "authorization";
-/// Number of endpoints whose names are resolved in advance. The later ones are an agent's fallback,
-/// which may be internal names that a device outside the office should not send to a name server.
+/// Number of endpoints whose names are resolved in advance. The limit exists because an agent lists
+/// its fallback endpoints last. Their names may be internal, and a device outside the office should
+/// not send internal names to a name server.
 const PREFETCHED_ENDPOINTS: usize = 3;
 
 /// The client's pool of configured servers, which tracks the server to call next.
@@ -44,6 +45,14 @@ pub(super) struct Pool {
 struct Preferred {
     index: usize,
     connection: Option<Connection>,
+}
+
+/// The server to which one attempt of a call is sent.
+struct Target<'a> {
+    /// The index of the endpoint in the pool.
+    index: usize,
+    endpoint: &'a Endpoint,
+    connection: Connection,
 }
 
 /// The overall deadline and the per-attempt timeout of a client call.
@@ -70,25 +79,26 @@ impl Pool {
         self.endpoints.get(self.preferred.lock().index)
     }
 
-    /// Returns the preferred endpoint with its index and its connection. An `other_server` that a
-    /// search has found becomes the preferred one.
-    fn connection(
-        &self,
-        other_server: Option<OtherServer>,
-    ) -> Option<(usize, &Endpoint, Connection)> {
+    /// Returns the preferred endpoint with its index and its connection. If a search has found
+    /// `other_server`, that server first becomes the preferred one.
+    fn select_target(&self, other_server: Option<OtherServer>) -> Option<Target<'_>> {
         let mut preferred = self.preferred.lock();
         if let Some(OtherServer { index, connection }) = other_server {
             *preferred = Preferred { index, connection: Some(connection) };
         }
 
-        let endpoint = self.endpoints.get(preferred.index)?;
-        let next_endpoints = self.endpoints.iter().cycle().skip(preferred.index);
+        let index = preferred.index;
+        let endpoint = self.endpoints.get(index)?;
         let connection = preferred.connection.get_or_insert_with(|| {
-            next_endpoints.take(PREFETCHED_ENDPOINTS).for_each(Endpoint::prefetch);
+            self.endpoints
+                .iter()
+                .cycle()
+                .skip(index)
+                .take(PREFETCHED_ENDPOINTS)
+                .for_each(Endpoint::prefetch);
             endpoint.connection()
         });
-        let connection = connection.clone();
-        Some((preferred.index, endpoint, connection))
+        Some(Target { index, endpoint, connection: connection.clone() })
     }
 
     /// Drops the pool's connection, which closes as soon as no call uses it.
@@ -96,65 +106,77 @@ impl Pool {
         self.preferred.lock().connection = None;
     }
 
-    /// Prefers a new connection to the next endpoint, which may be the same one. Returns false if
-    /// another call has already failed over from `failed`. The old connection closes as soon as no
-    /// call uses it, so that a fleet that fails over does not fill the ports of both servers.
+    /// Gives up the connection `failed`, so that the next attempt opens a new connection to the
+    /// next endpoint (the same endpoint if there is only one). Returns false if another call has
+    /// already failed over from `failed`.
+    ///
+    /// The old connection closes as soon as no call uses it. Otherwise, a fleet of devices that
+    /// fails over would occupy connections on both servers.
     fn fail_over_from(&self, failed: Connection) -> bool {
         let mut preferred = self.preferred.lock();
         let is_current =
             preferred.connection.as_ref().is_some_and(|current| current.is_same(&failed));
 
         if is_current {
-            self.advance(&mut preferred);
+            self.prefer_next_endpoint(&mut preferred);
         }
         is_current
     }
 
-    fn advance(&self, preferred: &mut Preferred) {
+    fn prefer_next_endpoint(&self, preferred: &mut Preferred) {
         if let Some(endpoint) = self.endpoints.get(preferred.index) {
             endpoint.rotate();
         }
 
-        let next = preferred.index.saturating_add(1).checked_rem(self.endpoints.len());
-        *preferred = Preferred { index: next.unwrap_or(0), connection: None };
+        *preferred = Preferred {
+            index: preferred.index.saturating_add(1).checked_rem(self.endpoints.len()).unwrap_or(0),
+            connection: None,
+        };
     }
 
-    /// Returns the error for a broken read-only stream. It is [`ClientError::Unreachable`] if
-    /// another server may succeed, and the next call then fails over.
+    /// Returns the error for a broken read-only stream. If another server may succeed, the error is
+    /// [`ClientError::Unreachable`], and the pool fails over for the next call.
     pub(super) fn stream_error(&self, status: &Status) -> ClientError {
         let mut preferred = self.preferred.lock();
         let Some(endpoint) = self.endpoints.get(preferred.index) else { return no_endpoint() };
 
-        classify(status, endpoint).unwrap_or_else(|Retryable { problem, retry_after, .. }| {
-            self.advance(&mut preferred);
-            ClientError::Unreachable {
-                waited: Duration::ZERO,
-                attempts: 1,
-                answers: format!("{}: {problem}", endpoint.address()),
-                outcome_unknown: false,
-                retry_after,
-            }
-        })
+        let Retryable { problem, retry_after, .. } = match classify(status, endpoint) {
+            Ok(error) => return error,
+            Err(retryable) => retryable,
+        };
+
+        self.prefer_next_endpoint(&mut preferred);
+        ClientError::Unreachable {
+            waited: Duration::ZERO,
+            attempts: 1,
+            answers: format!("{}: {problem}", endpoint.address()),
+            outcome_unknown: false,
+            retry_after,
+        }
     }
 
     /// Formats each server's last error, grouping servers that returned the same error.
     fn summarise_errors(&self, last_errors: &LastErrors) -> String {
-        let mut summary: Vec<(&str, Vec<String>)> = Vec::new();
+        let mut addresses_by_problem: Vec<(&str, Vec<String>)> = Vec::new();
         for (index, ServerError { problem, .. }) in last_errors {
             let address = self.endpoints.get(*index).map(|endpoint| endpoint.address().to_string());
-            match summary.iter_mut().find(|(listed, _)| listed == problem) {
+            match addresses_by_problem.iter_mut().find(|(listed, _)| listed == problem) {
                 Some((_, addresses)) => {
-                    let unlisted = address.filter(|address| !addresses.contains(address));
-                    addresses.extend(unlisted);
+                    if let Some(address) = address
+                        && !addresses.contains(&address)
+                    {
+                        addresses.push(address);
+                    }
                 }
-                None => summary.push((problem, address.into_iter().collect())),
+                None => addresses_by_problem.push((problem, address.into_iter().collect())),
             }
         }
 
-        let summary = summary
+        addresses_by_problem
             .iter()
-            .map(|(problem, addresses)| format!("{}: {problem}", addresses.join(", ")));
-        summary.collect::<Vec<_>>().join("; ")
+            .map(|(problem, addresses)| format!("{}: {problem}", addresses.join(", ")))
+            .collect::<Vec<_>>()
+            .join("; ")
     }
 
     /// Retries a call until it succeeds, is refused, or reaches its deadline. `attempt` receives a
@@ -172,18 +194,18 @@ impl Pool {
         F: Fn(Channel, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let started = Instant::now();
-        let end = started.checked_add(timeouts.deadline).unwrap_or(started);
+        let start_time = Instant::now();
+        let end = start_time.checked_add(timeouts.deadline).unwrap_or(start_time);
         let mut attempts: u32 = 0;
         let mut retry_state = RetryState::new(self.endpoints.len());
         let mut backoff = RetrySchedule::new(self.endpoints.len());
-        let remaining = || end.saturating_duration_since(Instant::now());
+        let time_left = || end.saturating_duration_since(Instant::now());
         let mut other_server = None;
 
         loop {
-            let (index, endpoint, connection) =
-                self.connection(other_server.take()).ok_or_else(no_endpoint)?;
-            let limit = timeouts.attempt.min(remaining());
+            let Target { index, endpoint, connection } =
+                self.select_target(other_server.take()).ok_or_else(no_endpoint)?;
+            let limit = timeouts.attempt.min(time_left());
             attempts = attempts.saturating_add(1);
 
             let mut request = Request::new(message.clone());
@@ -194,7 +216,7 @@ impl Pool {
                 request.set_timeout(limit);
             }
 
-            let attempted_at = Instant::now();
+            let attempt_start = Instant::now();
             let sending = attempt(connection.channel.clone(), request);
             let failure = match attempt_once(endpoint, &connection, limit, sending).await {
                 Ok(response) => return Ok(response),
@@ -202,33 +224,48 @@ impl Pool {
             };
 
             let server = connection.server();
-            // A silent address has already had parallel connections, so a search would add nothing.
+            // An address is silent if the attempt reached no server within the failover timeout. In
+            // that time, the endpoint has already tried parallel connections, so a search for
+            // another server would add nothing.
             let is_silent =
-                server.is_none() && attempted_at.elapsed() >= FAILOVER_TIMEOUT.min(limit);
+                server.is_none() && attempt_start.elapsed() >= FAILOVER_TIMEOUT.min(limit);
             let is_final = matches!(failure, Failure::Final(_));
             let is_first_failure = retry_state.record_server(index, server, &failure);
 
-            let has_failed_over = !is_final && self.fail_over_from(connection);
-            let after = match retry_state.record_failure(index, failure, remaining().is_zero()) {
-                Ok(after) => after,
-                Err(error) if is_final => return Err(error),
-                Err(error) => {
-                    let search = self.search_before_giving_up(&retry_state, remaining());
-                    other_server = Some(search.await.ok_or(error)?);
-                    continue;
-                }
-            };
+            let mut has_failed_over = false;
+            if !is_final {
+                has_failed_over = self.fail_over_from(connection);
+            }
+            let retry_after =
+                match retry_state.record_failure(index, failure, time_left().is_zero()) {
+                    Ok(retry_after) => retry_after,
+                    Err(error) if is_final => return Err(error),
+                    Err(error) => {
+                        // Every address has refused the call, or is unreachable. An address may
+                        // lead to several servers, so look for another server before returning the
+                        // error.
+                        let server = self
+                            .search_before_giving_up(&retry_state, time_left())
+                            .await
+                            .ok_or(error)?;
+                        other_server = Some(server);
+                        continue;
+                    }
+                };
 
-            // Of the calls that have shared the connection, only one searches.
+            // The failed address may lead to other servers, so search for one. Several calls may
+            // have shared the failed connection. Only the call that performed the failover
+            // searches.
             if endpoint.is_shared() && has_failed_over && is_first_failure && !is_silent {
                 let failed = &retry_state.failed_servers;
                 other_server =
-                    Search::SHORT.run(&self.endpoints, &[index], failed, remaining()).await;
+                    Search::SHORT.run(&self.endpoints, &[index], failed, time_left()).await;
             }
 
-            let pause = if other_server.is_some() { Duration::ZERO } else { backoff.next(after) };
-            if pause >= remaining() {
-                return Err(self.deadline_error(&retry_state, started.elapsed(), attempts));
+            let pause =
+                if other_server.is_some() { Duration::ZERO } else { backoff.next(retry_after) };
+            if pause >= time_left() {
+                return Err(self.deadline_error(&retry_state, start_time.elapsed(), attempts));
             }
 
             if !pause.is_zero() {
@@ -237,7 +274,8 @@ impl Pool {
         }
     }
 
-    /// Searches the addresses that have refused a call for a server that has not.
+    /// Searches behind the addresses that have refused the call for a server that has not refused
+    /// it yet.
     async fn search_before_giving_up(
         &self,
         retry_state: &RetryState,
@@ -246,27 +284,38 @@ impl Pool {
         let servers = &retry_state.skipped_servers;
         let mut indexes = retry_state.skipped_indexes();
 
-        // In a list that can name every server, only a repeated server reveals a shared address.
+        // Normally, only addresses that are taken to be shared by several servers are searched. But
+        // if there are fewer distinct servers than addresses, one server was reached at two
+        // addresses. Any of the addresses may then be shared, so all are searched.
         let has_repeated_server = (1..indexes.len()).contains(&servers.len());
         if !has_repeated_server {
             indexes.retain(|index| self.endpoints.get(*index).is_some_and(Endpoint::is_shared));
         }
 
-        // If no certificate was trusted, the cause is probably on this side, such as a wrong clock.
+        // If `servers` is empty, no server's certificate was trusted. The cause is then probably on
+        // the client, such as a wrong clock, so a short search is enough.
         let search = if servers.is_empty() { Search::SHORT } else { Search::THOROUGH };
         search.run(&self.endpoints, &indexes, servers, remaining).await
     }
 
-    /// Makes the next call use a server at the first address that is not among `visited`, and adds
-    /// the present server to that list before. Returns false if the search finds none.
+    /// Adds the currently connected server to `visited`. Then searches behind the first address for
+    /// a server that is not in `visited`, and makes the next call use that server. Returns false if
+    /// the search finds none.
     pub(super) async fn visit_other_server(
         &self,
         visited: &mut Vec<ServerCertificate>,
         remaining: Duration,
     ) -> bool {
-        visited.extend(self.preferred.lock().connection.as_ref().and_then(Connection::server));
+        if let Some(server) = self.preferred.lock().connection.as_ref().and_then(Connection::server)
+        {
+            visited.push(server);
+        }
+
         let other_server = Search::SURVEY.run(&self.endpoints, &[0], visited, remaining).await;
-        other_server.is_some() && self.connection(other_server).is_some()
+        if other_server.is_none() {
+            return false;
+        }
+        self.select_target(other_server).is_some()
     }
 
     fn deadline_error(
@@ -298,7 +347,7 @@ async fn attempt_once<R>(
 ) -> Result<R, Failure> {
     match tokio::time::timeout(limit, attempt).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(failure_of(&status, endpoint)),
+        Ok(Err(status)) => Err(classify_attempt_failure(&status, endpoint)),
         Err(_) => {
             let (problem, connection) = match endpoint.unfinished_step(connection) {
                 Some(step) => (step, ConnectionState::Unreachable),
@@ -310,7 +359,7 @@ async fn attempt_once<R>(
     }
 }
 
-fn failure_of(status: &Status, endpoint: &Endpoint) -> Failure {
+fn classify_attempt_failure(status: &Status, endpoint: &Endpoint) -> Failure {
     let local = local_failure(status);
     if local.is_none() {
         let refusal = Refusal::from_status(status);
@@ -368,8 +417,8 @@ fn classify(status: &Status, endpoint: &Endpoint) -> Result<ClientError, Retryab
                 // The node may have stopped after it executed the request.
                 Code::Unavailable => refusal.has_reason(ErrorReason::NodeStopped),
                 Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => true,
-                // Only a server that is waiting to be added returns this. The others are already in
-                // the cluster.
+                // Only a server that is waiting to be added returns this. Another server, which is
+                // already in the cluster, can serve the request.
                 Code::FailedPrecondition
                     if refusal.has_reason(ErrorReason::ClusterNotInitialised) =>
                 {

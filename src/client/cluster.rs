@@ -25,7 +25,8 @@ pub(super) fn zeroizing_bytes(secret: &[u8]) -> Bytes {
     Bytes::from_owner(Zeroizing::new(secret.to_vec()))
 }
 
-/// Rejects a status of 0.1.0, which has its faults in other fields, and would appear to have none.
+/// Rejects the status if any member runs release 0.1.0. That release reports faults in different
+/// fields, so the cluster would wrongly appear to have no faults.
 fn reject_preview(status: v1::GetStatusResponse) -> Result<v1::GetStatusResponse, ClientError> {
     if status.members.iter().any(|member| member.version == "0.1.0") {
         let refusal = tonic::Status::failed_precondition(MixedVersions.to_string());
@@ -87,23 +88,33 @@ impl Client {
         self.call_with(self.membership_change_timeouts(), message).await
     }
 
-    /// Returns the responding node's status. With `all_members`, also returns each member's status
-    /// or the reason why it is missing.
-    pub async fn status(&self, all_members: bool) -> Result<v1::GetStatusResponse, ClientError> {
-        self.status_within(self.timeouts(), all_members).await
+    /// Returns the responding node's status.
+    pub async fn status(&self) -> Result<v1::GetStatusResponse, ClientError> {
+        self.status_within(self.timeouts(), false).await
     }
 
+    /// Like [`Client::status`], but also asks every other member.
+    pub async fn status_of_all_members(&self) -> Result<v1::GetStatusResponse, ClientError> {
+        self.status_within(self.timeouts(), true).await
+    }
+
+    /// Returns the responding node's status. With `all_members`, also returns each member's status
+    /// or the reason why it is missing.
     async fn status_within(
         &self,
         timeouts: CallTimeouts,
         all_members: bool,
     ) -> Result<v1::GetStatusResponse, ClientError> {
-        let status = self.call_with(timeouts, v1::GetStatusRequest { all_members }).await;
-        reject_preview(status.map_err(ClientError::for_read_only_call)?)
+        let status = self
+            .call_with(timeouts, v1::GetStatusRequest { all_members })
+            .await
+            .map_err(ClientError::for_read_only_call)?;
+        reject_preview(status)
     }
 
-    /// Has the cluster record that a new server receives the root key and the certificate with this
-    /// fingerprint. The cluster denies the certificate until [`Client::allow`].
+    /// Records in the cluster that a new server is about to receive the root key and the
+    /// certificate with this fingerprint. The cluster denies the certificate until
+    /// [`Client::allow`] is called for it.
     ///
     /// # Errors
     /// Fails if the cluster is sealed, or a present or former member has the node id.

@@ -23,8 +23,8 @@ impl Client {
         self.call(report).await
     }
 
-    /// Confirms that the calling device's last report is still accurate. `digest` is the one in the
-    /// last response. Returns `None` if the servers need a full report.
+    /// Confirms that the calling device's last report is still accurate. `digest` is the digest
+    /// from the servers' last response. Returns `None` if the servers need a full report.
     pub async fn check_in(
         &self,
         device_id: &str,
@@ -61,8 +61,8 @@ impl Client {
         Ok(self.call(message).await?.changed)
     }
 
-    /// Returns the retained versions of the compliance policy, newest first, or only the newest.
-    /// The result is empty if no policy has been set.
+    /// Returns the retained versions of the compliance policy, newest first. With `latest_only`,
+    /// returns only the newest version. The result is empty if no policy has been set.
     pub async fn compliance_policies(
         &self,
         latest_only: bool,
@@ -114,11 +114,12 @@ impl Client {
             days: days.unwrap_or_default(),
             reason: reason.to_owned(),
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
-    /// Dismisses the findings of a device, or of one volume, that no report can end. Returns false
-    /// if there were none.
+    /// Dismisses those findings of a device, or of one of its volumes, that a later compliance
+    /// report cannot clear. Returns false if there were none.
     pub async fn dismiss_findings(
         &self,
         device: DeviceId,

@@ -24,8 +24,8 @@ pub type CommandResult = Result<Exit, CliError>;
 /// prints the text and returns the exit code as `Err`.
 pub fn parse_args<T: clap::Parser>(line: impl IntoIterator<Item = OsString>) -> Result<T, u8> {
     T::try_parse_from(line).map_err(|error| {
-        // Help and version are not errors. Otherwise clap's code is 2, which is also Holdfast's
-        // usage code.
+        // clap also returns `--help` and `--version` as errors, but they count as success. Any
+        // other error is a usage error, for which clap and Holdfast both use exit code 2.
         let code = if error.use_stderr() { Exit::Usage } else { Exit::Ok };
         match error.print() {
             Ok(()) => code.into(),

@@ -112,12 +112,14 @@ impl Client {
             duration_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
             reason: reason.to_owned(),
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
     /// Ends a mass recovery early.
     pub async fn end_mass_recovery(&self, number: u64) -> Result<(), ClientError> {
         let message = v1::EndMassRecoveryRequest { request_id: new_request_id(), number };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 }

@@ -24,14 +24,16 @@ impl Client {
             .map_err(|error| ClientError::BadResponse(error.to_string()))
     }
 
-    /// Retires a device. Its keys stay, and it leaves the compliance figures until it checks in.
+    /// Retires a device. Its keys are kept. It is left out of the compliance figures until it
+    /// checks in again.
     pub async fn retire_device(&self, device: DeviceId, reason: &str) -> Result<(), ClientError> {
         let message = v1::RetireDeviceRequest {
             request_id: new_request_id(),
             device_id: device.to_string(),
             reason: reason.to_owned(),
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
     /// Marks a device as lost: its agent is refused, and each disclosure needs an approval.
@@ -45,13 +47,15 @@ impl Client {
             device_id: device.to_string(),
             reason: reason.to_owned(),
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
     /// Proposes to remove the lost mark of a device, and to rotate its keys.
     ///
     /// # Errors
-    /// In two-person mode, [`ClientError::is_pending`] is true.
+    /// In two-person mode, fails with an error for which [`ClientError::is_pending`] is true,
+    /// because a second administrator must approve.
     pub async fn mark_device_found(
         &self,
         device: DeviceId,
@@ -62,7 +66,8 @@ impl Client {
             device_id: device.to_string(),
             reason: reason.to_owned(),
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
     /// Places a device under a legal hold, which blocks self-service, erasure and deletion.
@@ -72,19 +77,22 @@ impl Client {
             device_id: device.to_string(),
             reason: reason.to_owned(),
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
     /// Proposes to lift the legal hold of a device.
     ///
     /// # Errors
-    /// In two-person mode, [`ClientError::is_pending`] is true.
+    /// In two-person mode, fails with an error for which [`ClientError::is_pending`] is true,
+    /// because a second administrator must approve.
     pub async fn lift_hold(&self, device: DeviceId, reason: &str) -> Result<(), ClientError> {
         let message = v1::LiftHoldRequest {
             request_id: new_request_id(),
             device_id: device.to_string(),
             reason: reason.to_owned(),
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 }

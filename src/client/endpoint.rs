@@ -28,11 +28,12 @@ use super::evidence::format_time;
 use non_vectored::NonVectoredStream;
 use tunnel::ProxyRoute;
 
-/// How long a call waits for a connection before it fails over. The attempt to connect continues,
-/// and the call finds its result when it returns to this server.
+/// How long a call waits for a connection before it fails over. The attempt to connect continues in
+/// the background, so the call can use the connection if it later returns to this server.
 pub(super) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The times at which a shared address gets further connections while the first is not established.
-/// A load balancer may have passed the first one to a frozen server.
+/// If the first connection to a shared address is still not established after each of these delays,
+/// another connection is opened in parallel. A load balancer may have routed the first connection
+/// to a frozen server.
 const PARALLEL_CONNECTION_DELAYS_SECS: [u64; 4] = [1, 2, 4, 7];
 /// The usual number of servers in a cluster.
 pub(super) const SERVERS_PER_CLUSTER: usize = 3;
@@ -63,7 +64,8 @@ pub(super) struct Endpoint {
 #[derive(Clone)]
 pub(super) struct Connection {
     pub(super) channel: Channel,
-    /// The furthest stage that the channel has reached: 0, [`CONNECTING`] or [`CONNECTED`].
+    /// The furthest stage that the channel has reached: 0 before the first attempt to connect, then
+    /// [`CONNECTING`], then [`CONNECTED`].
     stage: Arc<AtomicU8>,
     server: Arc<Mutex<Option<ServerCertificate>>>,
 }
@@ -102,11 +104,11 @@ impl Endpoint {
         address: Address,
         tls: Arc<rustls::ClientConfig>,
     ) -> Result<Self, FieldError> {
-        let bad = |problem: String| FieldError::new("addr", problem);
+        let address_error = |problem: String| FieldError::new("addr", problem);
         ServerName::try_from(address.host().to_owned())
-            .map_err(|_| bad(format!("{address} has no valid host name")))?;
+            .map_err(|_| address_error(format!("{address} has no valid host name")))?;
         let grpc = super::rpc::endpoint(format!("http://{address}"))
-            .map_err(|_| bad(format!("{address} is not an address")))?;
+            .map_err(|_| address_error(format!("{address} is not an address")))?;
 
         Ok(Self {
             address,
@@ -119,8 +121,8 @@ impl Endpoint {
         })
     }
 
-    /// Sets the length of the list that has this address. A list that cannot name every server is
-    /// assumed to consist of shared addresses.
+    /// Tells the endpoint how many addresses the client has. If there are fewer addresses than a
+    /// cluster has servers, each address is assumed to be shared by several servers.
     pub(super) fn in_list_of(self, addresses: usize) -> Self {
         Self { is_shared: addresses < SERVERS_PER_CLUSTER, ..self }
     }
@@ -147,19 +149,21 @@ impl Endpoint {
         &self.address
     }
 
-    /// Starts to resolve the server's name if its addresses are unknown, so that a failover does
-    /// not have to wait for the name servers, and does not depend on them later.
+    /// Starts to resolve the server's name in the background if its addresses are unknown. A later
+    /// failover then does not wait for the name servers, and works even if they have become
+    /// unavailable.
     pub(super) fn prefetch(&self) {
         if self.route.is_none() {
             net::prefetch(self.address.host());
         }
     }
 
-    /// Describes the step that `connection` is waiting for, if it has never been established. No
-    /// request can then have been sent.
+    /// If `connection` is still being established for the first time, describes the step that it is
+    /// waiting for. In that state, no request can have been sent. Otherwise returns `None`.
     pub(super) fn unfinished_step(&self, connection: &Connection) -> Option<String> {
         let is_connecting = connection.stage.load(Ordering::SeqCst) == CONNECTING;
-        is_connecting.then(|| via(self.route.as_ref(), self.attempt.unfinished()).to_string())
+        is_connecting
+            .then(|| add_proxy_to_error(self.route.as_ref(), self.attempt.unfinished()).to_string())
     }
 
     /// Creates a gRPC channel to the server that connects on its first call. Clones share the
@@ -169,12 +173,13 @@ impl Endpoint {
     }
 
     /// Connects once, and returns the connection if it has reached a server that is not among
-    /// `failed`. An error is not returned, because the call reports the failure of its request.
+    /// `failed`. A connection error is discarded, because the caller reports the earlier failure of
+    /// its request instead.
     pub(super) async fn connect_to_other(
         &self,
         failed: &[ServerCertificate],
     ) -> Option<Connection> {
-        match self.stream().await {
+        match self.connect_stream().await {
             Ok(stream) if server_of(&stream).is_some_and(|server| !failed.contains(server)) => {
                 Some(self.connection_over(Some(stream)))
             }
@@ -204,7 +209,7 @@ impl Endpoint {
 
                 let stream = match established {
                     Some(stream) => stream,
-                    None => endpoint.stream().await?,
+                    None => endpoint.connect_stream().await?,
                 };
 
                 *server.lock() = server_of(&stream).cloned();
@@ -224,14 +229,18 @@ impl Endpoint {
         Connection { channel, stage, server }
     }
 
-    /// Waits for the running attempt to connect, or for a new one.
-    async fn stream(&self) -> Result<ClientStream, ConnectError> {
-        let stream = self.attempt.connection(FAILOVER_TIMEOUT, |progress| self.dial(&progress));
-        stream.await.map_err(|error| via(self.route.as_ref(), error))
+    /// Waits for the running attempt to connect. Starts a new attempt if none is running.
+    async fn connect_stream(&self) -> Result<ClientStream, ConnectError> {
+        self.attempt
+            .connection(FAILOVER_TIMEOUT, |progress| self.dial(&progress))
+            .await
+            .map_err(|error| add_proxy_to_error(self.route.as_ref(), error))
     }
 
-    /// Returns an attempt to connect. It ends with its first connection, unless a parallel one is
-    /// established earlier, so a slow link keeps all of its time.
+    /// Returns an attempt to connect. For a shared address, the attempt also opens delayed parallel
+    /// connections, and the first one to be established is used. Only a failure of the first
+    /// connection fails the attempt. The first connection is never cut short by a failure of the
+    /// others, so a slow link gets its full timeout.
     fn dial(&self, progress: &Progress) -> BoxFuture<'static, Result<ClientStream, ConnectError>> {
         let rotation = self.rotation.load(Ordering::Relaxed);
         let connect_once = || {
@@ -273,11 +282,14 @@ async fn connect(
     rotation: usize,
     progress: Progress,
 ) -> Result<ClientStream, ConnectError> {
-    let handshake = |tcp| tls::handshake(&config, target.host(), tcp, &progress);
+    let start_handshake = |tcp| tls::handshake(&config, target.host(), tcp, &progress);
     let stream = match &route {
-        Some(route) => handshake(route.connect(&progress).await?).await?,
+        Some(route) => {
+            let tcp = route.connect(&progress).await?;
+            start_handshake(tcp).await?
+        }
         None => {
-            net::connect_rotated(target.host(), target.port(), rotation, &progress, handshake)
+            net::connect_rotated(target.host(), target.port(), rotation, &progress, start_handshake)
                 .await?
         }
     };
@@ -290,7 +302,7 @@ async fn connect(
 }
 
 /// Names the proxy in the error of a connection that uses one.
-fn via(route: Option<&ProxyRoute>, error: ConnectError) -> ConnectError {
+fn add_proxy_to_error(route: Option<&ProxyRoute>, error: ConnectError) -> ConnectError {
     match route {
         Some(route) => error.context(format_args!("through the proxy {}", route.proxy())),
         None => error,
@@ -298,7 +310,7 @@ fn via(route: Option<&ProxyRoute>, error: ConnectError) -> ConnectError {
 }
 
 /// Describes why the server's certificate is not trusted; `None` if the error has another cause.
-fn distrust(error: &ConnectError) -> Option<String> {
+fn describe_untrusted_server(error: &ConnectError) -> Option<String> {
     match error.io_error()?.get_ref()?.downcast_ref::<rustls::Error>()? {
         rustls::Error::InvalidCertificate(cause) => Some(describe_certificate_error(cause)),
         rustls::Error::NoCertificatesPresented => Some("it presented no certificate".to_owned()),
@@ -308,14 +320,6 @@ fn distrust(error: &ConnectError) -> Option<String> {
 
 /// Describes what is wrong with a server's certificate and what to check.
 fn describe_certificate_error(error: &CertificateError) -> String {
-    let by_clock = |state: &str| {
-        let now = format_time(SystemClock.now());
-        format!(
-            "its certificate {state} by this machine's clock, which says {now}: correct the clock \
-             if it is wrong"
-        )
-    };
-
     match error {
         CertificateError::ExpiredContext { time, not_after } => {
             let [now, end] = [time, not_after].map(|time| time.as_secs().saturating_mul(1000));
@@ -325,9 +329,9 @@ fn describe_certificate_error(error: &CertificateError) -> String {
                  shows {now}. If that time is right, the server's certificate has to be renewed"
             )
         }
-        CertificateError::Expired => by_clock("has expired"),
+        CertificateError::Expired => describe_by_clock("has expired"),
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            by_clock("is not valid yet")
+            describe_by_clock("is not valid yet")
         }
         other => {
             format!(
@@ -337,17 +341,26 @@ fn describe_certificate_error(error: &CertificateError) -> String {
     }
 }
 
+/// Describes a certificate that is in this `state` according to the local clock.
+fn describe_by_clock(state: &str) -> String {
+    let now = format_time(SystemClock.now());
+    format!(
+        "its certificate {state} by this machine's clock, which says {now}: correct the clock if \
+         it is wrong"
+    )
+}
+
 /// Returns the connection failure behind a status, or `None` if a server sent the status. A status
 /// sent by a server has no source.
 pub(super) fn local_failure(status: &Status) -> Option<LocalFailure> {
     let mut cause: Option<&(dyn Error + 'static)> = Some(Error::source(status)?);
-    let mut connecting = false;
+    let mut is_connecting = false;
     let mut texts: Vec<String> = Vec::new();
 
     while let Some(error) = cause {
         if let Some(failure) = error.downcast_ref::<ConnectError>() {
-            connecting = true;
-            if let Some(problem) = distrust(failure) {
+            is_connecting = true;
+            if let Some(problem) = describe_untrusted_server(failure) {
                 return Some(LocalFailure::Untrusted(problem));
             }
         }
@@ -365,12 +378,12 @@ pub(super) fn local_failure(status: &Status) -> Option<LocalFailure> {
 
     // The innermost error is the most specific. The outer ones are "transport error" and similar.
     let problem = texts.pop().unwrap_or_else(|| status.message().to_owned());
-    Some(LocalFailure::Transport { problem, sent: !connecting })
+    Some(LocalFailure::Transport { problem, sent: !is_connecting })
 }
 
-/// Returns true for the TLS 1.3 alerts with which a server rejects the client's certificate. After
-/// the client's half of the handshake, alerts arrive only as text, because HTTP/2 keeps no typed
-/// cause.
+/// Returns true for the TLS 1.3 alerts with which a server rejects the client's certificate. These
+/// alerts arrive after the client has finished its part of the handshake, so they surface as HTTP/2
+/// errors. An HTTP/2 error keeps only the text of its cause, so the alert is matched by name.
 fn is_identity_alert(alert: &str) -> bool {
     [
         "BadCertificate",

@@ -47,8 +47,8 @@ pub struct NewToken {
 pub struct IssuedToken {
     /// The set-up file that carries the token.
     pub setup: SetupFile,
-    /// Expiry time of the token, in milliseconds since the Unix epoch. For a token that awaits its
-    /// approval, this is the error for which [`ClientError::is_pending`] is true.
+    /// Expiry time of the token, in milliseconds since the Unix epoch. If the token still awaits
+    /// approval, this is instead an error for which [`ClientError::is_pending`] is true.
     pub expires_at_ms: Result<u64, ClientError>,
 }
 
@@ -74,7 +74,7 @@ impl Client {
         key: &DeviceKey,
     ) -> Result<NewCertificate, ClientError> {
         let message = v1::EnrolRequest {
-            request_id: derived_id(&token.digest(), key),
+            request_id: derive_request_id(&token.digest(), key),
             firmware_uuid: firmware_uuid.map(|uuid| uuid.to_string()).unwrap_or_default(),
             token: token.expose_text().to_string(),
             csr: key.csr(None)?.into(),
@@ -83,7 +83,7 @@ impl Client {
         let response = self.call(message).await?;
         let chain = response.chain;
         let device = DeviceId::assigned(token.id(), key.public_key());
-        let not_after_ms = check(&chain, device, key)?;
+        let not_after_ms = check_new_certificate(&chain, device, key)?;
         Ok(NewCertificate { chain, not_after_ms, device })
     }
 
@@ -98,18 +98,19 @@ impl Client {
         old: Fingerprint,
         key: &DeviceKey,
     ) -> Result<NewCertificate, ClientError> {
-        let request_id = derived_id(old.as_bytes(), key);
+        let request_id = derive_request_id(old.as_bytes(), key);
         let csr = key.csr(None)?.into();
         let message = v1::RenewCertificateRequest { request_id, csr, ..Default::default() };
 
         let chain = self.call(message).await?.chain;
-        let not_after_ms = check(&chain, device, key)?;
+        let not_after_ms = check_new_certificate(&chain, device, key)?;
         Ok(NewCertificate { chain, not_after_ms, device })
     }
 
-    /// Renews an expired certificate of `device`, without presenting it in TLS. `expired` is the
-    /// certificate in DER with its private key. The request id is that of an ordinary renewal with
-    /// the same `key`, so this call also recovers the lost response to such a renewal.
+    /// Renews an expired certificate of `device`, without presenting it in TLS. `expired` is that
+    /// certificate in DER, and `expired_key` is its private key. The request id is the same as for
+    /// an ordinary renewal with the same `key`. If the response to an ordinary renewal was lost,
+    /// this call therefore recovers it.
     ///
     /// # Errors
     /// Fails if the response is not a certificate for this key.
@@ -123,7 +124,7 @@ impl Client {
         let old = Fingerprint::of(expired);
         let csr = key.csr(None)?;
         let message = v1::RenewExpiredCertificateRequest {
-            request_id: derived_id(old.as_bytes(), key),
+            request_id: derive_request_id(old.as_bytes(), key),
             device_id: device.to_string(),
             certificate: Bytes::copy_from_slice(expired),
             signature: expired_key.sign_renewal(old, &csr)?.into(),
@@ -131,7 +132,7 @@ impl Client {
         };
 
         let response = self.call(message).await?;
-        let not_after_ms = check(&response.chain, device, key)?;
+        let not_after_ms = check_new_certificate(&response.chain, device, key)?;
         Ok(NewCertificate { chain: response.chain, not_after_ms, device })
     }
 
@@ -199,9 +200,10 @@ impl Client {
     }
 }
 
-/// Derives a certificate request's id from the device key and the token digest or old certificate
-/// fingerprint, so that a process that restarts after a crash repeats the same request.
-fn derived_id(context: &[u8; 32], key: &DeviceKey) -> String {
+/// Derives the id of a certificate request from the device key and `context`, which is the token's
+/// digest or the old certificate's fingerprint. The id is deterministic so that a process that
+/// restarts after a crash repeats the same request.
+fn derive_request_id(context: &[u8; 32], key: &DeviceKey) -> String {
     let hash = Sha256::new()
         .chain_update(b"holdfast certificate request v1\0")
         .chain_update(context)
@@ -218,26 +220,30 @@ fn derived_id(context: &[u8; 32], key: &DeviceKey) -> String {
 /// Checks that a newly issued certificate belongs to this device and key and has an acceptable
 /// lifetime, as far as that is possible without the CA. Returns the expiry time, in milliseconds
 /// since the Unix epoch.
-fn check(chain: &[Bytes], device: DeviceId, key: &DeviceKey) -> Result<u64, ClientError> {
-    let fault = |problem: &str| Err(ClientError::BadResponse(problem.to_owned()));
-    let Some(first) = chain.first() else { return fault("there is no certificate in it") };
+fn check_new_certificate(
+    chain: &[Bytes],
+    device: DeviceId,
+    key: &DeviceKey,
+) -> Result<u64, ClientError> {
+    let reject = |problem: &str| Err(ClientError::BadResponse(problem.to_owned()));
+    let Some(first) = chain.first() else { return reject("there is no certificate in it") };
     let Ok(leaf) = Leaf::read(first) else {
-        return fault("it does not contain a valid certificate");
+        return reject("it does not contain a valid certificate");
     };
 
     if leaf.public_key != *key.public_key() {
-        return fault("the certificate is for another key");
+        return reject("the certificate is for another key");
     }
     let path = format!("/{}", Actor::Agent(device));
     if !leaf.uri.starts_with("spiffe://") || !leaf.uri.ends_with(&path) {
-        return fault("the certificate is for another device");
+        return reject("the certificate is for another device");
     }
 
     let begin = leaf.not_before.as_millis();
     let end = leaf.not_after.as_millis();
     match end.checked_sub(begin) {
         Some(1..=MAX_LIFETIME_MS) => Ok(end),
-        _ => fault("the certificate's lifetime is out of range"),
+        _ => reject("the certificate's lifetime is out of range"),
     }
 }
 
@@ -250,14 +256,19 @@ mod tests {
 
     #[test]
     fn a_certificate_that_would_never_have_to_be_renewed_is_refused() {
-        let check = |spec: CertificateSpec| {
+        let issue_and_check = |spec: CertificateSpec| {
             let issued = TestCa::new("agent").issue(&spec);
-            check(&issued.chain(), DEVICE, &DeviceKey::from_pem(issued.pem().as_bytes()).unwrap())
+            check_new_certificate(
+                &issued.chain(),
+                DEVICE,
+                &DeviceKey::from_pem(issued.pem().as_bytes()).unwrap(),
+            )
         };
-        let spec = || CertificateSpec::actor(&Actor::Agent(DEVICE));
+        let agent_spec = || CertificateSpec::actor(&Actor::Agent(DEVICE));
 
-        assert!(check(spec()).is_ok());
-        let error = check(spec().valid_from(Timestamp::from_millis(0))).unwrap_err();
+        assert!(issue_and_check(agent_spec()).is_ok());
+        let error =
+            issue_and_check(agent_spec().valid_from(Timestamp::from_millis(0))).unwrap_err();
         assert!(error.to_string().contains("lifetime is out of range"), "{error}");
     }
 }

@@ -61,8 +61,8 @@ pub struct Refusal {
     pub servers: Box<[String]>,
     /// The delay after which a retry may succeed; `None` if the server specified none.
     pub retry_after: Option<Duration>,
-    /// Whether an earlier attempt of the call may have been executed. If so, this refusal does not
-    /// apply to that attempt.
+    /// Whether an earlier attempt of the call may have been executed. If so, the request may have
+    /// taken effect despite this refusal.
     pub outcome_unknown: bool,
 }
 
@@ -71,21 +71,24 @@ impl Refusal {
     pub fn from_status(status: &Status) -> Self {
         let details = status.get_error_details();
         let info = details.error_info();
-        let current = info.and_then(|info| info.metadata.get(CURRENT_VERSION)?.parse().ok());
+        let current_version =
+            info.and_then(|info| info.metadata.get(CURRENT_VERSION)?.parse().ok());
         let servers = info.and_then(|info| info.metadata.get("servers"));
-        let fields = details.bad_request().map_or_else(Box::default, |bad_request| {
-            let violations = bad_request.field_violations.iter();
-            violations
+        let fields = match details.bad_request() {
+            Some(bad_request) => bad_request
+                .field_violations
+                .iter()
                 .map(|violation| (violation.field.clone(), violation.description.clone()))
-                .collect()
-        });
+                .collect(),
+            None => Box::default(),
+        };
 
         Self {
             kind: kind_of(status.code()),
             reason: info.map(|info| info.reason.clone()).unwrap_or_default(),
             message: status.message().to_owned(),
             fields,
-            current_version: current.map(KeyVersion::new),
+            current_version: current_version.map(KeyVersion::new),
             servers: servers.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect(),
             retry_after: details.retry_info().and_then(|retry| retry.retry_delay),
             outcome_unknown: false,
@@ -147,7 +150,7 @@ pub enum ClientError {
     #[error(
         "{}: {answers}{}",
         describe_attempts(*waited, *attempts),
-        unknown(*outcome_unknown)
+        describe_unknown_outcome(*outcome_unknown)
     )]
     Unreachable {
         /// Total time spent on the call before giving up; zero for a broken stream.
@@ -231,7 +234,7 @@ fn describe_attempts(waited: Duration, attempts: u32) -> String {
     format!("no server completed the request within {waited:.1?} ({attempts} attempts)")
 }
 
-const fn unknown(outcome_unknown: bool) -> &'static str {
+const fn describe_unknown_outcome(outcome_unknown: bool) -> &'static str {
     if outcome_unknown { "; it may have been carried out anyway" } else { "" }
 }
 
@@ -267,8 +270,8 @@ impl ClientError {
     /// Marks the outcome as unknown if `unknown` is set, that is, if an earlier attempt may have
     /// been executed.
     pub(super) fn after_attempt(mut self, unknown: bool) -> Self {
-        if let Some(outcome_unknown) = self.outcome_unknown_mut() {
-            *outcome_unknown |= unknown;
+        if unknown && let Some(outcome_unknown) = self.outcome_unknown_mut() {
+            *outcome_unknown = true;
         }
         self
     }

@@ -98,8 +98,10 @@ impl SealedEscrow {
         key: &RecoveryKey,
         package: Option<&[u8]>,
     ) -> Result<Self, ClientError> {
-        let version = escrow.expected_version.next();
-        let version = version.ok_or_else(|| FieldError::new("expected_version", "is the last"))?;
+        let version = escrow
+            .expected_version
+            .next()
+            .ok_or_else(|| FieldError::new("expected_version", "is the last"))?;
         let binding = Binding {
             cluster: escrow_key.public.cluster,
             device: escrow.device,
@@ -126,7 +128,7 @@ impl SealedEscrow {
             version,
             sealed_digest: sealed_digest(&sealed, package.as_ref()),
         };
-        let message = message(escrow, key.kind(), &sealed, package.as_ref());
+        let message = escrow_request(escrow, key.kind(), &sealed, package.as_ref());
         Ok(Self { message, expected })
     }
 
@@ -185,7 +187,7 @@ pub(super) fn encryption_error(error: CryptoError) -> ClientError {
     ClientError::Encryption(error)
 }
 
-fn message(
+fn escrow_request(
     escrow: &NewEscrow,
     kind: ProtectorKind,
     key: &Sealed,
@@ -252,8 +254,9 @@ impl Client {
         Ok(key)
     }
 
-    /// Returns a verifier for the statements of a cluster's signers under the pinned CA. Reuses the
-    /// cached verifier, which has already seen their certificates, if there is one.
+    /// Returns a verifier for statements that the signers of `cluster` have signed under the pinned
+    /// CA. Reuses the cached verifier if there is one, because it has already checked the signers'
+    /// certificates.
     fn verifier(&self, cluster: ClusterId) -> Arc<StatementVerifier> {
         let cached = self.inner.escrow_key.lock();
         match cached.as_ref().filter(|cached| cached.cluster() == cluster) {
@@ -267,17 +270,17 @@ impl Client {
         response: &v1::GetEscrowKeyResponse,
     ) -> Result<EscrowKey, ClientError> {
         let public = parse_escrow_key(response)?;
-        let refused = |problem: String| Err(ClientError::EscrowKey(problem));
-        let known = self.inner.escrow_key.lock().as_ref().map(EscrowKey::identity);
-        match known.or(self.inner.previously_seen_epoch) {
+        let refuse = |problem: String| Err(ClientError::EscrowKey(problem));
+        let cached_epoch = self.inner.escrow_key.lock().as_ref().map(EscrowKey::identity);
+        match cached_epoch.or(self.inner.previously_seen_epoch) {
             Some(seen) if seen.cluster != public.cluster => {
-                return refused("it belongs to another cluster".to_owned());
+                return refuse("it belongs to another cluster".to_owned());
             }
             Some(seen) if seen.epoch > public.epoch => {
                 let seen = seen.epoch;
-                let named = public.epoch;
-                return refused(format!(
-                    "its epoch {named} is older than {seen}, which was seen before"
+                let stated_epoch = public.epoch;
+                return refuse(format!(
+                    "its epoch {stated_epoch} is older than {seen}, which was seen before"
                 ));
             }
             Some(_) | None => {}
@@ -285,7 +288,7 @@ impl Client {
 
         let verifier = self.verifier(public.cluster);
         verifier
-            .escrow_key(
+            .verify_escrow_key(
                 &public,
                 &response.signer_chain,
                 &response.signature,
@@ -303,7 +306,8 @@ impl Client {
         key: &RecoveryKey,
         package: Option<&[u8]>,
     ) -> Result<SealedEscrow, ClientError> {
-        SealedEscrow::seal(&self.escrow_key().await?, escrow, key, package)
+        let escrow_key = self.escrow_key().await?;
+        SealedEscrow::seal(&escrow_key, escrow, key, package)
     }
 
     /// Sends an encrypted escrow and verifies the receipt. The call is idempotent: resending
@@ -333,8 +337,9 @@ impl Client {
         let sealed = self.seal(escrow, key, package).await?;
         match self.send(&sealed).await {
             Err(error) if error.has_reason(ErrorReason::UnknownEpoch) => {
-                let fresh = self.refresh_escrow_key().await?;
-                self.send(&SealedEscrow::seal(&fresh, escrow, key, package)?).await
+                let escrow_key = self.refresh_escrow_key().await?;
+                let sealed = SealedEscrow::seal(&escrow_key, escrow, key, package)?;
+                self.send(&sealed).await
             }
             result => result,
         }

@@ -24,12 +24,12 @@ pub use checkpoint::Checkpoint;
 pub use device::DeviceEvidence;
 pub use error::EvidenceError;
 pub use error::format_time;
-pub use export::{ExportHead, ExportWriter, FinishedExport, event};
+pub use export::{ExportHead, ExportWriter, FinishedExport, format_event};
 pub use receipt::{ReceiptExpectations, SavedReceipt, VerifiedReceipt};
 pub use records::{RecordReader, SavedLine};
 #[cfg(test)]
 pub(crate) use tests::seeds;
-pub use verify::{Anchor, ResumableExport, VerifiedExport, resumable, verify_export};
+pub use verify::{Anchor, ResumableExport, VerifiedExport, read_resumable, verify_export};
 
 use holdfast_core::domain::Timestamp;
 use holdfast_core::fs::text;
@@ -57,6 +57,8 @@ fn read_bounded(
     max_bytes: u64,
 ) -> Result<Vec<u8>, EvidenceError> {
     let mut bytes = Vec::new();
+
+    // Read one byte more than the limit, to detect a file that exceeds it.
     reader
         .take(max_bytes.saturating_add(1))
         .read_to_end(&mut bytes)
@@ -70,7 +72,7 @@ fn read_bounded(
 }
 
 /// Rejects a signing time in the future, allowing for clock skew.
-fn not_after_now(stated: Timestamp, now: Timestamp) -> Result<(), EvidenceError> {
+fn check_not_in_future(stated: Timestamp, now: Timestamp) -> Result<(), EvidenceError> {
     if stated.as_millis() <= now.as_millis().saturating_add(MAX_CLOCK_SKEW_MS) {
         Ok(())
     } else {

@@ -13,7 +13,9 @@ use tonic::{Code, Status};
 use super::audit::chain::ChainVerifier;
 use super::escrow::parse_escrow_key;
 use super::escrow::receipt::{ExpectedReceipt, Receipt};
-use super::evidence::{Checkpoint, ReceiptExpectations, SavedReceipt, resumable, verify_export};
+use super::evidence::{
+    Checkpoint, ReceiptExpectations, SavedReceipt, read_resumable, verify_export,
+};
 use super::{Refusal, with_causes};
 
 /// The escrow that every receipt here is checked against.
@@ -29,7 +31,7 @@ const EXPECTED: ExpectedReceipt = ExpectedReceipt {
 /// Checks that an export that verifies is complete, and that a resumable prefix is no longer than
 /// the file.
 pub(crate) fn audit_export(bytes: &[u8]) -> bool {
-    let partial = resumable(bytes);
+    let partial = read_resumable(bytes);
     let verified = verify_export(bytes, &[]);
 
     if let Ok(partial) = &partial {
@@ -40,11 +42,10 @@ pub(crate) fn audit_export(bytes: &[u8]) -> bool {
         assert!(!error.to_string().is_empty());
     }
 
-    verified.is_ok_and(|verified| {
-        assert!(partial.is_ok_and(|partial| partial.complete), "it verifies, and is not complete");
-        assert_eq!(verified.records, verified.end.sequence - verified.head.first + 1);
-        true
-    })
+    let Ok(export) = verified else { return false };
+    assert!(partial.is_ok_and(|partial| partial.complete), "it verifies, and is not complete");
+    assert_eq!(export.records, export.end.sequence - export.head.first + 1);
+    true
 }
 
 /// Fuzzes the parsing and verification of a checkpoint file.
@@ -55,8 +56,7 @@ pub(crate) fn audit_checkpoints(bytes: &[u8]) -> bool {
 /// Fuzzes a receipt file, and the escrow request that a receipt is checked against.
 pub fn receipt(bytes: &[u8]) -> bool {
     let wanted = ReceiptExpectations::of_request(bytes);
-    let read = SavedReceipt::read(bytes);
-    let verified = read
+    let verified = SavedReceipt::read(bytes)
         .and_then(|saved| saved.verify(node_ca().clone(), &ReceiptExpectations::default(), NOW))
         .is_ok();
     verified || wanted.is_ok()
@@ -64,58 +64,60 @@ pub fn receipt(bytes: &[u8]) -> bool {
 
 /// Fuzzes server responses: an escrow key, a receipt, audit records, a checkpoint or an error.
 pub(crate) fn server_answer(bytes: &[u8]) -> bool {
-    [escrow_key(bytes), escrowed(bytes), records(bytes), checkpoint(bytes), refused(bytes)]
-        .contains(&true)
+    [
+        fuzz_escrow_key(bytes),
+        fuzz_receipt(bytes),
+        fuzz_records(bytes),
+        fuzz_checkpoint(bytes),
+        fuzz_refusal(bytes),
+    ]
+    .contains(&true)
 }
 
-fn escrow_key(bytes: &[u8]) -> bool {
+fn fuzz_escrow_key(bytes: &[u8]) -> bool {
     let Ok(response) = v1::GetEscrowKeyResponse::decode(bytes) else { return false };
     let Ok(key) = parse_escrow_key(&response) else { return false };
-    verifier().escrow_key(&key, &response.signer_chain, &response.signature, NOW).is_ok()
+    verifier().verify_escrow_key(&key, &response.signer_chain, &response.signature, NOW).is_ok()
 }
 
 fn verifier() -> Arc<StatementVerifier> {
     Arc::new(StatementVerifier::new(CLUSTER, node_ca().clone()))
 }
 
-fn escrowed(bytes: &[u8]) -> bool {
+fn fuzz_receipt(bytes: &[u8]) -> bool {
     let Ok(message) = v1::Receipt::decode(bytes) else { return false };
-    Receipt::check(message, &EXPECTED, &verifier(), NOW).is_ok_and(|receipt| {
-        assert_eq!(receipt.fields.sealed_digest, EXPECTED.sealed_digest);
+    let Ok(receipt) = Receipt::check(message, &EXPECTED, &verifier(), NOW) else { return false };
+    assert_eq!(receipt.fields.sealed_digest, EXPECTED.sealed_digest);
 
-        let file = receipt.to_file().unwrap_or_default();
-        let later = receipt.fields.escrowed_at.max(NOW);
-        let saved = SavedReceipt::read(file.as_bytes());
-        let saved = saved.and_then(|saved| {
-            saved.verify(node_ca().clone(), &ReceiptExpectations::default(), later)
-        });
-        assert!(saved.is_ok(), "it was taken, and does not hold later: {saved:?}");
-        true
-    })
+    let file = receipt.to_file().unwrap_or_default();
+    let later = receipt.fields.escrowed_at.max(NOW);
+    let saved = SavedReceipt::read(file.as_bytes())
+        .and_then(|saved| saved.verify(node_ca().clone(), &ReceiptExpectations::default(), later));
+    assert!(saved.is_ok(), "it was taken, and does not hold later: {saved:?}");
+    true
 }
 
-fn records(bytes: &[u8]) -> bool {
+fn fuzz_records(bytes: &[u8]) -> bool {
     let Ok(page) = v1::ListRecordsResponse::decode(bytes) else { return false };
 
     let mut chain = ChainVerifier::new();
-    let is_valid = page.records.iter().all(|record| match chain.verify_next(record) {
-        Ok(()) => true,
-        Err(error) => {
+    for record in &page.records {
+        if let Err(error) = chain.verify_next(record) {
             assert!(!with_causes(&error).is_empty());
-            false
+            return false;
         }
-    });
+    }
 
-    is_valid && page.head.is_some_and(|head| chain.finish(&head).is_ok())
+    page.head.is_some_and(|head| chain.finish(&head).is_ok())
 }
 
-fn checkpoint(bytes: &[u8]) -> bool {
+fn fuzz_checkpoint(bytes: &[u8]) -> bool {
     let Ok(message) = v1::AuditCheckpoint::decode(bytes) else { return false };
-    let checkpoint = Checkpoint::from_message(message);
-    checkpoint.is_ok_and(|checkpoint| checkpoint.verify(node_ca(), NOW).is_ok())
+    let Ok(checkpoint) = Checkpoint::from_message(message) else { return false };
+    checkpoint.verify(node_ca(), NOW).is_ok()
 }
 
-fn refused(bytes: &[u8]) -> bool {
+fn fuzz_refusal(bytes: &[u8]) -> bool {
     let status = Status::with_details(Code::Internal, "", Bytes::copy_from_slice(bytes));
     let refusal = Refusal::from_status(&status);
     assert!(!refusal.to_string().is_empty());

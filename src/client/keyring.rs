@@ -14,12 +14,14 @@ use super::{Client, new_request_id, wire};
 impl Client {
     /// Returns whether the responding node can decrypt keys, and how the root key is split. To
     /// query a specific node, create the client with only its address. A caller that bases a
-    /// decision on the result sets `confirmed`, so that a quorum confirms it.
-    pub async fn seal_status(
-        &self,
-        confirmed: bool,
-    ) -> Result<v1::GetSealStatusResponse, ClientError> {
-        self.read(v1::GetSealStatusRequest { confirmed }).await
+    /// decision on the result uses [`Client::confirmed_seal_status`].
+    pub async fn seal_status(&self) -> Result<v1::GetSealStatusResponse, ClientError> {
+        self.read(v1::GetSealStatusRequest { confirmed: false }).await
+    }
+
+    /// Like [`Client::seal_status`], but a quorum confirms the result.
+    pub async fn confirmed_seal_status(&self) -> Result<v1::GetSealStatusResponse, ClientError> {
+        self.read(v1::GetSealStatusRequest { confirmed: true }).await
     }
 
     /// Submits a share of the root key to unseal a server. The client should have only one address,
@@ -45,11 +47,9 @@ impl Client {
         above: Epoch,
         choice: SuiteChoice,
     ) -> Result<v1::RotateEscrowKeyResponse, ClientError> {
-        let current_epoch = current.get();
-        let above_epoch = above.get();
         let message = v1::RotateEscrowKeyRequest {
-            current_epoch,
-            above_epoch,
+            current_epoch: current.get(),
+            above_epoch: above.get(),
             suite: choice.suite.map_or(0, |suite| super::wire::cipher_suite(suite).into()),
             allow_downgrade: choice.allow_downgrade,
         };
@@ -72,16 +72,17 @@ impl Client {
             share_set: shares.as_ref().map(wire::share_set),
             current_root_key: zeroizing_bytes(current.expose_secret()),
         };
-        Ok(self.call(message).await?.changed)
+        let response = self.call(message).await?;
+        Ok(response.changed)
     }
 
-    /// Returns the escrow signer's certificate. It must have been issued by the pinned node CA,
-    /// although it may have expired since, so a server cannot substitute its own key.
+    /// Returns the escrow signer's certificate. The certificate must have been issued by the pinned
+    /// node CA, so that a server cannot substitute its own key. An expired certificate is accepted.
     ///
     /// # Errors
     /// Fails if the pinned CA did not issue the certificate.
     pub async fn escrow_signer(&self) -> Result<Leaf, ClientError> {
-        let chain = self.seal_status(true).await?.signer_chain;
+        let chain = self.confirmed_seal_status().await?.signer_chain;
         verify_signer_chain(&self.inner.anchors, &chain)
             .map_err(|error| ClientError::EscrowKey(format!("its signer: {error}")))
     }
@@ -90,7 +91,8 @@ impl Client {
     /// certificate followed by its issuers, DER. Returns whether the certificate changed.
     pub async fn renew_escrow_signer(&self, signer_chain: Vec<Bytes>) -> Result<bool, ClientError> {
         let message = v1::RenewEscrowSignerRequest { signer_chain };
-        Ok(self.call(message).await?.changed)
+        let response = self.call(message).await?;
+        Ok(response.changed)
     }
 
     /// Re-encrypts the next batch of stored recovery keys to the newest escrow key epoch.
@@ -108,14 +110,16 @@ impl Client {
     pub async fn seal_cluster(&self, reason: &str) -> Result<bool, ClientError> {
         let message =
             v1::SealClusterRequest { request_id: new_request_id(), reason: reason.to_owned() };
-        Ok(self.call(message).await?.changed)
+        let response = self.call(message).await?;
+        Ok(response.changed)
     }
 
     /// Lifts the cluster-wide seal, which allows nodes to read the root key from their files again.
     /// Returns whether the cluster was sealed.
     pub async fn unseal_cluster(&self) -> Result<bool, ClientError> {
         let message = v1::UnsealClusterRequest { request_id: new_request_id() };
-        Ok(self.call(message).await?.changed)
+        let response = self.call(message).await?;
+        Ok(response.changed)
     }
 }
 

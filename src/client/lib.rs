@@ -143,9 +143,10 @@ impl Client {
         for list in std::iter::once(&options.endpoints).chain(&options.fallbacks) {
             for address in list {
                 if endpoints.iter().all(|known| known.address() != address) {
-                    let endpoint = Endpoint::new(address.clone(), Arc::clone(&config))?;
-                    endpoints
-                        .push(endpoint.in_list_of(list.len()).through(options.proxy.as_ref())?);
+                    let endpoint = Endpoint::new(address.clone(), Arc::clone(&config))?
+                        .in_list_of(list.len())
+                        .through(options.proxy.as_ref())?;
+                    endpoints.push(endpoint);
                 }
             }
         }
@@ -188,7 +189,8 @@ impl Client {
 
     /// Makes a unary gRPC call with retries and failover, under the client's configured timeouts.
     async fn call<Q: UnaryRpc>(&self, request: Q) -> Result<Q::Response, ClientError> {
-        decode_response(self.unary(self.timeouts(), Q::PATH, OutgoingMessage::new(request)).await)
+        let response = self.unary(self.timeouts(), Q::PATH, OutgoingMessage::new(request)).await;
+        decode_response(response)
     }
 
     /// Makes a unary gRPC call with retries and failover, under the given timeouts.
@@ -197,14 +199,18 @@ impl Client {
         timeouts: CallTimeouts,
         request: Q,
     ) -> Result<Q::Response, ClientError> {
-        decode_response(self.unary(timeouts, Q::PATH, OutgoingMessage::new(request)).await)
+        let response = self.unary(timeouts, Q::PATH, OutgoingMessage::new(request)).await;
+        decode_response(response)
     }
 
     /// Makes a read-only call. Its errors never report an unknown outcome, because it does not
     /// matter whether a server executed the read.
     async fn read<Q: UnaryRpc>(&self, request: Q) -> Result<Q::Response, ClientError> {
-        let response = self.unary(self.timeouts(), Q::PATH, OutgoingMessage::new(request)).await;
-        decode_response(response.map_err(ClientError::for_read_only_call))
+        let response = self
+            .unary(self.timeouts(), Q::PATH, OutgoingMessage::new(request))
+            .await
+            .map_err(ClientError::for_read_only_call);
+        decode_response(response)
     }
 
     /// Opens a read-only gRPC response stream, with retries and failover. The timeout applies only
@@ -213,8 +219,11 @@ impl Client {
         &self,
         request: Q,
     ) -> Result<ResponseStream<Q::Response>, ClientError> {
-        let opened = self.server_streaming(Q::PATH, OutgoingMessage::new(request)).await;
-        Ok(opened.map_err(ClientError::for_read_only_call)?.into())
+        let stream = self
+            .server_streaming(Q::PATH, OutgoingMessage::new(request))
+            .await
+            .map_err(ClientError::for_read_only_call)?;
+        Ok(stream.into())
     }
 
     /// Runs the retry loop of a unary call. The future is boxed because the body of an `async fn`
@@ -225,8 +234,11 @@ impl Client {
         path: &'static str,
         message: OutgoingMessage,
     ) -> BoxFuture<'_, Result<Bytes, ClientError>> {
-        let attempt = move |channel, request| rpc::unary(channel, path, request);
-        Box::pin(async move { self.pool().call(timeouts, &message, true, attempt).await })
+        let send_timeout = true;
+        let send_request = move |channel, request| rpc::unary(channel, path, request);
+        Box::pin(
+            async move { self.pool().call(timeouts, &message, send_timeout, send_request).await },
+        )
     }
 
     /// Runs the retry loop that opens a response stream. The future is boxed as in [`Self::unary`].
@@ -235,8 +247,11 @@ impl Client {
         path: &'static str,
         message: OutgoingMessage,
     ) -> BoxFuture<'_, Result<Streaming<Bytes>, ClientError>> {
-        let attempt = move |channel, request| rpc::server_streaming(channel, path, request);
-        Box::pin(async move { self.pool().call(self.timeouts(), &message, false, attempt).await })
+        let send_timeout = false;
+        let send_request = move |channel, request| rpc::server_streaming(channel, path, request);
+        Box::pin(async move {
+            self.pool().call(self.timeouts(), &message, send_timeout, send_request).await
+        })
     }
 }
 

@@ -23,8 +23,8 @@ impl Client {
             .map_err(|error| ClientError::BadResponse(format!("public_key: {error}")))
     }
 
-    /// Reports the status of a binding, and returns whether it has changed. The servers store the
-    /// cause as [`holdfast_core::domain::VolumeFailure::lossy`] returns it.
+    /// Reports the status of a binding, and returns whether the status has changed. The servers
+    /// pass `cause` through [`holdfast_core::domain::VolumeFailure::lossy`] before they store it.
     pub async fn report_binding(
         &self,
         device: DeviceId,
@@ -39,7 +39,8 @@ impl Client {
             status: mirror!(status, BindingStatus => v1::BindingStatus).into(),
             cause: cause.to_owned(),
         };
-        Ok(self.call(message).await?.changed)
+        let response = self.call(message).await?;
+        Ok(response.changed)
     }
 
     /// Returns the number of devices in the caller's scope that should boot unattended with network
@@ -48,10 +49,13 @@ impl Client {
         let message = v1::RunReportRequest {
             report: Report::KeyHealth.name().to_owned(),
             stranded_only: true,
+
+            // Only the total in the report's head is needed, so request the smallest page.
             page_size: 1,
             ..Default::default()
         };
-        Ok(self.report(&message).await?.head.total_devices)
+        let report = self.report(&message).await?;
+        Ok(report.head.total_devices)
     }
 
     /// Permanently revokes one binding of a device, or all of them. Returns false if there was
@@ -66,6 +70,7 @@ impl Client {
             device_id: device.to_string(),
             binding_id: binding.map(|id| id.to_string()).unwrap_or_default(),
         };
-        Ok(self.call(message).await?.changed)
+        let response = self.call(message).await?;
+        Ok(response.changed)
     }
 }

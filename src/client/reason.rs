@@ -52,7 +52,7 @@ holdfast_core::named_enum! {
 }
 
 impl ErrorReason {
-    /// Returns true if `code` is that of one of `reasons`.
+    /// Returns true if `code` is the code of any of `reasons`.
     pub fn is_among(code: &str, reasons: &[Self]) -> bool {
         reasons.iter().any(|reason| reason.as_str() == code)
     }

@@ -163,12 +163,19 @@ impl Client {
         };
 
         let response = self.call(message).await?;
-        let package = (!response.key_package.is_empty())
-            .then(|| Zeroizing::new(response.key_package.to_vec()));
-        let other_keys = response.other_keys.into_iter().map(DisclosedKey::try_from);
+        let package = if response.key_package.is_empty() {
+            None
+        } else {
+            Some(Zeroizing::new(response.key_package.to_vec()))
+        };
+        let other_keys = response
+            .other_keys
+            .into_iter()
+            .map(DisclosedKey::try_from)
+            .collect::<Result<_, _>>()?;
 
         Ok(Disclosure {
-            other_keys: other_keys.collect::<Result<_, _>>()?,
+            other_keys,
             omitted_volumes: response.omitted_volumes,
             recovery_key: SecretString::from(response.recovery_key),
             package,
@@ -181,6 +188,7 @@ impl Client {
 
     /// Returns the reason codes that a disclosure accepts.
     pub async fn reasons(&self) -> Result<Vec<v1::ReasonCode>, ClientError> {
-        Ok(self.read(v1::ListReasonsRequest {}).await?.reasons)
+        let response = self.read(v1::ListReasonsRequest {}).await?;
+        Ok(response.reasons)
     }
 }

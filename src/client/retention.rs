@@ -31,21 +31,25 @@ impl Client {
             ids.extend(part.device_ids);
         }
 
-        let parsed: Result<_, _> = ids.iter().map(|id| DeviceId::from_slice(id)).collect();
-        parsed.map_err(|error| ClientError::BadResponse(error.to_string()))
+        ids.iter()
+            .map(|id| DeviceId::from_slice(id))
+            .collect::<Result<_, _>>()
+            .map_err(|error| ClientError::BadResponse(error.to_string()))
     }
 
     /// Proposes to delete a retired device and all its keys.
     ///
     /// # Errors
-    /// In two-person mode, [`ClientError::is_pending`] is true.
+    /// In two-person mode, fails with an error for which [`ClientError::is_pending`] is true,
+    /// because a second administrator must approve.
     pub async fn delete_device(&self, device: DeviceId, reason: &str) -> Result<(), ClientError> {
         let message = v1::DeleteDeviceRequest {
             request_id: new_request_id(),
             device_id: device.to_string(),
             reason: reason.to_owned(),
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
     /// Cancels the scheduled deletion of a device.
@@ -54,7 +58,8 @@ impl Client {
             request_id: new_request_id(),
             device_id: device.to_string(),
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
     /// Returns all scheduled deletions, ordered by device id.

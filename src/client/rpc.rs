@@ -21,8 +21,8 @@ use tonic::transport::Endpoint;
 use tonic::{Request, Response, Status, Streaming};
 use tower::{BoxError, Service};
 
-/// The user agent. Servers ignore it, except for previews, which would otherwise tell the user of
-/// this client that it is too old.
+/// The user agent. Only preview releases of the server read it. Without it, they would tell the
+/// user that this client is too old.
 const USER_AGENT: &str = "holdfast-api/2";
 
 /// Returns the endpoint of the public API at `uri`.

@@ -97,17 +97,27 @@ pub fn key_path(protector_id: &str, version: u32) -> String {
     }
 }
 
-/// Parses a portal URL path segment created by `key_path` into a key id and a version (0 for a
-/// bare id).
-pub fn key_of_path(path: &str) -> (&str, u32) {
-    match path.strip_suffix(IMPORTED) {
-        Some(id) => (id, KeyVersion::IMPORTED.get()),
-        None => {
-            let parts =
-                path.split_once('.').and_then(|(id, version)| Some((id, version.parse().ok()?)));
-            parts.unwrap_or((path, 0))
-        }
+/// The key that a portal URL names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeyInPath<'a> {
+    pub protector_id: &'a str,
+    /// The key's version; 0 for a bare id.
+    pub version: u32,
+}
+
+/// Parses a portal URL path segment created by `key_path`.
+pub fn parse_key_path(path: &str) -> KeyInPath<'_> {
+    if let Some(protector_id) = path.strip_suffix(IMPORTED) {
+        return KeyInPath { protector_id, version: KeyVersion::IMPORTED.get() };
     }
+
+    if let Some((protector_id, version)) = path.split_once('.')
+        && let Ok(version) = version.parse()
+    {
+        return KeyInPath { protector_id, version };
+    }
+
+    KeyInPath { protector_id: path, version: KeyVersion::NONE.get() }
 }
 
 /// The output form of one version of an escrowed key: its metadata, without the secret.
@@ -160,15 +170,20 @@ pub struct KeyView {
 impl KeyView {
     /// Returns the warning for the key of a lost or denied device; `None` for any other key.
     pub fn theft_warning(&self) -> Option<String> {
-        let lost = self.device_lost.as_ref().map(MarkView::lost_warning);
-        lost.or_else(|| self.device_denied.then(|| DENIED.to_owned()))
+        if let Some(mark) = &self.device_lost {
+            return Some(mark.lost_warning());
+        }
+        self.device_denied.then(|| DENIED.to_owned())
     }
 
     /// Returns the newest key in a volume's history. An imported or foreign key never counts as the
     /// newest, because it is outside the volume's sequence of versions.
     pub fn newest(history: Vec<v1::KeySummary>) -> Option<Self> {
-        let first = history.into_iter().next();
-        first.filter(|key| key.version < KeyVersion::FOREIGN.start).map(Self::from)
+        history
+            .into_iter()
+            .next()
+            .filter(|key| key.version < KeyVersion::FOREIGN.start)
+            .map(Self::from)
     }
 
     /// Returns true if no agent removes the key after a disclosure: it is a snapd key, or an
@@ -256,36 +271,33 @@ impl Show for FoundView {
             "volume",
         ];
 
-        let output = self.newest.iter().fold(
-            TextOutput::new().table(header, rows),
-            |output, (id, newest)| {
-                let digits = id.get(..8).unwrap_or(id);
-                output.line(format!("{digits}: the newest key of this volume is {newest}"))
-            },
-        );
+        let mut output = TextOutput::new().table(header, rows);
 
-        let output = self.devices.iter().fold(output, |output, device| {
-            let keys = self.keys.iter().filter(|key| key.device_id == device.device_id);
-            let mut ids: Vec<_> = keys.filter_map(|key| key.protector_id.get(..8)).collect();
+        for (id, newest) in &self.newest {
+            let digits = id.get(..8).unwrap_or(id);
+            output = output.line(format!("{digits}: the newest key of this volume is {newest}"));
+        }
+
+        for device in &self.devices {
+            let mut ids = self.short_key_ids(|key| key.device_id == device.device_id);
             ids.dedup();
-            output.line(format!("device {}; keys: {}", device.in_words(), dash(&ids.join(", "))))
-        });
+            let ids = dash(&ids.join(", "));
+            output = output.line(format!("device {}; keys: {ids}", device.in_words()));
+        }
 
-        let warn = |output: TextOutput, applies: fn(&&KeyView) -> bool, warning: &str| {
-            let keys = self.keys.iter().filter(applies);
-            let ids: Vec<_> = keys.filter_map(|key| key.protector_id.get(..8)).collect();
-            if ids.is_empty() {
-                output
-            } else {
-                output.line(format!("{}: {warning}", ids.join(", ")))
-            }
-        };
-        let mut output = warn(output, |key| key.device_shared, SHARED);
+        let shared_ids = self.short_key_ids(|key| key.device_shared);
+        if !shared_ids.is_empty() {
+            output = output.line(format!("{}: {SHARED}", shared_ids.join(", ")));
+        }
 
-        // A search by device lists old keys on purpose, and needs no warning for each of them.
-        let is_notable = |key: &&KeyView| key.needs_warning_in_list() || self.keys.len() == 1;
-        for key in self.keys.iter().filter(is_notable) {
-            if let (Some(digits), Some(text)) = (key.protector_id.get(..8), key.status_warning()) {
+        // A search by device is expected to list old keys, so they get no individual warning. Warn
+        // only about notable keys, or if there is just one key.
+        for key in &self.keys {
+            let is_notable = key.needs_warning_in_list() || self.keys.len() == 1;
+            if is_notable
+                && let Some(digits) = key.protector_id.get(..8)
+                && let Some(text) = key.status_warning()
+            {
                 output = output.line(format!("{digits}: {text}"));
             }
         }
@@ -306,6 +318,17 @@ impl Show for FoundView {
     }
 }
 
+impl FoundView {
+    /// Returns the first eight digits of the id of each key that `include` accepts.
+    fn short_key_ids(&self, include: impl Fn(&KeyView) -> bool) -> Vec<&str> {
+        self.keys
+            .iter()
+            .filter(|key| include(key))
+            .filter_map(|key| key.protector_id.get(..8))
+            .collect()
+    }
+}
+
 #[derive(Debug, Serialize)]
 pub struct DenialsView {
     pub denials: Vec<DenialView>,
@@ -321,16 +344,21 @@ pub struct DenialView {
     pub reason: String,
 }
 
-impl From<Vec<v1::Denial>> for DenialsView {
-    fn from(denials: Vec<v1::Denial>) -> Self {
-        let view = |denial: v1::Denial| DenialView {
+impl From<v1::Denial> for DenialView {
+    fn from(denial: v1::Denial) -> Self {
+        Self {
             subject: denial.subject,
             name: denial.name,
             denied_by: denial.denied_by,
             denied_at_ms: denial.denied_at_ms,
             reason: denial.reason,
-        };
-        Self { denials: denials.into_iter().map(view).collect() }
+        }
+    }
+}
+
+impl From<Vec<v1::Denial>> for DenialsView {
+    fn from(denials: Vec<v1::Denial>) -> Self {
+        Self { denials: denials.into_iter().map(DenialView::from).collect() }
     }
 }
 

@@ -59,13 +59,17 @@ pub fn disclosure_policy(policy: &DisclosurePolicy) -> v1::DisclosurePolicy {
 
 /// Converts a disclosure policy from its wire form.
 pub fn parse_policy(policy: &v1::DisclosurePolicy) -> Result<DisclosurePolicy, FieldError> {
-    let groups = policy.dual_control_groups.iter().map(|name| name.parse());
+    let dual_control = policy
+        .dual_control_groups
+        .iter()
+        .map(|name| name.parse())
+        .collect::<Result<_, FieldError>>()?;
     DisclosurePolicy::new(PolicyParts {
         requester_hour: policy.requester_per_hour,
         requester_day: policy.requester_per_day,
         cluster_hour: policy.cluster_per_hour,
         approval_ms: policy.approval_ms,
-        dual_control: groups.collect::<Result<_, FieldError>>()?,
+        dual_control,
     })
 }
 

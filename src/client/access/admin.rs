@@ -14,7 +14,8 @@ impl Client {
     /// Accepts the servers' clocks as correct. Returns false if they are not in doubt.
     ///
     /// # Errors
-    /// In two-person mode, [`ClientError::is_pending`] is true.
+    /// In two-person mode, fails with an error for which [`ClientError::is_pending`] is true,
+    /// because a second administrator must approve.
     pub async fn accept_clock(&self) -> Result<bool, ClientError> {
         let message = v1::AcceptClockRequest { request_id: new_request_id() };
         Ok(self.call(message).await?.changed)
@@ -27,14 +28,18 @@ impl Client {
             let message = v1::ListChangesSinceRestoreRequest { page_size: PAGE_SIZE, page_token };
             let page = self.read(message).await?;
             Ok((page.records, page.next_page_token))
-        });
+        })
+        .await?;
 
-        let parsed: Result<Vec<_>, _> = records.await?.iter().map(parse_record).collect();
-        parsed.map_err(|error| ClientError::BadResponse(error.to_string()))
+        records
+            .iter()
+            .map(parse_record)
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|error| ClientError::BadResponse(error.to_string()))
     }
 
-    /// Confirms that the deny-list entries, role revocations and seals that a restore undid have
-    /// been repeated. Returns whether the confirmation was still outstanding.
+    /// Confirms that everything a restore undid has been applied again: deny-list entries, role
+    /// revocations and seals. Returns whether the confirmation was still outstanding.
     ///
     /// # Errors
     /// Fails unless `root` is the cluster's current root key.

@@ -16,23 +16,23 @@ const MAX_FILE_BYTES: u64 = 3 * MAX_ACCESS_TOKEN_BYTES as u64;
 /// Reads an access token from a file and returns it as a `Bearer` metadata value. Only the file's
 /// owner may have access, because anyone who holds the token can act as its subject.
 pub(crate) fn read(path: &Path) -> Result<MetadataValue<Ascii>, ClientError> {
-    let failed = |problem: String| ClientError::File { path: path.to_owned(), problem };
+    let file_error = |problem: String| ClientError::File { path: path.to_owned(), problem };
     let text =
-        read_private_text(path, MAX_FILE_BYTES).map_err(|error| failed(error.to_string()))?;
+        read_private_text(path, MAX_FILE_BYTES).map_err(|error| file_error(error.to_string()))?;
 
     let token = text.trim();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(failed("holds no access token".to_owned()));
+        return Err(file_error("holds no access token".to_owned()));
     }
     if token.len() > MAX_ACCESS_TOKEN_BYTES {
         let problem =
             format!("holds more than the {MAX_ACCESS_TOKEN_BYTES} bytes that servers take");
-        return Err(failed(problem));
+        return Err(file_error(problem));
     }
 
-    let value = Zeroizing::new(format!("Bearer {token}"));
+    let header = Zeroizing::new(format!("Bearer {token}"));
     let mut value: MetadataValue<Ascii> =
-        value.parse().map_err(|_| failed("holds no access token".to_owned()))?;
+        header.parse().map_err(|_| file_error("holds no access token".to_owned()))?;
     value.set_sensitive(true);
 
     Ok(value)

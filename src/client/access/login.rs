@@ -1,4 +1,4 @@
-//! Login links, and the end of a login pause.
+//! Creates login links, and ends the pause that follows too many wrong passwords.
 
 use bytes::Bytes;
 use holdfast_core::crypto::system_rng;

@@ -21,8 +21,9 @@ const MAX_LISTED_MATCHES: usize = 5;
 pub struct PersonName<'a>(pub &'a str);
 
 impl PersonName<'_> {
-    /// Returns whether the text has the form of a name, and not that of an identity or a
-    /// fingerprint. A mistyped identity must not be reported as an unknown person.
+    /// Returns whether the text has the form of a name rather than of an identity or a fingerprint.
+    /// Callers need the distinction so that they do not report a mistyped identity as an unknown
+    /// person.
     pub fn is_name(self) -> bool {
         self.0.starts_with(Grantee::LOGIN_PREFIX) || !self.0.contains(['/', ':'])
     }
@@ -46,7 +47,7 @@ impl PersonName<'_> {
     /// Returns the credential that the server has selected in its response to [`Self::request`].
     ///
     /// # Errors
-    /// Fails if the name selects nobody. The error lists the candidates.
+    /// Fails if the server selected no credential for the name. The error lists the candidates.
     pub fn selected(
         self,
         response: v1::ListCredentialsResponse,
@@ -59,15 +60,17 @@ impl PersonName<'_> {
                  to the portal once, even without a role, or write operator/NAME for a certificate"
             ),
             candidates => {
-                let describe = |candidate: &v1::Credential| {
-                    format!("{} ({:?})", candidate.identity, candidate.name)
-                };
-                let listed: Vec<_> =
-                    candidates.iter().take(MAX_LISTED_MATCHES).map(describe).collect();
+                let descriptions: Vec<_> = candidates
+                    .iter()
+                    .take(MAX_LISTED_MATCHES)
+                    .map(|candidate: &v1::Credential| {
+                        format!("{} ({:?})", candidate.identity, candidate.name)
+                    })
+                    .collect();
                 format!(
                     "{name:?} selects nobody, because people can share or choose a name. Check \
                      whose identity it is, and write that instead: {}",
-                    listed.join("; ")
+                    descriptions.join("; ")
                 )
             }
         };
@@ -94,8 +97,9 @@ impl Client {
         let mut wording = Wording::default();
         for page in identities.chunks(limits::MAX_PAGE_ITEMS) {
             let request = v1::ListNamesRequest { identities: page.to_vec() };
-            let names = self.read(request).await?.names.into_iter();
-            wording.names.extend(names.map(|entry| (entry.identity, entry.name)));
+            for entry in self.read(request).await?.names {
+                wording.names.insert(entry.identity, entry.name);
+            }
         }
 
         Ok(wording)
@@ -154,8 +158,8 @@ impl Client {
         .await
     }
 
-    /// Returns the credentials whose name contains `search` or, if it is empty, those of the people
-    /// who have a role or a link.
+    /// Returns the credentials whose name contains `search`. If `search` is empty, returns the
+    /// credentials of all people who have a role or linked credentials.
     pub async fn credentials(&self, search: &str) -> Result<Vec<v1::Credential>, ClientError> {
         pages::all(|page_token| async move {
             let page_size = PAGE_SIZE;
@@ -174,10 +178,11 @@ impl Client {
     /// # Errors
     /// Fails as [`PersonName::selected`] does.
     pub async fn credential(&self, name: PersonName<'_>) -> Result<v1::Credential, ClientError> {
-        Ok(name.selected(self.read(name.request()).await?)?)
+        let response = self.read(name.request()).await?;
+        Ok(name.selected(response)?)
     }
 
-    /// Returns the credential that a new grant to this name is for.
+    /// Returns the credential that would receive a role granted to `name`.
     ///
     /// # Errors
     /// Fails as [`Self::credential`] does, and if Active Directory does not confirm the name.
@@ -185,13 +190,15 @@ impl Client {
         &self,
         name: PersonName<'_>,
     ) -> Result<v1::Credential, ClientError> {
-        Ok(name.selected(self.read(name.request_for_grant()).await?)?)
+        let response = self.read(name.request_for_grant()).await?;
+        Ok(name.selected(response)?)
     }
 
     /// Stores the digest of a new token for the account `service/NAME`.
     ///
     /// # Errors
-    /// In two-person mode, [`ClientError::is_pending`] is true.
+    /// In two-person mode, fails with an error for which [`ClientError::is_pending`] is true,
+    /// because a second administrator must approve.
     pub async fn issue_service_token(
         &self,
         account: &str,
@@ -204,7 +211,8 @@ impl Client {
             digest: digest.to_vec().into(),
             ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
     /// Revokes a token of a service account. Returns whether that changed anything.
@@ -221,11 +229,12 @@ impl Client {
         Ok(self.read(v1::ListServiceTokensRequest {}).await?.tokens)
     }
 
-    /// Declares that these identities are all credentials of one person. Returns whether that is
-    /// new.
+    /// Declares that these identities are all credentials of one person. Returns whether this
+    /// changed anything.
     ///
     /// # Errors
-    /// In two-person mode, [`ClientError::is_pending`] is true.
+    /// In two-person mode, fails with an error for which [`ClientError::is_pending`] is true,
+    /// because a second administrator must approve.
     pub async fn link_credentials(&self, credentials: Vec<String>) -> Result<bool, ClientError> {
         let message = v1::LinkCredentialsRequest { request_id: new_request_id(), credentials };
         Ok(self.call(message).await?.changed)

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use holdfast_core::domain::{
     Actor, AuditDetails, AuditPosition, AuditRecord, ChainError, Commitment, CommitmentFields,
-    Detail, ErasedParts, ErasureVerifier, FieldError, KeyVersion, Reason, Text, Timestamp, User,
+    ErasedParts, ErasureVerifier, FieldError, KeyVersion, Reason, Text, Timestamp, User,
     verify_hashed_record,
 };
 use holdfast_proto::v1;
@@ -42,7 +42,8 @@ impl ChainVerifier {
         self.head
     }
 
-    /// Returns how many of the verified records are erased, and which erasures they still await.
+    /// Returns the erasure state of the verified records: how many are erased, and which records of
+    /// their erasures are still expected.
     pub const fn erasures(&self) -> &ErasureVerifier {
         &self.erasures
     }
@@ -53,7 +54,8 @@ impl ChainVerifier {
     /// Fails if the record does not continue the chain, or its fields differ from the bytes that
     /// were hashed.
     pub fn verify_next(&mut self, record: &v1::AuditRecord) -> Result<(), ClientError> {
-        self.verify_message(record).map(drop)
+        self.verify_message(record)?;
+        Ok(())
     }
 
     /// Verifies the next audit record against the hash chain, and returns it as a domain type.
@@ -61,17 +63,21 @@ impl ChainVerifier {
         &mut self,
         record: &v1::AuditRecord,
     ) -> Result<AuditRecord, ClientError> {
-        let broken = |problem: String| broken(record.sequence, &problem);
-        let parsed = parse_record(record).map_err(|error| broken(error.to_string()))?;
-        if parsed.canonical() != record.canonical {
-            return Err(broken("its fields are not the bytes that were hashed".to_owned()));
+        let record_error = |problem: String| broken(record.sequence, &problem);
+        let parsed_record =
+            parse_record(record).map_err(|error| record_error(error.to_string()))?;
+        if parsed_record.canonical() != record.canonical {
+            return Err(record_error("its fields are not the bytes that were hashed".to_owned()));
         }
 
-        let hash = record.hash.as_ref().try_into();
-        let hash = hash.map_err(|_| broken("its hash is not 32 bytes long".to_owned()))?;
+        let hash = record
+            .hash
+            .as_ref()
+            .try_into()
+            .map_err(|_| record_error("its hash is not 32 bytes long".to_owned()))?;
 
-        self.verify_record(&parsed, hash)?;
-        Ok(parsed)
+        self.verify_record(&parsed_record, hash)?;
+        Ok(parsed_record)
     }
 
     /// Verifies the next audit record against the hash chain, given only its fields and its
@@ -81,9 +87,10 @@ impl ChainVerifier {
         record: &AuditRecord,
         hash: [u8; 32],
     ) -> Result<(), ClientError> {
-        let broken = |error: ChainError| ClientError::AuditChain(error.to_string());
-        let head = verify_hashed_record(self.head, self.last_time, record, hash).map_err(broken)?;
-        self.erasures.verify_next(record).map_err(broken)?;
+        let chain_error = |error: ChainError| ClientError::AuditChain(error.to_string());
+        let head =
+            verify_hashed_record(self.head, self.last_time, record, hash).map_err(chain_error)?;
+        self.erasures.verify_next(record).map_err(chain_error)?;
 
         self.head = head;
         self.last_time = record.time;
@@ -111,11 +118,13 @@ fn broken(sequence: u64, problem: &str) -> ClientError {
     ClientError::AuditChain(format!("record {sequence}: {problem}"))
 }
 
-fn optional<T: std::str::FromStr<Err = FieldError>>(text: &str) -> Result<Option<T>, FieldError> {
+fn parse_optional<T: std::str::FromStr<Err = FieldError>>(
+    text: &str,
+) -> Result<Option<T>, FieldError> {
     if text.is_empty() { Ok(None) } else { text.parse().map(Some) }
 }
 
-fn address(text: &str) -> Result<Option<IpAddr>, FieldError> {
+fn parse_address(text: &str) -> Result<Option<IpAddr>, FieldError> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -127,7 +136,7 @@ fn address(text: &str) -> Result<Option<IpAddr>, FieldError> {
 /// checked against the hash chain.
 pub fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, FieldError> {
     let position = record.position.unwrap_or_default();
-    let actor: Option<Actor> = optional(&record.actor)?;
+    let actor: Option<Actor> = parse_optional(&record.actor)?;
     let reason = record.reason.clone().unwrap_or_default();
     let reason = Reason::recorded(&reason.code, reason.text)?;
     let user = match &record.user {
@@ -136,7 +145,6 @@ pub fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, FieldError>
         }
         Some(_) | None => None,
     };
-    let previous_hash = record.previous_hash.as_ref().try_into();
 
     Ok(AuditRecord {
         sequence: record.sequence,
@@ -149,24 +157,27 @@ pub fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, FieldError>
         caller_kind: record.caller_kind.parse()?,
         action: record.action.parse()?,
         outcome: record.outcome.as_str().into(),
-        request_id: optional(&record.request_id)?,
-        device: optional(&record.device_id)?,
+        request_id: parse_optional(&record.request_id)?,
+        device: parse_optional(&record.device_id)?,
         host_name: Text::name("host_name", record.host_name.clone())?,
-        volume: optional(&record.volume_id)?,
-        protector: optional(&record.protector_id)?,
+        volume: parse_optional(&record.volume_id)?,
+        protector: parse_optional(&record.protector_id)?,
         version: KeyVersion::new(record.version),
         reason,
         user,
         ticket: Text::name("ticket", record.ticket.clone())?,
         details: parse_details(&record.details)?,
-        address: address(&record.address)?,
+        address: parse_address(&record.address)?,
         caller: parse_commitment("caller", record.caller.as_ref())?,
         subject: parse_commitment("subject", record.subject.as_ref())?,
         erased: ErasedParts {
             callers: record.erased_callers.clone(),
             subjects: record.erased_subjects.clone(),
         },
-        previous_hash: previous_hash
+        previous_hash: record
+            .previous_hash
+            .as_ref()
+            .try_into()
             .map_err(|_| FieldError::new("previous_hash", "must have 32 bytes"))?,
     })
 }
@@ -177,11 +188,14 @@ fn parse_details(details: &[v1::AuditDetail]) -> Result<AuditDetails, FieldError
 }
 
 pub(crate) fn encode_details(details: &AuditDetails) -> Vec<v1::AuditDetail> {
-    let encode = |(detail, value): (Detail, &str)| v1::AuditDetail {
-        name: detail.name().to_owned(),
-        value: value.to_owned(),
-    };
-    details.pairs().into_iter().map(encode).collect()
+    details
+        .pairs()
+        .into_iter()
+        .map(|(detail, value)| v1::AuditDetail {
+            name: detail.name().to_owned(),
+            value: value.to_owned(),
+        })
+        .collect()
 }
 
 fn parse_commitment(

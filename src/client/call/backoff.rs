@@ -16,9 +16,11 @@ const MAX_DELAY: Duration = Duration::from_secs(1);
 const MAX_REQUESTED_DELAY: Duration = Duration::from_secs(2);
 
 /// The schedule of delays between a call's attempts. There is no delay until every server has been
-/// tried. After each such round, the delay is random between zero and a growing bound, plus any
-/// delay that the server requested. Above 250 ms the bound is at most a quarter of the time already
-/// waited, so a long outage is polled less often and a short one is not prolonged.
+/// tried. After each round over all servers, the delay is random between zero and a growing bound,
+/// plus any delay that the server requested.
+///
+/// The bound exceeds 250 ms only up to a quarter of the time already waited. A long outage is
+/// therefore polled less often, while the delay adds little to a short outage.
 pub(super) struct RetrySchedule {
     waited: Duration,
     untried: usize,

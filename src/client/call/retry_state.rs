@@ -14,6 +14,13 @@ pub(super) struct ServerError {
     pub(super) retry_after: Option<Duration>,
 }
 
+/// A server's failure that will not go away while the call is being retried.
+struct PersistentError {
+    /// The index of the server in the pool.
+    index: usize,
+    error: ClientError,
+}
+
 /// Each server's last failure, by its index in the pool.
 pub(super) type LastErrors = BTreeMap<usize, ServerError>;
 
@@ -21,10 +28,14 @@ pub(super) type LastErrors = BTreeMap<usize, ServerError>;
 pub(super) enum Failure {
     /// A failure that ends the call, because no retry can have a different result.
     Final(ClientError),
-    /// Retrying this server is pointless, but another may succeed. The server is not in a cluster
-    /// (it may be waiting to be added), one side does not trust the other's certificate (the
-    /// server's clock or certificate may be wrong), the server is sealed, or this device has used
-    /// up its quota there. Final once it applies to every server.
+    /// Retrying this server is pointless, but another may succeed. The call fails once every server
+    /// has been skipped. A server is skipped if:
+    ///
+    /// - it is not in a cluster (it may be waiting to be added);
+    /// - one side does not trust the other's certificate (the server's clock or certificate may be
+    ///   wrong);
+    /// - it is sealed; or
+    /// - this device has used up its quota there.
     SkipServer(ClientError, Option<Duration>),
     /// A transient failure: the call is retried, on another server or on the same one.
     Retry {
@@ -54,15 +65,16 @@ pub(super) struct RetryState {
     untrusted: BTreeSet<usize>,
     /// Pool indexes of the servers that were unreachable on their last attempt.
     unreachable: BTreeSet<usize>,
-    /// The pool index and error of the latest server whose failure cannot be waited out within the
-    /// call (sealed, quota used up, or untrusted certificate); `None` if there is none.
-    persistent_error: Option<(usize, ClientError)>,
+    /// The most recent failure that will not go away during the call (sealed, quota used up, or
+    /// untrusted certificate); `None` if there is none.
+    persistent_error: Option<PersistentError>,
     /// Whether a server may have executed the request in any of the failed attempts.
     pub(super) outcome_unknown: bool,
     pub(super) last_errors: LastErrors,
-    /// The servers at which an attempt has failed, whatever their addresses.
+    /// The servers at which an attempt has failed. They are identified by certificate, because one
+    /// address may lead to several servers.
     pub(super) failed_servers: Vec<ServerCertificate>,
-    /// Those of them whose failure was a [`Failure::SkipServer`].
+    /// The subset of `failed_servers` whose failure was a [`Failure::SkipServer`].
     pub(super) skipped_servers: Vec<ServerCertificate>,
 }
 
@@ -86,8 +98,9 @@ impl RetryState {
         self.skipped.iter().copied().collect()
     }
 
-    /// Records which server has failed, before [`Self::record_failure`]. Returns true for the first
-    /// failure of that server, or of the address if no server was reached.
+    /// Records which server has failed. Call this before [`Self::record_failure`]. Returns true if
+    /// this is the server's first failure. If no server was reached, returns true if this is the
+    /// first failure at the address.
     pub(super) fn record_server(
         &mut self,
         index: usize,
@@ -97,7 +110,8 @@ impl RetryState {
         let Some(server) = server else { return !self.last_errors.contains_key(&index) };
 
         if !self.skipped_servers.contains(&server) {
-            // The alert of another server at this address does not explain this server's failure.
+            // If the address is marked as untrusted, the TLS alert came from a different server
+            // behind the same address. That alert does not explain this server's failure.
             self.untrusted.remove(&index);
             if matches!(failure, Failure::SkipServer(..)) {
                 self.skipped_servers.push(server.clone());
@@ -123,8 +137,8 @@ impl RetryState {
         failure: Failure,
         hit_deadline: bool,
     ) -> Result<Option<Duration>, ClientError> {
-        let result = self.update(index, failure, hit_deadline);
-        result.map_err(|error| error.after_attempt(self.outcome_unknown))
+        self.update(index, failure, hit_deadline)
+            .map_err(|error| error.after_attempt(self.outcome_unknown))
     }
 
     fn update(
@@ -133,63 +147,73 @@ impl RetryState {
         failure: Failure,
         hit_deadline: bool,
     ) -> Result<Option<Duration>, ClientError> {
-        let after = match failure {
-            Failure::Final(error) => return Err(error),
-            Failure::SkipServer(error, after) => {
-                self.skipped.insert(index);
-                if is_trust_failure(&error) {
-                    self.untrusted.insert(index);
-                }
-                self.unreachable.remove(&index);
-
-                self.last_errors
-                    .insert(index, ServerError { problem: error.to_string(), retry_after: after });
-
-                if self.skipped.len() == self.servers {
-                    return Err(error);
-                }
-                if is_persistent(&error) {
-                    self.persistent_error = Some((index, error));
-                }
-                after
-            }
-            // In TLS 1.3 the server rejects a certificate after the client has already sent its
-            // request, and the connection may close before the client reads the alert. An alert
-            // that was read once therefore also explains later broken connections.
-            Failure::Retry { connection: ConnectionState::Dropped, after, .. }
-                if self.untrusted.contains(&index) =>
-            {
-                after
-            }
-            Failure::Retry { problem, outcome_unknown, after, connection } => {
-                self.skipped.remove(&index);
-                self.untrusted.remove(&index);
-                drop(self.persistent_error.take_if(|(server, _)| *server == index));
-
-                if connection == ConnectionState::Unreachable {
-                    self.unreachable.insert(index);
-                } else {
+        let retry_after =
+            match failure {
+                Failure::Final(error) => return Err(error),
+                Failure::SkipServer(error, retry_after) => {
+                    self.skipped.insert(index);
+                    if is_trust_failure(&error) {
+                        self.untrusted.insert(index);
+                    }
                     self.unreachable.remove(&index);
-                }
 
-                self.outcome_unknown |= outcome_unknown;
-                // An attempt that the call's own deadline cut short is less informative than this
-                // server's previous error.
-                if !(hit_deadline && self.last_errors.contains_key(&index)) {
-                    self.last_errors.insert(index, ServerError { problem, retry_after: after });
-                }
-                after
-            }
-        };
+                    self.last_errors
+                        .insert(index, ServerError { problem: error.to_string(), retry_after });
 
-        // A server that is down is no reason to delay a user who has to unseal the others or use
-        // another certificate.
+                    if self.skipped.len() == self.servers {
+                        return Err(error);
+                    }
+                    if is_persistent(&error) {
+                        self.persistent_error = Some(PersistentError { index, error });
+                    }
+                    retry_after
+                }
+                // In TLS 1.3 the server rejects a certificate after the client has already sent its
+                // request, and the connection may close before the client reads the alert. So if
+                // this server has sent an alert before, treat a dropped connection as the same
+                // rejection, and leave the recorded state unchanged.
+                Failure::Retry {
+                    connection: ConnectionState::Dropped, after: retry_after, ..
+                } if self.untrusted.contains(&index) => retry_after,
+                Failure::Retry { problem, outcome_unknown, after: retry_after, connection } => {
+                    self.skipped.remove(&index);
+                    self.untrusted.remove(&index);
+                    if self
+                        .persistent_error
+                        .as_ref()
+                        .is_some_and(|persistent| persistent.index == index)
+                    {
+                        self.persistent_error = None;
+                    }
+
+                    if connection == ConnectionState::Unreachable {
+                        self.unreachable.insert(index);
+                    } else {
+                        self.unreachable.remove(&index);
+                    }
+
+                    self.outcome_unknown |= outcome_unknown;
+                    // If the call's own deadline cut the attempt short, keep this server's previous
+                    // error, which is more informative than the timeout.
+                    if !(hit_deadline && self.last_errors.contains_key(&index)) {
+                        self.last_errors.insert(index, ServerError { problem, retry_after });
+                    }
+                    retry_after
+                }
+            };
+
+        // If every server was skipped or is unreachable, return the persistent error now. The user
+        // has to act, for example by unsealing the servers or using another certificate, and should
+        // not wait until the deadline because one server is down.
         let none_is_left =
             self.skipped.len().saturating_add(self.unreachable.len()) == self.servers;
-        match self.persistent_error.take_if(|_| none_is_left && !self.outcome_unknown) {
-            Some((_, error)) => Err(error),
-            None => Ok(after),
+        if none_is_left
+            && !self.outcome_unknown
+            && let Some(persistent) = self.persistent_error.take()
+        {
+            return Err(persistent.error);
         }
+        Ok(retry_after)
     }
 }
 

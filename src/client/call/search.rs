@@ -15,7 +15,8 @@ use crate::endpoint::{Connection, Endpoint, SERVERS_PER_CLUSTER, ServerCertifica
 pub(super) struct Search {
     max_connections: usize,
     timeout: Duration,
-    /// The number of known servers at which the search assumes that there is no other.
+    /// If this many servers have already failed, the search assumes that no other server exists,
+    /// and does not connect.
     max_servers: usize,
 }
 
@@ -39,8 +40,9 @@ impl Search {
     /// searches.
     pub(super) const THOROUGH: Self =
         Self { max_connections: 24, timeout: Duration::from_secs(5), ..Self::SHORT };
-    /// The search for a voter that the status has not reached. Three other servers do not end it,
-    /// because during a replacement, the address also leads to a learner or a removed server.
+    /// The search for a voter that the status survey has not reached yet. It has no limit on the
+    /// number of servers, because while a server is being replaced, the address also leads to a
+    /// learner or a removed server.
     pub(super) const SURVEY: Self = Self { max_servers: usize::MAX, ..Self::THOROUGH };
 
     /// Connects to the endpoints at `indexes` in turn, until it reaches a server that is not among

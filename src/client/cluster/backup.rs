@@ -20,7 +20,8 @@ pub struct IncomingBackup {
 
 impl Client {
     /// Requests a backup of the cluster's state. A partial download is not a backup and cannot be
-    /// resumed. `progress` follows the snapshot that the server takes first.
+    /// resumed. `progress` is called while the server builds the snapshot that precedes the
+    /// download.
     pub async fn create_backup(
         &self,
         mut progress: impl FnMut(v1::SnapshotProgress),
@@ -29,7 +30,9 @@ impl Client {
         let mut chunks = self.read_stream(request).await?;
 
         let manifest = loop {
-            match chunks.try_next().await.map_err(|status| self.pool().stream_error(&status))? {
+            let chunk =
+                chunks.try_next().await.map_err(|status| self.pool().stream_error(&status))?;
+            match chunk {
                 Some(v1::CreateBackupResponse { building_snapshot: Some(snapshot), .. }) => {
                     progress(snapshot)
                 }
@@ -63,20 +66,21 @@ impl Client {
     pub async fn fence_server(&self, order: &FenceOrder) -> Result<(), ClientError> {
         let request_id = new_request_id();
         let order = order.to_bytes();
-        self.call(v1::FenceServerRequest { request_id, order }).await.map(drop)
+        self.call(v1::FenceServerRequest { request_id, order }).await?;
+        Ok(())
     }
 }
 
 impl IncomingBackup {
     /// Returns the next bytes of the backup file, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<bytes::Bytes>, ClientError> {
+        let cut_off = "the server ended before the backup was complete";
         let piece = self
             .chunks
             .try_next()
             .await
-            .map_err(|status| self.client.pool().stream_error(&status))?;
-        let cut_off = "the server ended before the backup was complete";
-        let piece = piece.ok_or_else(|| ClientError::BadResponse(cut_off.to_owned()))?;
+            .map_err(|status| self.client.pool().stream_error(&status))?
+            .ok_or_else(|| ClientError::BadResponse(cut_off.to_owned()))?;
 
         self.done_bytes = self.done_bytes.max(piece.done_bytes);
         Ok((!piece.complete).then_some(piece.data))

@@ -22,27 +22,32 @@ impl Client {
         Ok(self.read(v1::ListSettingsRequest {}).await?.settings)
     }
 
-    /// Changes settings, all or none, or with `dry_run` only validates and describes the change.
-    /// Each change is a name and a value; an empty value removes a setting.
+    /// Changes settings atomically. With `dry_run`, only validates and describes the change. Each
+    /// change is a name and a value; an empty value removes a setting.
     ///
     /// # Errors
-    /// If the change has to wait, [`ClientError::is_pending`] is true.
+    /// If the change has to wait, fails with an error for which [`ClientError::is_pending`] is
+    /// true.
     pub async fn set_settings(
         &self,
         changes: &[(String, String)],
         dry_run: bool,
     ) -> Result<v1::SetSettingsResponse, ClientError> {
         let mut timeouts = self.timeouts();
-        let mut definitions = changes.iter().filter_map(|(key, _)| SettingDefinition::of(key));
-        if definitions.any(|definition| definition.kind == SettingKind::Secret) {
+        let has_secret = changes
+            .iter()
+            .filter_map(|(key, _)| SettingDefinition::of(key))
+            .any(|definition| definition.kind == SettingKind::Secret);
+        if has_secret {
             let deadline = timeouts.deadline.max(SECRET_CHANGE_TIMEOUT);
             timeouts = CallTimeouts { deadline, attempt: deadline };
         }
 
-        let changes = changes.iter().cloned().map(|(key, value)| v1::SettingChange { key, value });
+        let changes =
+            changes.iter().cloned().map(|(key, value)| v1::SettingChange { key, value }).collect();
         let message = v1::SetSettingsRequest {
             request_id: new_request_id(),
-            changes: changes.collect(),
+            changes,
             dry_run,
             based_on: String::new(),
         };
@@ -50,43 +55,41 @@ impl Client {
     }
 
     /// Waits for at most `timeout` until every reachable server has applied this revision of the
-    /// settings. Returns one line for each that has not, or that cannot apply a setting.
+    /// settings. Returns one line for each server that has not applied the revision, or that cannot
+    /// apply a setting.
     pub async fn wait_for_settings(
         &self,
         revision: u64,
         timeout: Duration,
     ) -> Result<Vec<String>, ClientError> {
-        let started = Instant::now();
+        let start_time = Instant::now();
         loop {
-            let mut members = self.status(true).await?.members;
+            let mut members = self.status_of_all_members().await?.members;
             members.retain(|member| member.reachable);
 
-            let is_behind = |member: &v1::MemberStatus| member.settings_revision < revision;
-            if !members.iter().any(is_behind) || started.elapsed() >= timeout {
-                let describe = |member: &v1::MemberStatus| {
-                    let id = member.node.as_ref().map_or(0, |node| node.node_id);
-                    match member.settings_error.as_str() {
-                        _ if is_behind(member) => Some(format!("node {id} has not applied it yet")),
-                        "" => None,
-                        error => Some(format!("node {id} can't apply {error}")),
-                    }
-                };
-                return Ok(members.iter().filter_map(describe).collect());
+            let all_applied = members.iter().all(|member| member.settings_revision >= revision);
+            if all_applied || start_time.elapsed() >= timeout {
+                return Ok(members
+                    .iter()
+                    .filter_map(|member| describe_settings_problem(member, revision))
+                    .collect());
             }
 
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Returns one line for each server that cannot write to the backup location. A server reports
-    /// a revision of the settings as applied only after its test write has ended.
+    /// Returns one line for each server that cannot write to the backup location. The result is
+    /// current once [`Self::wait_for_settings`] has succeeded, because a server reports a revision
+    /// as applied only after its test write to the location has ended.
     pub async fn backup_location_faults(&self) -> Result<Vec<String>, ClientError> {
         let kind = FaultKind::BackupLocation.to_string();
         let mut lines = Vec::new();
-        for member in self.status(true).await?.members {
+        for member in self.status_of_all_members().await?.members {
             let id = member.node.map_or(0, |node| node.node_id);
-            let faults = member.faults.iter().filter(|fault| fault.kind == kind);
-            lines.extend(faults.map(|fault| format!("on node {id}, {}", fault.detail)));
+            for fault in member.faults.iter().filter(|fault| fault.kind == kind) {
+                lines.push(format!("on node {id}, {}", fault.detail));
+            }
         }
 
         Ok(lines)
@@ -95,5 +98,17 @@ impl Client {
     /// Returns the most recent changes of settings, oldest first.
     pub async fn setting_history(&self) -> Result<Vec<v1::SettingHistoryEntry>, ClientError> {
         Ok(self.read(v1::ListSettingHistoryRequest {}).await?.entries)
+    }
+}
+
+/// Returns why this revision of the settings is not in effect on a server, if it is not.
+fn describe_settings_problem(member: &v1::MemberStatus, revision: u64) -> Option<String> {
+    let id = member.node.as_ref().map_or(0, |node| node.node_id);
+    if member.settings_revision < revision {
+        Some(format!("node {id} has not applied it yet"))
+    } else if member.settings_error.is_empty() {
+        None
+    } else {
+        Some(format!("node {id} can't apply {}", member.settings_error))
     }
 }

@@ -9,7 +9,8 @@ use futures::future::join_all;
 use holdfast_core::faults::{FaultKind, Severity, StopEffect};
 use holdfast_proto::{Rpc as _, mirror, v1};
 use tokio::time::Instant;
-use tonic::{Response, Status};
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 
 use crate::call::CallTimeouts;
 use crate::endpoint::{LocalFailure, SERVERS_PER_CLUSTER, local_failure};
@@ -19,10 +20,13 @@ use crate::{Address, Client, ClientError, ClientOptions, Refusal};
 
 /// Minimum time for a call that follows the first attempts, which may have used up the deadline.
 const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of serving servers that a client must reach, so that one remains after any stop.
+/// Number of working servers that a client must be able to reach, so that it still reaches one
+/// after any single server is stopped.
 const MIN_REACHED_SERVERS: usize = 2;
 /// Maximum number of servers that are asked at one address: every voter and its replacement.
 const MAX_SERVERS_PER_ADDRESS: usize = 2 * SERVERS_PER_CLUSTER;
+/// The `leader_id` in the status of a server that knows no leader.
+const NO_LEADER: u64 = 0;
 
 /// The result of asking one address for the status.
 #[derive(Debug)]
@@ -35,7 +39,8 @@ pub(crate) struct AddressReport {
 /// The status of a cluster, as read at all addresses that a client has.
 #[derive(Debug)]
 pub struct StatusSurvey {
-    /// The status from the best-informed server, with the fault that only the client can detect.
+    /// The status from the best-informed server. If the client cannot reach a running voter, a
+    /// fault is added for that, because no server can detect it.
     pub(crate) status: v1::GetStatusResponse,
     pub(crate) reports: Vec<AddressReport>,
 }
@@ -46,32 +51,36 @@ impl StatusSurvey {
     /// # Errors
     /// Fails like [`Client::status`] if no address returns a status.
     pub async fn collect(options: ClientOptions) -> Result<Self, ClientError> {
-        let started = Instant::now();
-        let remaining = || CallTimeouts {
-            deadline: options.deadline.saturating_sub(started.elapsed()).max(MIN_RETRY_TIMEOUT),
+        let start_time = Instant::now();
+        let remaining_timeouts = || CallTimeouts {
+            deadline: options.deadline.saturating_sub(start_time.elapsed()).max(MIN_RETRY_TIMEOUT),
             attempt: options.attempt,
         };
         let client = Client::open(options.clone())?;
 
-        let mut reports = ask_each(&options, remaining()).await?;
-        let first = match best_status(&reports) {
+        let mut reports = ask_each_address(&options, remaining_timeouts()).await?;
+        let first_status = match best_status(&reports) {
             Some(status) => status.clone(),
             None => {
-                let status = client.status_within(remaining(), true).await?;
-                // What has delayed this response may have ended for the other addresses too.
-                reports = ask_each(&options, remaining()).await?;
-                record(&mut reports, &client, &status);
+                let status = client.status_within(remaining_timeouts(), true).await?;
+                // No address responded at first, but this retry succeeded. The cause of the delay
+                // may be over for the other addresses too, so ask them again.
+                reports = ask_each_address(&options, remaining_timeouts()).await?;
+                record_status(&mut reports, &client, &status);
                 status
             }
         };
 
-        let shared = reports.iter().filter(|report| report.may_lead_to_other_servers());
-        let shared: Vec<_> = shared.map(|report| report.address.clone()).collect();
-        for address in shared {
-            ask_other_servers(&options, address, &mut reports, remaining).await?;
+        let shared_addresses: Vec<_> = reports
+            .iter()
+            .filter(|report| report.may_lead_to_other_servers())
+            .map(|report| report.address.clone())
+            .collect();
+        for address in shared_addresses {
+            ask_other_servers(&options, address, &mut reports, remaining_timeouts).await?;
         }
 
-        let mut status = best_status(&reports).cloned().unwrap_or(first);
+        let mut status = best_status(&reports).cloned().unwrap_or(first_status);
         add_address_fault(&mut status, &reports);
         Ok(Self { status, reports })
     }
@@ -84,18 +93,33 @@ impl AddressReport {
         let Ok(status) = &self.result else { return false };
         let host = self.address.host();
         let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let is_this = |advertised: Address| {
-            advertised == self.address || is_local && advertised.port() == self.address.port()
-        };
 
-        let mut nodes = status.members.iter().filter_map(|member| member.node.as_ref());
-        !nodes.any(|node| {
-            node.node_id == status.node_id && node.client_address.parse().is_ok_and(is_this)
-        })
+        let is_own_address = status
+            .members
+            .iter()
+            .filter_map(|member| member.node.as_ref())
+            .filter(|node| node.node_id == status.node_id)
+            .filter_map(|node| node.client_address.parse::<Address>().ok())
+            .any(|advertised| {
+                advertised == self.address || (is_local && advertised.port() == self.address.port())
+            });
+        !is_own_address
+    }
+
+    /// Returns a description of why the client may be unable to reach some server through this
+    /// address, or `None` if the address has no problem.
+    fn describe_problem(&self) -> Option<String> {
+        match &self.result {
+            Err(error) => Some(format!("{}: {error}", self.address)),
+            Ok(_) if self.may_lead_to_other_servers() => {
+                Some(format!("{}: new connections reach no further server", self.address))
+            }
+            Ok(_) => None,
+        }
     }
 }
 
-/// Adds a report for each further server behind `address`, until all running voters have one.
+/// Adds a report for each further server behind `address`, until every running voter has a report.
 async fn ask_other_servers(
     options: &ClientOptions,
     address: Address,
@@ -107,17 +131,22 @@ async fn ask_other_servers(
     let mut visited = Vec::new();
 
     for _ in 0..MAX_SERVERS_PER_ADDRESS {
-        let reached = reached_nodes(reports);
-        let is_complete = best_status(reports)
-            .is_some_and(|best| best.leader_id != 0 && running_voters(best).is_subset(&reached));
-        if is_complete
-            || !client.pool().visit_other_server(&mut visited, remaining().deadline).await
-        {
+        let reached_ids = reached_nodes(reports);
+        let is_complete = best_status(reports).is_some_and(|best| {
+            best.leader_id != NO_LEADER && running_voters(best).is_subset(&reached_ids)
+        });
+        if is_complete {
+            break;
+        }
+
+        let has_other_server =
+            client.pool().visit_other_server(&mut visited, remaining().deadline).await;
+        if !has_other_server {
             break;
         }
 
         let result = client.status_without_retry(remaining()).await;
-        if !result.as_ref().is_ok_and(|status| reached.contains(&status.node_id)) {
+        if !result.as_ref().is_ok_and(|status| reached_ids.contains(&status.node_id)) {
             reports.push(AddressReport { address: address.clone(), result });
         }
     }
@@ -130,11 +159,15 @@ fn reached_nodes(reports: &[AddressReport]) -> BTreeSet<u64> {
 }
 
 fn running_voters(status: &v1::GetStatusResponse) -> BTreeSet<u64> {
-    let running = status.members.iter().filter(|member| member.voter && member.reachable);
-    running.filter_map(|member| Some(member.node.as_ref()?.node_id)).collect()
+    status
+        .members
+        .iter()
+        .filter(|member| member.voter && member.reachable)
+        .filter_map(|member| Some(member.node.as_ref()?.node_id))
+        .collect()
 }
 
-async fn ask_each(
+async fn ask_each_address(
     options: &ClientOptions,
     timeouts: CallTimeouts,
 ) -> Result<Vec<AddressReport>, ClientError> {
@@ -143,7 +176,8 @@ async fn ask_each(
         let endpoints = vec![address.clone()];
         let client = Client::open(ClientOptions { endpoints, ..options.clone() })?;
         queries.push(async move {
-            AddressReport { address, result: client.status_without_retry(timeouts).await }
+            let result = client.status_without_retry(timeouts).await;
+            AddressReport { address, result }
         });
     }
 
@@ -151,19 +185,22 @@ async fn ask_each(
 }
 
 /// Stores `status` as the result of the address at which `client` has just received it.
-fn record(reports: &mut [AddressReport], client: &Client, status: &v1::GetStatusResponse) {
+fn record_status(reports: &mut [AddressReport], client: &Client, status: &v1::GetStatusResponse) {
     let address = client.current_address();
     for report in reports.iter_mut().filter(|report| Some(&report.address) == address.as_ref()) {
         report.result = Ok(status.clone());
     }
 }
 
-/// Returns the status of the best-informed server. Among equals it is the first, which the client's
-/// other calls use too.
+/// Returns the status of the best-informed server. The criteria, in order, are that the server has
+/// a quorum, is the leader, and knows a leader. On a tie, the first address wins, because the
+/// client's other calls also use that address.
 fn best_status(reports: &[AddressReport]) -> Option<&v1::GetStatusResponse> {
     reports.iter().filter_map(|report| report.result.as_ref().ok()).min_by_key(|status| {
         let has_quorum = status.faults.iter().all(|fault| kind_of(fault) != FaultKind::NoQuorum);
-        Reverse([has_quorum, status.leader_id == status.node_id, status.leader_id != 0])
+        // `min_by_key` with `Reverse` returns the first of equal elements; `max_by_key` would return
+        // the last.
+        Reverse([has_quorum, status.leader_id == status.node_id, status.leader_id != NO_LEADER])
     })
 }
 
@@ -171,36 +208,31 @@ fn kind_of(fault: &v1::ClusterFault) -> FaultKind {
     FaultKind::from_name(&fault.kind)
 }
 
-/// Adds a fault if a running voter has responded at no address, and an address fails or should lead
-/// to several servers. Otherwise a failed address is superfluous, or belongs to a server whose
-/// failure the list already shows.
+/// Adds a fault if both of these conditions hold:
+///
+/// - A running voter has not responded at any address.
+/// - An address has failed, or is expected to lead to several servers.
+///
+/// If every running voter has responded, a failed address needs no fault. The address is either
+/// superfluous, or belongs to a server whose failure the status already shows.
 fn add_address_fault(status: &mut v1::GetStatusResponse, reports: &[AddressReport]) {
-    let reached = reached_nodes(reports);
-    let running = running_voters(status);
-    let node_ids: Vec<_> = running.difference(&reached).copied().collect();
+    let reached_ids = reached_nodes(reports);
+    let running_ids = running_voters(status);
+    let node_ids: Vec<_> = running_ids.difference(&reached_ids).copied().collect();
 
-    let describe = |report: &AddressReport| match &report.result {
-        Err(error) => Some(format!("{}: {error}", report.address)),
-        Ok(_) if report.may_lead_to_other_servers() => {
-            Some(format!("{}: new connections reach no further server", report.address))
-        }
-        Ok(_) => None,
-    };
-    let details: BTreeSet<_> = reports.iter().filter_map(describe).collect();
+    let details: BTreeSet<_> = reports.iter().filter_map(AddressReport::describe_problem).collect();
     if details.is_empty() || node_ids.is_empty() {
         return;
     }
 
-    let is_impaired = |node: &u64| {
-        let mut faults = status.faults.iter().filter(|fault| fault.node_ids.contains(node));
-        faults.any(|fault| kind_of(fault).definition().stop == StopEffect::Impairs)
-    };
-    let serving = running.intersection(&reached).filter(|node| !is_impaired(node)).count();
-    let forbids_stop = serving < MIN_REACHED_SERVERS;
+    let serving_count =
+        running_ids.intersection(&reached_ids).filter(|node| !is_impaired(status, **node)).count();
+    let forbids_stop = serving_count < MIN_REACHED_SERVERS;
 
     let kind = FaultKind::ClientConnection;
     let definition = kind.definition();
-    // An address that works may also be another name of one server.
+    // If no address has failed, the fault is only informational: an address that seems to be shared
+    // may just be another name of a single server.
     let has_failure = reports.iter().any(|report| report.result.is_err());
     let severity = if has_failure { definition.severity } else { Severity::Info };
     let fault = v1::ClusterFault {
@@ -215,9 +247,21 @@ fn add_address_fault(status: &mut v1::GetStatusResponse, reports: &[AddressRepor
         forbids_stop,
     };
 
+    // Keep the faults sorted by kind.
     let position = status.faults.iter().take_while(|other| kind_of(other) < kind).count();
     status.faults.insert(position, fault);
-    status.safe_to_stop &= !forbids_stop;
+    if forbids_stop {
+        status.safe_to_stop = false;
+    }
+}
+
+/// Returns whether a fault in `status` impairs this node.
+fn is_impaired(status: &v1::GetStatusResponse, node: u64) -> bool {
+    status
+        .faults
+        .iter()
+        .filter(|fault| fault.node_ids.contains(&node))
+        .any(|fault| kind_of(fault).definition().stop == StopEffect::Impairs)
 }
 
 /// Shortens the deadline of a call to the timeout of one attempt.
@@ -236,20 +280,32 @@ fn describe_failure(status: &Status) -> String {
 }
 
 impl Client {
-    /// Like [`Client::status`], but leaves a server that knows no leader, whose view may be
-    /// outdated. Returns that server's status if no other is found within the timeout of one
-    /// attempt.
-    pub async fn status_with_leader(
+    /// Like [`Client::status`], but fails over if the server knows no leader, because that server's
+    /// view may be outdated. If no server with a leader is found within the timeout of one attempt,
+    /// returns the first server's status.
+    pub async fn status_with_leader(&self) -> Result<v1::GetStatusResponse, ClientError> {
+        self.status_preferring_leader(false).await
+    }
+
+    /// Like [`Client::status_with_leader`], but also asks every other member.
+    pub async fn status_of_all_members_with_leader(
+        &self,
+    ) -> Result<v1::GetStatusResponse, ClientError> {
+        self.status_preferring_leader(true).await
+    }
+
+    async fn status_preferring_leader(
         &self,
         all_members: bool,
     ) -> Result<v1::GetStatusResponse, ClientError> {
-        let status = self.status(all_members).await?;
-        let may_be_isolated = status.leader_id == 0 && status.members.len() > 1;
-        if may_be_isolated && self.fail_over_to_server_with_leader(self.timeouts()).await {
-            return self.status(all_members).await;
+        let status = self.status_within(self.timeouts(), all_members).await?;
+        let may_be_isolated = status.leader_id == NO_LEADER && status.members.len() > 1;
+        if !may_be_isolated {
+            return Ok(status);
         }
 
-        Ok(status)
+        let has_leader = self.fail_over_to_server_with_leader(self.timeouts()).await;
+        if has_leader { self.status_within(self.timeouts(), all_members).await } else { Ok(status) }
     }
 
     /// Makes one attempt, so that a stopped server does not delay the status until the deadline.
@@ -258,32 +314,46 @@ impl Client {
         timeouts: CallTimeouts,
     ) -> Result<v1::GetStatusResponse, String> {
         let message = OutgoingMessage::new(v1::GetStatusRequest { all_members: true });
-        // The retry loop receives a failure as a response, and therefore returns it.
-        let attempt = |channel, request| async move {
+        let send_timeout = true;
+        // Wrap the result in a successful response, so that the retry loop returns a failure
+        // instead of retrying it.
+        let send_request = |channel, request| async move {
             Ok(Response::new(rpc::unary(channel, v1::GetStatusRequest::PATH, request).await))
         };
-        let outcome = self.pool().call(within_one_attempt(timeouts), &message, true, attempt).await;
+        let response = self
+            .pool()
+            .call(within_one_attempt(timeouts), &message, send_timeout, send_request)
+            .await
+            .map_err(|timeout| timeout.for_read_only_call().to_string())?
+            .map_err(|status| describe_failure(&status))?;
 
-        let outcome = outcome.map_err(|timeout| timeout.for_read_only_call().to_string())?;
-        let response = outcome.map_err(|status| describe_failure(&status))?;
-        let status = crate::decode_response(Ok(response.into_inner()));
-        status.and_then(super::reject_preview).map_err(|error| error.to_string())
+        crate::decode_response(Ok(response.into_inner()))
+            .and_then(super::reject_preview)
+            .map_err(|error| error.to_string())
     }
 
     /// Fails over until the connected server knows a leader. Returns whether one was found.
     async fn fail_over_to_server_with_leader(&self, timeouts: CallTimeouts) -> bool {
         let message = OutgoingMessage::new(v1::GetStatusRequest { all_members: false });
-        let attempt = |channel, request| async move {
-            let response = rpc::unary(channel, v1::GetStatusRequest::PATH, request).await?;
-            let status: v1::GetStatusResponse = rpc::decode(response.into_inner())?;
-            match status.leader_id {
-                0 => Err(Status::unavailable("the server knows no leader")),
-                _ => Ok(Response::new(())),
-            }
-        };
-
-        self.pool().call(within_one_attempt(timeouts), &message, true, attempt).await.is_ok()
+        let send_timeout = true;
+        self.pool()
+            .call(within_one_attempt(timeouts), &message, send_timeout, require_leader)
+            .await
+            .is_ok()
     }
+}
+
+/// Sends a status request, and fails with a retryable error if the server knows no leader.
+async fn require_leader(
+    channel: Channel,
+    request: Request<OutgoingMessage>,
+) -> Result<Response<()>, Status> {
+    let response = rpc::unary(channel, v1::GetStatusRequest::PATH, request).await?;
+    let status: v1::GetStatusResponse = rpc::decode(response.into_inner())?;
+    if status.leader_id == NO_LEADER {
+        return Err(Status::unavailable("the server knows no leader"));
+    }
+    Ok(Response::new(()))
 }
 
 #[cfg(test)]

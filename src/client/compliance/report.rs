@@ -25,8 +25,8 @@ impl Client {
         &self,
         message: &v1::RunReportRequest,
     ) -> Result<ReportStream, ClientError> {
-        let parts = self.read_stream(message.clone());
-        self.read_report_header(parts.await?.boxed()).await
+        let parts = self.read_stream(message.clone()).await?;
+        self.read_report_header(parts.boxed()).await
     }
 
     /// Runs the Recovery Audit report on a server, and returns the stream of its rows.
@@ -34,15 +34,19 @@ impl Client {
         &self,
         message: &v1::RunRecoveryAuditRequest,
     ) -> Result<ReportStream, ClientError> {
-        let parts = self.read_stream(message.clone());
-        let parts = parts.await?.map_ok(|response| response.part.unwrap_or_default());
+        let parts = self
+            .read_stream(message.clone())
+            .await?
+            .map_ok(|response| response.part.unwrap_or_default());
         self.read_report_header(parts.boxed()).await
     }
 
     async fn read_report_header(&self, mut parts: Parts) -> Result<ReportStream, ClientError> {
-        let head = parts.try_next().await.map_err(|status| self.pool().stream_error(&status))?;
-        let head =
-            head.ok_or_else(|| ClientError::BadResponse("a report without a head".to_owned()))?;
+        let head = parts
+            .try_next()
+            .await
+            .map_err(|status| self.pool().stream_error(&status))?
+            .ok_or_else(|| ClientError::BadResponse("a report without a head".to_owned()))?;
         Ok(ReportStream { client: self.clone(), parts, head })
     }
 }
@@ -60,9 +64,11 @@ impl Client {
         let message = v1::ExportReportsRequest { stale };
         let mut parts = self.read_stream(message).await?;
 
-        let head = parts.try_next().await.map_err(|status| self.pool().stream_error(&status))?;
-        let head =
-            head.ok_or_else(|| ClientError::BadResponse("an export without a head".to_owned()))?;
+        let head = parts
+            .try_next()
+            .await
+            .map_err(|status| self.pool().stream_error(&status))?
+            .ok_or_else(|| ClientError::BadResponse("an export without a head".to_owned()))?;
 
         Ok(ExportStream { client: self.clone(), parts, tables: head.tables })
     }

@@ -154,14 +154,16 @@ impl From<FieldError> for CliError {
 
 impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
-        let exit = match &error {
+        let exit = if matches!(error, ClientError::File { .. }) {
             // The file was named on the command line or in an environment variable.
-            ClientError::File { .. } => Exit::Usage,
-            _ if error.is_pending() => Exit::Pending,
-            _ => exit_of(error.kind()),
+            Exit::Usage
+        } else if error.is_pending() {
+            Exit::Pending
+        } else {
+            exit_of(error.kind())
         };
 
-        let message = match advice(&error) {
+        let message = match find_advice(&error) {
             Some(advice) => format!("{error}; {advice}"),
             None => error.to_string(),
         };
@@ -183,7 +185,7 @@ pub const fn exit_of(kind: ErrorKind) -> Exit {
 
 /// Returns advice on how to resolve a client error; `None` if there is none or the message already
 /// includes it.
-fn advice(error: &ClientError) -> Option<&'static str> {
+fn find_advice(error: &ClientError) -> Option<&'static str> {
     match error {
         ClientError::Unreachable { outcome_unknown: false, .. } => Some(
             "check the addresses (--addr, HOLDFAST_ADDR or the connection file), the name \

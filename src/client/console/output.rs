@@ -111,10 +111,8 @@ fn escape_for_terminal(text: &str) -> String {
     for character in text.chars() {
         let changes_layout = matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
         let is_invisible = matches!(character, '\u{200b}' | '\u{2060}' | '\u{feff}');
-        if changes_layout
-            || is_invisible
-            || character.is_control() && !matches!(character, '\n' | '\t')
-        {
+        let is_control = character.is_control() && !matches!(character, '\n' | '\t');
+        if changes_layout || is_invisible || is_control {
             escaped.extend(character.escape_unicode());
         } else {
             escaped.push(character);
@@ -160,18 +158,19 @@ impl Printer {
     /// Fails if the format is CSV. A broken pipe is an error only for [`Self::streaming`].
     pub fn print(self, result: &impl Show) -> Result<(), CliError> {
         match self.format {
-            Format::Table => self.raw(result.text_output().as_str().as_bytes()),
+            Format::Table => self.print_raw(result.text_output().as_str().as_bytes()),
             Format::Csv => Err(CliError::usage(
                 "only `holdfast report` writes CSV; use --output json or table",
             )),
             Format::Json => {
-                let json = match self.is_streaming {
-                    true => serde_json::to_string(result),
-                    false => serde_json::to_string_pretty(result),
+                let encoding = if self.is_streaming {
+                    serde_json::to_string(result)
+                } else {
+                    serde_json::to_string_pretty(result)
                 };
-                let json =
-                    json.map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
-                self.raw(format!("{json}\n").as_bytes())
+                let json = encoding
+                    .map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
+                self.print_raw(format!("{json}\n").as_bytes())
             }
         }
     }
@@ -180,7 +179,7 @@ impl Printer {
     ///
     /// # Errors
     /// A broken pipe is an error only for [`Self::streaming`].
-    pub fn raw(self, bytes: &[u8]) -> Result<(), CliError> {
+    pub fn print_raw(self, bytes: &[u8]) -> Result<(), CliError> {
         match write_out(bytes) {
             Err(error) if self.is_streaming || error.kind() != std::io::ErrorKind::BrokenPipe => {
                 Err(stdout_error(&error))
@@ -189,7 +188,8 @@ impl Printer {
         }
     }
 
-    /// Prints output that the user must receive, because it exists nowhere else.
+    /// Prints output that exists nowhere else, so the user must receive it. Unlike [`Self::print`],
+    /// always treats a broken pipe as an error.
     pub fn print_or_fail(self, output: &TextOutput) -> Result<(), CliError> {
         write_out(output.as_str().as_bytes()).map_err(|error| stdout_error(&error))
     }
@@ -204,7 +204,8 @@ impl Printer {
 
 fn write_out(bytes: &[u8]) -> std::io::Result<()> {
     let mut stdout = std::io::stdout().lock();
-    stdout.write_all(bytes).and_then(|()| stdout.flush())
+    stdout.write_all(bytes)?;
+    stdout.flush()
 }
 
 fn stdout_error(error: &std::io::Error) -> CliError {
@@ -218,16 +219,21 @@ pub fn time(ms: u64) -> String {
         return "-".to_owned();
     }
 
-    let stamp = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    stamp.map_or_else(|| "-".to_owned(), |stamp| stamp.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
+    if let Ok(ms) = i64::try_from(ms)
+        && let Ok(stamp) = jiff::Timestamp::from_millisecond(ms)
+    {
+        return stamp.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+    }
+    "-".to_owned()
 }
 
 /// Parses an RFC 3339 timestamp, or a date, which means midnight UTC.
 pub fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
-    let day = text.parse::<jiff::civil::Date>().ok().filter(|_| !text.contains(['T', 't', ' ']));
-    let time = match day {
-        Some(day) => day.to_zoned_datetime(jiff::tz::TimeZone::UTC).map(|begin| begin.timestamp()),
-        None => text.parse(),
+    let has_time_of_day = text.contains(['T', 't', ' ']);
+    let time = if !has_time_of_day && let Ok(day) = text.parse::<jiff::civil::Date>() {
+        day.to_zoned_datetime(jiff::tz::TimeZone::UTC).map(|midnight| midnight.timestamp())
+    } else {
+        text.parse()
     };
     time.map_err(|_| "write 2026-11-22T08:00:00Z or 2026-11-22".to_owned())
 }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::Printer;
 
-/// Minimum interval between two lines. A shorter step prints nothing.
+/// Minimum interval between two progress lines. A step that ends sooner prints nothing.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval grows to a tenth of the time that the step has taken, up to this limit.
 const MAX_INTERVAL: Duration = Duration::from_secs(30);
@@ -37,15 +37,18 @@ impl Estimate {
     /// Returns a text such as "10 of 40 keys, about 3 s left". The time is omitted until the step
     /// has advanced.
     pub fn describe(self, done: u64, total: u64, unit: Unit) -> String {
-        let megabytes = |bytes: u64| format!("{}.{}", bytes / 1_000_000, bytes / 100_000 % 10);
+        let format_megabytes =
+            |bytes: u64| format!("{}.{}", bytes / 1_000_000, bytes / 100_000 % 10);
         let amount = match unit {
-            Unit::Bytes => format!("{} of {} MB", megabytes(done), megabytes(total)),
+            Unit::Bytes => format!("{} of {} MB", format_megabytes(done), format_megabytes(total)),
             Unit::Items(name) => format!("{done} of {total} {name}"),
         };
 
+        // time left = elapsed time * units left / units done since the estimate started
         let scaled = self.since.elapsed().as_millis() * u128::from(total.saturating_sub(done));
-        let left_ms = scaled.checked_div(done.saturating_sub(self.done_before).into());
-        match left_ms.unwrap_or_default().div_ceil(1000) {
+        let left_ms =
+            scaled.checked_div(done.saturating_sub(self.done_before).into()).unwrap_or_default();
+        match left_ms.div_ceil(1000) {
             0 => amount,
             seconds @ 1..120 => format!("{amount}, about {seconds} s left"),
             seconds => format!("{amount}, about {} min left", seconds.div_ceil(60)),
@@ -64,7 +67,7 @@ pub struct ProgressMeter {
 }
 
 impl ProgressMeter {
-    /// Starts a step, which `step` names as in "loading the backup".
+    /// Starts measuring a step. `step` describes it to the user, for example "loading the backup".
     pub fn start(printer: Printer, step: &str, unit: Unit) -> Self {
         let step = step.to_owned();
         let estimate = Estimate::start(0);

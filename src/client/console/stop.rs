@@ -12,12 +12,12 @@ pub struct ShutdownSignal {
 
 impl ShutdownSignal {
     pub fn new() -> Result<Self, CliError> {
-        let catch = |kind| {
+        let catch_signal = |kind| {
             signal(kind).map_err(|error| CliError::failed(format!("catching signals: {error}")))
         };
         Ok(Self {
-            interrupt: catch(SignalKind::interrupt())?,
-            terminate: catch(SignalKind::terminate())?,
+            interrupt: catch_signal(SignalKind::interrupt())?,
+            terminate: catch_signal(SignalKind::terminate())?,
         })
     }
 

@@ -14,7 +14,8 @@ pub struct DeviceRegistration {
     pub device: DeviceId,
     /// The group to which the device is added.
     pub group: Option<GroupName>,
-    /// The certificate whose record a restore has lost, and which the device may renew.
+    /// A certificate of the device that the cluster has forgotten in a restore. Registering it
+    /// allows the device to renew it.
     pub certificate: Option<Fingerprint>,
     /// The firmware UUID of the machine.
     pub firmware_uuid: Option<FirmwareUuid>,
@@ -39,8 +40,8 @@ impl Client {
         Ok(self.call(message).await?.changed)
     }
 
-    /// Creates the record of a device without a token, or adds what a restore has lost. Returns
-    /// false if nothing changed.
+    /// Creates the record of a device without an enrolment token, or adds data that was lost in a
+    /// restore to an existing record. Returns false if nothing changed.
     pub async fn register_device(
         &self,
         registration: DeviceRegistration,

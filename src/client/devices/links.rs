@@ -6,13 +6,22 @@ use holdfast_proto::v1;
 use crate::error::ClientError;
 use crate::{Client, new_request_id};
 
+/// The ground on which two device records are merged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MergeKind {
+    /// An administrator has named both records.
+    Manual,
+    /// A device reports the name of an imported record.
+    Automatic,
+}
+
 impl Client {
     /// Merges the device record `old` into the record `new`.
     ///
     /// # Errors
-    /// Under dual control, [`ClientError::is_pending`] may be true.
+    /// Under dual control, may fail with an error for which [`ClientError::is_pending`] is true.
     pub async fn merge_device(&self, old: DeviceId, new: DeviceId) -> Result<(), ClientError> {
-        self.merge(old, new, false).await
+        self.merge(old, new, MergeKind::Manual).await
     }
 
     /// Merges the imported device `old` into a device that reports its name, without giving any
@@ -21,39 +30,44 @@ impl Client {
     /// # Errors
     /// Fails if either record is unknown or already merged.
     pub async fn merge_match(&self, old: DeviceId, new: DeviceId) -> Result<(), ClientError> {
-        self.merge(old, new, true).await
+        self.merge(old, new, MergeKind::Automatic).await
     }
 
     async fn merge(
         &self,
         old: DeviceId,
         new: DeviceId,
-        automatic: bool,
+        kind: MergeKind,
     ) -> Result<(), ClientError> {
         let message = v1::MergeDeviceRequest {
             request_id: new_request_id(),
             old_device_id: old.to_string(),
             new_device_id: new.to_string(),
-            automatic,
+            automatic: kind == MergeKind::Automatic,
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
     /// Proposes to undo the merge of the device record `old`.
     ///
     /// # Errors
-    /// In two-person mode, [`ClientError::is_pending`] is true.
+    /// In two-person mode, fails with an error for which [`ClientError::is_pending`] is true,
+    /// because a second administrator must approve.
     pub async fn unmerge_device(&self, old: DeviceId) -> Result<(), ClientError> {
         let old_device_id = old.to_string();
         let message = v1::UnmergeDeviceRequest { request_id: new_request_id(), old_device_id };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
-    /// Proposes to end the claims of a device to the keys of `device`, or else of all other
-    /// devices. Returns false if there was no such claim.
+    /// Proposes to end the claims of `claimant` to the keys of `device`. If `device` is `None`,
+    /// this covers its claims to the keys of all other devices. Returns false if there was no claim
+    /// to end.
     ///
     /// # Errors
-    /// In two-person mode, [`ClientError::is_pending`] is true.
+    /// In two-person mode, fails with an error for which [`ClientError::is_pending`] is true,
+    /// because a second administrator must approve.
     pub async fn end_claim(
         &self,
         claimant: DeviceId,
@@ -68,11 +82,12 @@ impl Client {
         Ok(self.call(message).await?.changed)
     }
 
-    /// Proposes to end the restrictions that a device inherits through a volume. Without a device,
-    /// no device inherits through the volume any more.
+    /// Proposes to end the restrictions that `device` inherits through `volume`. If `device` is
+    /// `None`, this applies to every device that inherits through the volume.
     ///
     /// # Errors
-    /// In two-person mode, [`ClientError::is_pending`] is true.
+    /// In two-person mode, fails with an error for which [`ClientError::is_pending`] is true,
+    /// because a second administrator must approve.
     pub async fn end_inheritance(
         &self,
         volume: VolumeId,
@@ -84,6 +99,7 @@ impl Client {
             device_id: device.map(|device| device.to_string()).unwrap_or_default(),
             all_devices: device.is_none(),
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 }

@@ -10,14 +10,15 @@ impl Client {
     /// Returns the users of a device, including removed ones.
     pub async fn device_users(&self, device: DeviceId) -> Result<Vec<v1::DeviceUser>, ClientError> {
         let message = v1::ListDeviceUsersRequest { device_id: device.to_string() };
-        self.call(message).await.map(|response| response.users)
+        Ok(self.call(message).await?.users)
     }
 
     /// Proposes to assign a user to a device, or only to its imported key `key`. Returns false if
     /// the user is assigned already.
     ///
     /// # Errors
-    /// In two-person mode, [`ClientError::is_pending`] is true.
+    /// In two-person mode, fails with an error for which [`ClientError::is_pending`] is true,
+    /// because a second administrator must approve.
     pub async fn assign_user(
         &self,
         device: DeviceId,
@@ -30,38 +31,40 @@ impl Client {
             user: Some(wire::user(user)),
             key_id: key.map(|id| id.to_string()).unwrap_or_default(),
         };
-        self.call(message).await.map(|response| response.changed)
+        Ok(self.call(message).await?.changed)
     }
 
-    /// Returns for each row the imported keys that it would assign, or why it is held back.
+    /// Previews an assignment of keys to users. Returns, for each row, the imported keys that the
+    /// row would assign, or the reason why the row would not be applied.
     pub async fn plan_key_assignments(
         &self,
         rows: &[v1::ComputerUser],
     ) -> Result<Vec<v1::PlannedKeyAssignment>, ClientError> {
-        let mut planned = Vec::new();
+        let mut assignments = Vec::new();
         for batch in rows.chunks(limits::MAX_ASSIGNMENT_ROWS) {
             let response =
                 self.read(v1::PlanKeyAssignmentsRequest { rows: batch.to_vec() }).await?;
             if response.rows.len() != batch.len() {
                 return Err(ClientError::BadResponse("the number of rows differs".to_owned()));
             }
-            planned.extend(response.rows);
+            assignments.extend(response.rows);
         }
 
-        Ok(planned)
+        Ok(assignments)
     }
 
     /// Proposes to assign the imported keys in at most [`limits::MAX_ASSIGNMENT_ROWS`] rows.
     /// Returns false if no row has assigned a key.
     ///
     /// # Errors
-    /// In two-person mode, [`ClientError::is_pending`] is true.
+    /// In two-person mode, fails with an error for which [`ClientError::is_pending`] is true,
+    /// because a second administrator must approve.
     pub async fn assign_keys(&self, rows: Vec<v1::KeyAssignment>) -> Result<bool, ClientError> {
         let message = v1::AssignKeysRequest { request_id: new_request_id(), rows };
-        self.call(message).await.map(|response| response.changed)
+        Ok(self.call(message).await?.changed)
     }
 
-    /// Removes a user from a device and from those that inherit from it.
+    /// Removes a user from a device, and from all devices that inherit from that device.
     pub async fn remove_user(
         &self,
         device: DeviceId,

@@ -30,7 +30,8 @@ impl ProxyRoute {
     /// Returns the route to `server`, or `None` if the settings exempt it from the proxy.
     ///
     /// # Errors
-    /// Fails if the proxy's URL is invalid. The error does not quote it, because of its password.
+    /// Fails if the proxy's URL is invalid. The error does not quote the URL, which may contain a
+    /// password.
     pub(crate) fn new(
         settings: &ProxySettings,
         server: &Address,
@@ -38,14 +39,24 @@ impl ProxyRoute {
         let uri = Uri::try_from(format!("https://{server}"))
             .map_err(|_| FieldError::new("addr", format!("{server} is not an address")))?;
 
-        // The matcher ignores a URL that it cannot parse, which would bypass the proxy.
-        let proxy = Matcher::builder().https(settings.url.clone()).build().intercept(&uri);
-        let proxy = proxy.filter(|intercept| intercept.uri().scheme_str() == Some("http"));
-        let proxy = proxy.ok_or_else(|| {
-            FieldError::new("HTTPS_PROXY", "must be a URL such as http://proxy.example.org:3128")
-        })?;
+        // The matcher silently ignores a URL that it cannot parse. Treat that as an error, because
+        // the client would otherwise bypass the proxy.
+        let proxy = Matcher::builder()
+            .https(settings.url.clone())
+            .build()
+            .intercept(&uri)
+            .filter(|intercept| intercept.uri().scheme_str() == Some("http"))
+            .ok_or_else(|| {
+                FieldError::new(
+                    "HTTPS_PROXY",
+                    "must be a URL such as http://proxy.example.org:3128",
+                )
+            })?;
 
-        Ok(settings.proxy_for(&uri).map(|_| Self { proxy, server: uri }))
+        if settings.proxy_for(&uri).is_none() {
+            return Ok(None);
+        }
+        Ok(Some(Self { proxy, server: uri }))
     }
 
     /// Returns the proxy's host and port, without credentials.
@@ -57,17 +68,22 @@ impl ProxyRoute {
     pub(crate) async fn connect(&self, progress: &Progress) -> Result<TcpStream, ConnectError> {
         let proxy = self.proxy.uri();
         let host = proxy.host().unwrap_or_default();
-        let port = proxy.port_u16();
+        let port = proxy.port_u16().unwrap_or(HTTP_PORT);
 
-        let open = |tcp| progress.run(Step::ProxyTunnel, self.request_tunnel(tcp));
-        net::connect_with(host, port.unwrap_or(HTTP_PORT), progress, open).await
+        net::connect_with(host, port, progress, |tcp| {
+            progress.run(Step::ProxyTunnel, self.request_tunnel(tcp))
+        })
+        .await
     }
 
     async fn request_tunnel(&self, tcp: TcpStream) -> io::Result<TcpStream> {
+        // `Tunnel` expects a connector. Give it one that hands out the existing TCP connection
+        // once.
         let mut connection = Some(TokioIo::new(tcp));
         let once = tower::service_fn(move |_: Uri| {
-            let closed = || io::Error::from(io::ErrorKind::NotConnected);
-            std::future::ready(connection.take().ok_or_else(closed))
+            std::future::ready(
+                connection.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)),
+            )
         });
 
         let mut tunnel = Tunnel::new(self.proxy.uri().clone(), once);
@@ -75,11 +91,14 @@ impl ProxyRoute {
             tunnel = tunnel.with_auth(credentials.clone());
         }
 
-        let opening = tunnel.oneshot(self.server.clone()).boxed();
-        opening.await.map(TokioIo::into_inner).map_err(|error| {
-            let cause = with_causes(&error);
-            io::Error::other(format!("{cause}; check HTTPS_PROXY, NO_PROXY and the proxy's log"))
-        })
+        tunnel.oneshot(self.server.clone()).boxed().await.map(TokioIo::into_inner).map_err(
+            |error| {
+                let cause = with_causes(&error);
+                io::Error::other(format!(
+                    "{cause}; check HTTPS_PROXY, NO_PROXY and the proxy's log"
+                ))
+            },
+        )
     }
 }
 

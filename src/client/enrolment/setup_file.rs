@@ -40,7 +40,7 @@ impl SetupFile {
         node_ca: &Authority,
         servers: &[String],
     ) -> Result<Self, FieldError> {
-        let servers = addresses(servers.iter().map(|server| Some(server.as_str())))?;
+        let servers = parse_addresses(servers.iter().map(|server| Some(server.as_str())))?;
         Ok(Self { servers, node_ca: node_ca.clone(), token })
     }
 
@@ -49,10 +49,10 @@ impl SetupFile {
     /// # Errors
     /// Fails if the file is unreadable, accessible to other users, too large or invalid.
     pub fn read_private(path: &Path) -> Result<Self, ClientError> {
-        let invalid = |problem: String| ClientError::File { path: path.to_owned(), problem };
-        let text = read_private_text(path, Self::MAX_BYTES);
-        let text = text.map_err(|error| invalid(error.to_string()))?;
-        text.parse().map_err(|error: FieldError| invalid(error.to_string()))
+        let file_error = |problem: String| ClientError::File { path: path.to_owned(), problem };
+        let text = read_private_text(path, Self::MAX_BYTES)
+            .map_err(|error| file_error(error.to_string()))?;
+        text.parse().map_err(|error: FieldError| file_error(error.to_string()))
     }
 
     /// Returns the node CA's certificates in PEM.
@@ -63,8 +63,12 @@ impl SetupFile {
     /// Returns the text of the file, including the token's secret.
     pub fn expose_text(&self) -> Zeroizing<String> {
         // Addresses, tokens and PEM contain no character that TOML would have to escape.
-        let servers: Vec<_> = self.servers.iter().map(|server| format!("\"{server}\"")).collect();
-        let servers = servers.join(", ");
+        let servers = self
+            .servers
+            .iter()
+            .map(|server| format!("\"{server}\""))
+            .collect::<Vec<_>>()
+            .join(", ");
         let token = self.token.expose_text();
         let node_ca = self.node_ca_pem();
 
@@ -87,38 +91,50 @@ impl FromStr for SetupFile {
 
     /// Parses a set-up file. Errors never quote the text, because it contains a secret.
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let invalid = |field: &'static str, problem: &str| {
+        let field_error = |field: &'static str, problem: &str| {
             let remedy = "use the unchanged file from `holdfast token create`";
             FieldError::new(field, format!("{problem}; {remedy}"))
         };
 
         let mut table: toml::Table =
-            text.parse().map_err(|_| invalid("set-up file", "is not valid TOML"))?;
-        let mut string = |key: &'static str| match table.remove(key) {
+            text.parse().map_err(|_| field_error("set-up file", "is not valid TOML"))?;
+        let mut take_string = |key: &'static str| match table.remove(key) {
             Some(toml::Value::String(value)) => Ok(Zeroizing::new(value)),
-            Some(_) | None => Err(invalid(key, "is missing or not a string")),
+            Some(_) | None => Err(field_error(key, "is missing or not a string")),
         };
 
-        let token = string("token")?.parse()?;
-        let node_ca = Authority::from_pem("node", string("node_ca")?.as_bytes())
-            .map_err(|error| invalid("node_ca", &error.to_string()))?;
+        let token = take_string("token")?.parse()?;
+        let node_ca = Authority::from_pem("node", take_string("node_ca")?.as_bytes())
+            .map_err(|error| field_error("node_ca", &error.to_string()))?;
         let Some(toml::Value::Array(servers)) = table.remove("servers") else {
-            return Err(invalid("servers", "is missing or not a list"));
+            return Err(field_error("servers", "is missing or not a list"));
         };
 
         if !table.is_empty() {
-            return Err(invalid("set-up file", "has keys other than servers, token and node_ca"));
+            return Err(field_error(
+                "set-up file",
+                "has keys other than servers, token and node_ca",
+            ));
         }
 
-        Ok(Self { servers: addresses(servers.iter().map(toml::Value::as_str))?, node_ca, token })
+        Ok(Self {
+            servers: parse_addresses(servers.iter().map(toml::Value::as_str))?,
+            node_ca,
+            token,
+        })
     }
 }
 
-fn addresses<'a>(texts: impl Iterator<Item = Option<&'a str>>) -> Result<Vec<Address>, FieldError> {
-    let parsed: Option<Vec<Address>> = texts.map(|text| text?.parse().ok()).collect();
-    parsed.filter(|servers| !servers.is_empty()).ok_or_else(|| {
-        FieldError::new("servers", "must list at least one address, each as host:port")
-    })
+fn parse_addresses<'a>(
+    texts: impl Iterator<Item = Option<&'a str>>,
+) -> Result<Vec<Address>, FieldError> {
+    texts
+        .map(|text| text?.parse().ok())
+        .collect::<Option<Vec<Address>>>()
+        .filter(|servers| !servers.is_empty())
+        .ok_or_else(|| {
+            FieldError::new("servers", "must list at least one address, each as host:port")
+        })
 }
 
 #[cfg(test)]

@@ -15,6 +15,9 @@ use super::{encryption_error, sealed_message};
 use crate::{Client, ClientError, EscrowKey, new_request_id, wire};
 pub use v1::ImportOutcome;
 
+/// Upper bound of the protobuf tag and length prefix that precede each key in a request, in bytes.
+const KEY_FRAMING_BYTES: usize = 8;
+
 /// A plaintext recovery key from another system, with its metadata, to be imported into the
 /// cluster.
 #[derive(Debug)]
@@ -45,9 +48,10 @@ pub struct NewImport {
 pub enum ImportMode {
     /// Nothing is changed.
     DryRun,
-    /// Only the keys that need no comparison are stored, which a sealed server can do.
+    /// Only new keys are stored. They need no comparison with a stored key, so this mode also works
+    /// on a sealed server.
     NewOnly,
-    /// New keys are stored, and stored keys get the values that they lack.
+    /// New keys are stored, and missing values of stored keys are filled in from the import.
     Fill,
     /// As with `Fill`, and the import's values also replace stored ones.
     Correct,
@@ -75,11 +79,12 @@ impl NewImport {
             version: KeyVersion::IMPORTED,
         };
 
-        let seal = |part, secret: &[u8]| {
+        let seal_part = |part, secret: &[u8]| {
             seal_imported(&escrow_key.public, &binding, part, secret).map_err(encryption_error)
         };
-        let key = seal(Part::Key, self.key.expose_secret().as_bytes())?;
-        let package = self.package.as_ref().map(|package| seal(Part::Package, package));
+        let key = seal_part(Part::Key, self.key.expose_secret().as_bytes())?;
+        let package =
+            self.package.as_ref().map(|package| seal_part(Part::Package, package)).transpose()?;
 
         Ok(v1::ImportedKey {
             device_id: self.device.to_string(),
@@ -87,7 +92,7 @@ impl NewImport {
             protector_kind: wire::protector_kind(self.key.kind()).into(),
             volume_kind: wire::volume_kind(self.volume_kind).into(),
             sealed_key: Some(sealed_message(&key)),
-            sealed_key_package: package.transpose()?.as_ref().map(sealed_message),
+            sealed_key_package: package.as_ref().map(sealed_message),
             host_name: self.host_name.to_string(),
             serial_number: self.serial_number.to_string(),
             created_ms: self.created.as_millis(),
@@ -112,14 +117,14 @@ impl Client {
         // A sync service runs for months, and must not keep encrypting to an epoch or a cipher
         // suite that has been replaced.
         let escrow_key = self.refresh_escrow_key().await?;
-        let sealed = tokio::task::spawn_blocking(move || {
+        let sealed_keys = tokio::task::spawn_blocking(move || {
             keys.iter().map(|key| key.encrypt(&escrow_key)).collect::<Result<Vec<_>, _>>()
-        });
-        let sealed =
-            sealed.await.map_err(|error| ClientError::BadResponse(error.to_string()))??;
+        })
+        .await
+        .map_err(|error| ClientError::BadResponse(error.to_string()))??;
 
-        let mut outcomes = Vec::with_capacity(sealed.len());
-        for keys in into_batches(sealed) {
+        let mut outcomes = Vec::with_capacity(sealed_keys.len());
+        for keys in into_batches(sealed_keys) {
             let count = keys.len();
             let message = v1::ImportKeysRequest {
                 keys,
@@ -135,11 +140,15 @@ impl Client {
                 ));
             }
 
-            outcomes.extend(response.outcomes().zip(0_u32..).map(|(outcome, index)| {
-                let differences =
-                    response.differences.iter().filter(|difference| difference.index == index);
-                (outcome, differences.cloned().collect())
-            }));
+            for (outcome, index) in response.outcomes().zip(0_u32..) {
+                let differences = response
+                    .differences
+                    .iter()
+                    .filter(|difference| difference.index == index)
+                    .cloned()
+                    .collect();
+                outcomes.push((outcome, differences));
+            }
         }
 
         Ok(outcomes)
@@ -150,26 +159,22 @@ impl Client {
         &self,
         ids: &[ProtectorId],
     ) -> Result<MissingImports, ClientError> {
-        let parse = |ids: &[String]| {
-            let ids = ids.iter().map(|id| id.parse()).collect::<Result<Vec<ProtectorId>, _>>();
-            ids.map_err(|error| ClientError::BadResponse(error.to_string()))
-        };
-
         let mut missing = MissingImports::default();
         for ids in ids.chunks(limits::MAX_IMPORTED_KEYS) {
             let protector_ids = ids.iter().map(ToString::to_string).collect();
             let message = v1::ListMissingImportsRequest { protector_ids };
             let response = self.read(message).await?;
 
-            missing.unknown.extend(parse(&response.unknown_ids)?);
-            missing.escrowed.extend(parse(&response.escrowed_ids)?);
-            missing.deleted.extend(parse(&response.deleted_ids)?);
+            missing.unknown.extend(parse_ids(&response.unknown_ids)?);
+            missing.escrowed.extend(parse_ids(&response.escrowed_ids)?);
+            missing.deleted.extend(parse_ids(&response.deleted_ids)?);
         }
 
         Ok(missing)
     }
 
-    /// Records that a disclosed imported key was replaced. Returns false if that was known.
+    /// Records that a disclosed imported key was replaced. Returns false if that was already
+    /// recorded.
     pub async fn mark_key_replaced(&self, id: ProtectorId) -> Result<bool, ClientError> {
         let request_id = new_request_id();
         let protector_id = id.to_string();
@@ -179,14 +184,24 @@ impl Client {
     /// Reports the result of a pass of `holdfast key sync`.
     pub async fn report_sync(&self, report: v1::SyncReport) -> Result<(), ClientError> {
         let message = v1::ReportSyncRequest { request_id: new_request_id(), report: Some(report) };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
     /// Removes the statuses of a sync source.
     pub async fn forget_sync(&self, source: String) -> Result<(), ClientError> {
         let message = v1::ForgetSyncRequest { request_id: new_request_id(), source };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
+}
+
+/// Parses the key ids in a server's response.
+fn parse_ids(ids: &[String]) -> Result<Vec<ProtectorId>, ClientError> {
+    ids.iter()
+        .map(|id| id.parse())
+        .collect::<Result<Vec<ProtectorId>, _>>()
+        .map_err(|error| ClientError::BadResponse(error.to_string()))
 }
 
 /// Splits encrypted keys into batches that each fit the count and size limits of one import
@@ -197,8 +212,7 @@ fn into_batches(keys: Vec<v1::ImportedKey>) -> Vec<Vec<v1::ImportedKey>> {
     let mut batch_bytes = 0;
 
     for key in keys {
-        // Allow for the protobuf tag and length prefix.
-        let key_bytes = key.encoded_len().saturating_add(8);
+        let key_bytes = key.encoded_len().saturating_add(KEY_FRAMING_BYTES);
         let is_full = batch.len() >= limits::MAX_IMPORTED_KEYS
             || batch_bytes + key_bytes > limits::MAX_MESSAGE_BYTES;
         if is_full {

@@ -10,8 +10,8 @@ use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
 
 use super::lines::Lines;
-use super::{EvidenceError, base64_bytes, hex_bytes, not_after_now};
-use crate::escrow::receipt::hash;
+use super::{EvidenceError, base64_bytes, check_not_in_future, hex_bytes};
+use crate::escrow::receipt::parse_hash;
 
 const FORMAT: &str = "holdfast audit checkpoint v1";
 const WHAT: &str = "checkpoint";
@@ -52,16 +52,17 @@ pub struct Checkpoint {
 impl Checkpoint {
     /// Creates an unverified audit checkpoint from the protobuf message in a server's response.
     pub fn from_message(message: v1::AuditCheckpoint) -> Result<Self, FieldError> {
-        let missing = |name: &'static str| FieldError::new(name, "is missing");
-        let head = message.head.ok_or_else(|| missing("checkpoint.head"))?;
-        let position = message.position.ok_or_else(|| missing("checkpoint.position"))?;
+        let missing_field_error = |name: &'static str| FieldError::new(name, "is missing");
+        let head = message.head.ok_or_else(|| missing_field_error("checkpoint.head"))?;
+        let position =
+            message.position.ok_or_else(|| missing_field_error("checkpoint.position"))?;
 
         Ok(Self {
             cluster: message.cluster_id.parse()?,
             fields: CheckpointFields {
                 head: AuditPosition {
                     sequence: head.sequence,
-                    hash: hash(&head.hash, "checkpoint.head.hash")?,
+                    hash: parse_hash(&head.hash, "checkpoint.head.hash")?,
                 },
                 term: position.term,
                 index: position.index,
@@ -87,7 +88,7 @@ impl Checkpoint {
             signature: self.signature.clone(),
             signer_chain: self.signer_chain.clone(),
         };
-        serde_json::to_string(&line).map(|text| text + "\n")
+        Ok(serde_json::to_string(&line)? + "\n")
     }
 
     /// Parses an unverified audit checkpoint from one line of JSON, given without its newline.
@@ -115,13 +116,13 @@ impl Checkpoint {
     /// Verifies that a node of the checkpoint's cluster signed it, with a certificate from the CA
     /// that was valid at the time of signing.
     pub fn verify(&self, node_ca: &Authority, now: Timestamp) -> Result<(), EvidenceError> {
-        not_after_now(self.fields.time, now)?;
+        check_not_in_future(self.fields.time, now)?;
 
         let verifier = StatementVerifier::new(self.cluster, node_ca.clone());
         let chain = &self.signer_chain;
         let time = self.fields.time;
         verifier
-            .checkpoint(&self.fields, self.node, chain, &self.signature, time)
+            .verify_checkpoint(&self.fields, self.node, chain, &self.signature, time)
             .map_err(|source| EvidenceError::Signature { node: self.node, source })
     }
 

@@ -13,13 +13,14 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    EvidenceError, MAX_STATEMENT_BYTES, base64_bytes, hex_bytes, not_after_now, read_bounded,
+    EvidenceError, MAX_STATEMENT_BYTES, base64_bytes, check_not_in_future, hex_bytes, read_bounded,
 };
-use crate::escrow::receipt::hash;
+use crate::escrow::receipt::parse_hash;
 
 const FORMAT: &str = "holdfast device evidence v1";
 const WHAT: &str = "statement about a device";
-/// Maximum size of the file in bytes: the text arrived in one message, and one line follows it.
+/// Maximum size of the file in bytes: the text, which fits into one gRPC message, plus the
+/// signature line.
 const MAX_FILE_BYTES: u64 = limits::MAX_MESSAGE_BYTES as u64 + MAX_STATEMENT_BYTES;
 
 /// The last line of the file.
@@ -71,7 +72,10 @@ impl DeviceEvidence {
             cluster: message.cluster_id.parse()?,
             device,
             text: message.text,
-            head: AuditPosition { sequence: head.sequence, hash: hash(&head.hash, "head.hash")? },
+            head: AuditPosition {
+                sequence: head.sequence,
+                hash: parse_hash(&head.hash, "head.hash")?,
+            },
             time: Timestamp::from_millis(message.time_ms),
             node: NodeId::new(message.node_id),
             signature: message.signature,
@@ -97,13 +101,14 @@ impl DeviceEvidence {
 
     /// Reads an evidence file without verifying it.
     pub fn read(reader: impl Read) -> Result<Self, EvidenceError> {
-        let malformed = |fault: String| EvidenceError::Malformed { kind: WHAT, fault };
-        let file = String::from_utf8(read_bounded(reader, WHAT, MAX_FILE_BYTES)?);
-        let file = file.map_err(|error| malformed(error.to_string()))?;
+        let malformed_error = |fault: String| EvidenceError::Malformed { kind: WHAT, fault };
+        let bytes = read_bounded(reader, WHAT, MAX_FILE_BYTES)?;
+        let file = String::from_utf8(bytes).map_err(|error| malformed_error(error.to_string()))?;
 
         let (text, line) = file.trim_end().rsplit_once('\n').unwrap_or_default();
-        let line: SignatureLine = serde_json::from_str(line)
-            .map_err(|error| malformed(format!("its last line is not a signature: {error}")))?;
+        let line: SignatureLine = serde_json::from_str(line).map_err(|error| {
+            malformed_error(format!("its last line is not a signature: {error}"))
+        })?;
         if line.format != FORMAT {
             return Err(EvidenceError::Format { expected: FORMAT, stated: line.format });
         }
@@ -123,13 +128,13 @@ impl DeviceEvidence {
     /// Verifies that a node of the cluster signed the text, with a certificate from the CA that was
     /// valid at the time of signing.
     pub fn verify(&self, node_ca: &Authority, now: Timestamp) -> Result<(), EvidenceError> {
-        not_after_now(self.time, now)?;
+        check_not_in_future(self.time, now)?;
 
         let text_sha256 = Sha256::digest(&self.text).into();
         let fields =
             EvidenceFields { device: self.device, text_sha256, head: self.head, time: self.time };
         StatementVerifier::new(self.cluster, node_ca.clone())
-            .evidence(&fields, self.node, &self.signer_chain, &self.signature)
+            .verify_evidence(&fields, self.node, &self.signer_chain, &self.signature)
             .map_err(|source| EvidenceError::Signature { node: self.node, source })
     }
 }

@@ -118,7 +118,7 @@ pub enum EvidenceError {
          was exported before that record, or its end was cut off, and the file does not show \
          which{}. Take a checkpoint first and then export, or verify it against a checkpoint from \
          before the export",
-        up_to(*good)
+        describe_verified_part(*good)
     )]
     PossiblyTruncated {
         /// Sequence number of the last record in the audit export.
@@ -152,7 +152,7 @@ pub enum EvidenceError {
     #[error(
         "record {known} has another hash than {anchor} shows: the audit log was rewritten at \
          this record or before{}",
-        after(*good)
+        describe_lower_bound(*good)
     )]
     Rewritten {
         /// Sequence number of the audit record whose hash differs from the anchor's.
@@ -177,19 +177,33 @@ pub enum EvidenceError {
     },
 }
 
-fn after(good: u64) -> String {
-    if good == 0 { String::new() } else { format!(", and after record {good}, which is verified") }
+/// The value of a `good` field if no record matches an anchor.
+const NO_VERIFIED_RECORD: u64 = 0;
+
+fn describe_lower_bound(good: u64) -> String {
+    if good == NO_VERIFIED_RECORD {
+        String::new()
+    } else {
+        format!(", and after record {good}, which is verified")
+    }
 }
 
-fn up_to(good: u64) -> String {
-    if good == 0 { String::new() } else { format!("; up to record {good} it is verified") }
+fn describe_verified_part(good: u64) -> String {
+    if good == NO_VERIFIED_RECORD {
+        String::new()
+    } else {
+        format!("; up to record {good} it is verified")
+    }
 }
 
 /// Formats a timestamp for display.
 pub fn format_time(time: Timestamp) -> String {
-    let ms = i64::try_from(time.as_millis()).ok();
-    let time = ms.and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    time.map_or_else(|| "a time that is out of range".to_owned(), |time| time.to_string())
+    if let Ok(ms) = i64::try_from(time.as_millis())
+        && let Ok(time) = jiff::Timestamp::from_millisecond(ms)
+    {
+        return time.to_string();
+    }
+    "a time that is out of range".to_owned()
 }
 
 impl EvidenceError {

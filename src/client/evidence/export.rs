@@ -84,15 +84,15 @@ impl ExportHead {
     /// Checks that the exported audit records end at the sequence number that the header specifies
     /// and, if that is the log's head, with the head's hash.
     pub(super) fn check_end(&self, end: AuditPosition) -> Result<(), EvidenceError> {
-        let differs = |field, stated: String, expected: String| {
+        let mismatch_error = |field, stated: String, expected: String| {
             Err(EvidenceError::Mismatch { field, stated, expected })
         };
 
         if end.sequence != self.last {
-            return differs("last record", end.sequence.to_string(), self.last.to_string());
+            return mismatch_error("last record", end.sequence.to_string(), self.last.to_string());
         }
         if end.sequence == self.head_sequence && end.hash != self.head_hash {
-            return differs("head", hex::encode(end.hash), hex::encode(self.head_hash));
+            return mismatch_error("head", hex::encode(end.hash), hex::encode(self.head_hash));
         }
 
         Ok(())
@@ -143,7 +143,8 @@ pub(super) struct RecordLine {
     pub(super) hash: [u8; 32],
 }
 
-/// The JSON form of a personal part's salt or, after its erasure, of its digest.
+/// The JSON form of the commitment to a personal part of a record. It holds the salt while the part
+/// exists, and the digest once the part is erased.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CommitmentLine {
@@ -162,14 +163,19 @@ impl CommitmentLine {
         Self { salt: hex::encode(salt), digest: hex::encode(digest), erased_by }
     }
 
-    fn message(&self, field: &'static str) -> Result<v1::Commitment, FieldError> {
-        let decode = |text: &str| {
-            let bytes = hex::decode(text).map(Bytes::from);
-            bytes.map_err(|_| FieldError::new(field, "must have hexadecimal digits"))
+    fn to_message(&self, field: &'static str) -> Result<v1::Commitment, FieldError> {
+        let decode_hex = |text: &str| {
+            hex::decode(text)
+                .map(Bytes::from)
+                .map_err(|_| FieldError::new(field, "must have hexadecimal digits"))
         };
 
         let erased_by = self.erased_by.unwrap_or_default();
-        Ok(v1::Commitment { salt: decode(&self.salt)?, digest: decode(&self.digest)?, erased_by })
+        Ok(v1::Commitment {
+            salt: decode_hex(&self.salt)?,
+            digest: decode_hex(&self.digest)?,
+            erased_by,
+        })
     }
 }
 
@@ -216,7 +222,7 @@ impl RecordLine {
 
     /// Converts the line to an audit record. The line must be exactly what [`RecordLine::of`]
     /// writes, so that no byte can be changed undetected.
-    pub(super) fn record(&self) -> Result<AuditRecord, FieldError> {
+    pub(super) fn to_record(&self) -> Result<AuditRecord, FieldError> {
         let message = v1::AuditRecord {
             sequence: self.sequence,
             time_ms: self.time_ms,
@@ -244,8 +250,8 @@ impl RecordLine {
             host_name: self.host_name.clone(),
             actor_name: self.actor_name.clone(),
             caller_kind: self.caller_kind.clone(),
-            caller: Some(self.caller.message("caller")?),
-            subject: Some(self.subject.message("subject")?),
+            caller: Some(self.caller.to_message("caller")?),
+            subject: Some(self.subject.to_message("subject")?),
             erased_callers: self.erased_callers.clone(),
             erased_subjects: self.erased_subjects.clone(),
         };
@@ -272,11 +278,15 @@ struct Event {
 
 /// Formats an audit record for forwarding, as one JSON object without a line break. It includes the
 /// salts, without which the recipient could not check the record's fields against its hash.
-pub fn event(record: &AuditRecord, cluster_id: ClusterId) -> Result<String, serde_json::Error> {
-    let time = jiff::Timestamp::from_millisecond(
-        i64::try_from(record.time.as_millis()).unwrap_or(i64::MAX),
-    );
-    let time = time.map_or_else(|_| format_time(record.time), |time| format!("{time:.3}"));
+pub fn format_event(
+    record: &AuditRecord,
+    cluster_id: ClusterId,
+) -> Result<String, serde_json::Error> {
+    let millis = i64::try_from(record.time.as_millis()).unwrap_or(i64::MAX);
+    let time = match jiff::Timestamp::from_millisecond(millis) {
+        Ok(time) => format!("{time:.3}"),
+        Err(_) => format_time(record.time),
+    };
 
     let record = RecordLine::of(record);
     serde_json::to_string(&Event { time, cluster_id, record })
@@ -329,7 +339,7 @@ impl<W: Write> ExportWriter<W> {
 
         let chain = ChainVerifier::after(head.before());
         let mut writer = Self { out, head, chain, records: 0 };
-        writer.line(&ExportLine::Header(writer.head.clone()))?;
+        writer.write_line(&ExportLine::Header(writer.head.clone()))?;
         Ok(writer)
     }
 
@@ -359,7 +369,7 @@ impl<W: Write> ExportWriter<W> {
             .map_err(|error| EvidenceError::Chain(error.into()))?;
 
         self.records = self.records.saturating_add(1);
-        self.line(&ExportLine::Record(Box::new(RecordLine::of(&record))))
+        self.write_line(&ExportLine::Record(Box::new(RecordLine::of(&record))))
     }
 
     /// Completes the audit export by writing its end line.
@@ -371,14 +381,14 @@ impl<W: Write> ExportWriter<W> {
         self.head.check_end(end)?;
 
         let line = ExportEnd { count: self.records, last: end.sequence, hash: end.hash };
-        self.line(&ExportLine::End(line))?;
+        self.write_line(&ExportLine::End(line))?;
         self.out.flush().map_err(EvidenceError::Write)?;
         Ok(FinishedExport { out: self.out, records: self.records, end })
     }
 
-    fn line(&mut self, line: &ExportLine) -> Result<(), EvidenceError> {
-        let write_error = |error: serde_json::Error| EvidenceError::Write(error.into());
-        let mut text = serde_json::to_vec(line).map_err(write_error)?;
+    fn write_line(&mut self, line: &ExportLine) -> Result<(), EvidenceError> {
+        let mut text = serde_json::to_vec(line)
+            .map_err(|error: serde_json::Error| EvidenceError::Write(error.into()))?;
         text.push(b'\n');
         self.out.write_all(&text).map_err(EvidenceError::Write)
     }

@@ -50,6 +50,8 @@ impl<R: BufRead> Lines<R> {
     pub(super) fn next_line(&mut self) -> Result<Option<Line>, EvidenceError> {
         let mut text = Vec::new();
         let max_bytes = MAX_STATEMENT_BYTES;
+
+        // Read one byte more than the limit, to detect a line that exceeds it.
         let mut bounded = (&mut self.reader).take(max_bytes.saturating_add(1));
         let length = bounded.read_until(b'\n', &mut text).map_err(EvidenceError::Read)?;
         if length == 0 {
@@ -58,6 +60,8 @@ impl<R: BufRead> Lines<R> {
 
         let length = u64::try_from(length).unwrap_or(u64::MAX);
         self.number = self.number.saturating_add(1);
+
+        // The first line may start with a byte order mark, which is removed.
         if self.number == 1 {
             let line = first_line(&text).map_err(|error| EvidenceError::Read(error.into()))?;
             let bom_length = text.len().saturating_sub(line.len());

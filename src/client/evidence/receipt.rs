@@ -13,9 +13,11 @@ use holdfast_proto::v1;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use super::{EvidenceError, base64_bytes, hex_bytes, not_after_now, read_bounded, read_statement};
+use super::{
+    EvidenceError, base64_bytes, check_not_in_future, hex_bytes, read_bounded, read_statement,
+};
 use crate::Receipt;
-use crate::escrow::receipt::{ExpectedReceipt, fields};
+use crate::escrow::receipt::{ExpectedReceipt, parse_fields};
 
 const FORMAT: &str = "holdfast receipt v1";
 const WHAT: &str = "receipt";
@@ -123,7 +125,8 @@ impl ReceiptExpectations {
         let request = v1::EscrowRecoveryKeyRequest::decode(bytes.as_slice())
             .map_err(|error| EvidenceError::Malformed { kind: WHAT, fault: error.to_string() })?;
 
-        // The request does not name its cluster.
+        // The request does not name its cluster, so pass a placeholder. It is not part of the
+        // result.
         let cluster = ClusterId::from_bytes([0; 16]);
         let expected = ExpectedReceipt::of_request(cluster, &request)?;
         Ok(Self {
@@ -139,7 +142,7 @@ impl ReceiptExpectations {
     /// Compares a receipt's fields with the expected values, and returns an error for the first
     /// mismatch.
     fn compare(&self, fields: &ReceiptFields) -> Result<(), EvidenceError> {
-        fn same<T: PartialEq>(
+        fn check_equal<T: PartialEq>(
             field: &'static str,
             stated: &T,
             expected: Option<&T>,
@@ -155,14 +158,14 @@ impl ReceiptExpectations {
             }
         }
 
-        same("device", &fields.device, self.device.as_ref(), ToString::to_string)?;
-        same("volume", &fields.volume, self.volume.as_ref(), ToString::to_string)?;
-        same("key id", &fields.protector, self.protector.as_ref(), ToString::to_string)?;
-        same("version", &fields.version, self.version.as_ref(), |version| {
+        check_equal("device", &fields.device, self.device.as_ref(), ToString::to_string)?;
+        check_equal("volume", &fields.volume, self.volume.as_ref(), ToString::to_string)?;
+        check_equal("key id", &fields.protector, self.protector.as_ref(), ToString::to_string)?;
+        check_equal("version", &fields.version, self.version.as_ref(), |version| {
             version.get().to_string()
         })?;
         let digest = self.sealed_digest.as_ref();
-        same("sealed digest", &fields.sealed_digest, digest, |digest| hex::encode(digest))
+        check_equal("sealed digest", &fields.sealed_digest, digest, |digest| hex::encode(digest))
     }
 }
 
@@ -194,17 +197,17 @@ impl SavedReceipt {
 
         let cluster = file.cluster_id.parse()?;
         let message = file.into_message();
-        Ok(Self { cluster, fields: fields(&message)?, message })
+        Ok(Self { cluster, fields: parse_fields(&message)?, message })
     }
 
     /// Verifies that the receipt has the expected values, and that a node of the cluster signed it
     /// with a certificate from the CA that was valid at the time of the escrow or became valid
     /// later.
     ///
-    /// The latter case is a receipt that was reissued by a node that has since renewed its
-    /// certificate or joined. The holder of such a certificate's key cannot be distinguished from
-    /// one who held it at the time of the escrow. A certificate that expired before the escrow is
-    /// rejected; one that has expired since is accepted.
+    /// A certificate is newer than the escrow if the receipt was reissued by a node that renewed
+    /// its certificate, or joined the cluster, after the escrow. Verification cannot tell whether
+    /// the signer already held its key at the time of the escrow. A certificate that expired before
+    /// the escrow is rejected. A certificate that expired after the escrow is accepted.
     pub fn verify(
         self,
         node_ca: Authority,
@@ -218,19 +221,18 @@ impl SavedReceipt {
         wanted.compare(&facts)?;
 
         let node = NodeId::new(message.node_id);
-        let failed = |source: CryptoError| EvidenceError::Signature { node, source };
-        let not_before =
-            chain_not_before(&message.signer_chain).map_err(|error| failed(error.into()))?;
+        let signature_error = |source: CryptoError| EvidenceError::Signature { node, source };
+        let not_before = chain_not_before(&message.signer_chain)
+            .map_err(|error| signature_error(error.into()))?;
         let signed_at = facts.escrowed_at.max(not_before);
-        not_after_now(signed_at, now)?;
+        check_not_in_future(signed_at, now)?;
 
-        let verifier = StatementVerifier::new(cluster, node_ca);
-        verifier
-            .receipt(&facts, node, &message.signer_chain, &message.signature, signed_at)
-            .map_err(failed)?;
+        StatementVerifier::new(cluster, node_ca)
+            .verify_receipt(&facts, node, &message.signer_chain, &message.signature, signed_at)
+            .map_err(signature_error)?;
 
         let first = message.signer_chain.first().map(Bytes::as_ref).unwrap_or_default();
-        let signer = Leaf::read(first).map_err(|error| failed(error.into()))?;
+        let signer = Leaf::read(first).map_err(|error| signature_error(error.into()))?;
         Ok(VerifiedReceipt { receipt: Receipt { cluster, fields: facts, node, message }, signer })
     }
 }

@@ -41,24 +41,31 @@ impl<R: BufRead> RecordReader<R> {
     pub fn next_line(&mut self) -> Result<Option<SavedLine>, EvidenceError> {
         while let Some(line) = self.lines.next_line()? {
             let damaged = SavedLine::Damaged(line.number);
-            let fields = serde_json::from_slice::<Map<String, Value>>(line.text());
-            let Ok(mut fields) = fields else { return Ok(Some(damaged)) };
+            let Ok(mut fields) = serde_json::from_slice::<Map<String, Value>>(line.text()) else {
+                return Ok(Some(damaged));
+            };
 
+            // Remove the fields that exports and feed files add around a record (`cluster_id`,
+            // `line` and `time`), because `RecordLine` rejects unknown fields.
             let stated = fields.remove("cluster_id").and_then(|id| id.as_str()?.parse().ok());
             if let Some(stated) = stated.filter(|stated| *stated != self.cluster) {
                 let error = EvidenceError::Cluster { stated, expected: self.cluster };
                 return Err(error.at_line(line.number));
             }
 
-            if fields.remove("line").is_some_and(|kind| kind == "header" || kind == "end") {
+            let kind = fields.remove("line");
+            if kind.is_some_and(|kind| kind == "header" || kind == "end") {
                 continue;
             }
 
             fields.remove("time");
-            let record_line = serde_json::from_value::<RecordLine>(fields.into()).ok();
-            let record = record_line
-                .and_then(|line| line.record().ok().filter(|record| record.hash() == line.hash));
-            return Ok(Some(record.map_or(damaged, |record| SavedLine::Record(Box::new(record)))));
+            if let Ok(record_line) = serde_json::from_value::<RecordLine>(fields.into())
+                && let Ok(record) = record_line.to_record()
+                && record.hash() == record_line.hash
+            {
+                return Ok(Some(SavedLine::Record(Box::new(record))));
+            }
+            return Ok(Some(damaged));
         }
 
         Ok(None)

@@ -6,7 +6,7 @@ use std::io::BufRead;
 use holdfast_core::domain::{AuditPosition, ClusterId, Timestamp};
 
 use super::export::{ExportEnd, ExportLine, WHAT};
-use super::lines::Lines;
+use super::lines::{Line, Lines};
 use super::{Checkpoint, EvidenceError, ExportHead, MAX_CLOCK_SKEW_MS, error};
 use crate::{ChainVerifier, Receipt};
 
@@ -69,9 +69,9 @@ pub struct VerifiedExport {
     pub known_to: u64,
     /// The number of records of which a part is erased.
     pub erased: u64,
-    /// Sequence number of the newest `erasure` record that an erased part names; 0 if nothing is
-    /// erased. If it lies after the export's last record, the export does not show that the parts
-    /// were removed by an erasure, and the caller must report that.
+    /// Sequence number of the newest `erasure` record that an erased part refers to; 0 if nothing
+    /// is erased. If that record comes after the last exported record, the export does not prove
+    /// that the parts were removed by a recorded erasure. The caller must then report this.
     pub newest_erasure: u64,
 }
 
@@ -115,26 +115,23 @@ impl<R: BufRead> Scanner<R> {
             return Err(EvidenceError::Malformed { kind: WHAT, fault: "it is empty".to_owned() });
         };
 
-        let head = line.complete_text().and_then(parse).and_then(|parsed| match parsed {
-            ExportLine::Header(head) => head.check().map(|()| head),
-            ExportLine::Record(_) | ExportLine::End(_) => {
-                Err(EvidenceError::Misplaced("an export must begin with its header"))
-            }
-        });
-        let head = head.map_err(|error| error.at_line(line.number))?;
+        let head = parse_header(&line).map_err(|error| error.at_line(line.number))?;
 
         let chain = ChainVerifier::after(head.before());
         Ok(Self { lines, head, chain, records: 0, length: line.end })
     }
 
-    fn step(&mut self) -> Result<Step, EvidenceError> {
+    fn verify_next_line(&mut self) -> Result<Step, EvidenceError> {
         let Some(line) = self.lines.next_line()? else { return Ok(Step::Eof) };
         if !line.is_complete() {
             return Ok(Step::TruncatedLine(line.number));
         }
 
-        let step = line.complete_text().and_then(parse).and_then(|parsed| self.verify_line(parsed));
-        let step = step.map_err(|error| error.at_line(line.number))?;
+        let step = line
+            .complete_text()
+            .and_then(parse_line)
+            .and_then(|parsed| self.verify_line(parsed))
+            .map_err(|error| error.at_line(line.number))?;
 
         self.length = line.end;
         Ok(step)
@@ -146,7 +143,7 @@ impl<R: BufRead> Scanner<R> {
                 Err(EvidenceError::Misplaced("a second header: two exports in one file"))
             }
             ExportLine::Record(line) => {
-                let record = line.record().map_err(|error| {
+                let record = line.to_record().map_err(|error| {
                     let fault = format!("record {}: {error}", line.sequence);
                     EvidenceError::Malformed { kind: WHAT, fault }
                 })?;
@@ -157,7 +154,10 @@ impl<R: BufRead> Scanner<R> {
                 self.records = self.records.saturating_add(1);
                 Ok(Step::Record(self.chain.head()))
             }
-            ExportLine::End(end) => self.check_end(&end).map(|()| Step::End),
+            ExportLine::End(end) => {
+                self.check_end(&end)?;
+                Ok(Step::End)
+            }
         }
     }
 
@@ -165,30 +165,44 @@ impl<R: BufRead> Scanner<R> {
         let actual = self.chain.head();
         self.head.check_end(actual)?;
 
-        let differs = |field, stated: String, expected: String| {
+        let mismatch_error = |field, stated: String, expected: String| {
             Err(EvidenceError::Mismatch { field, stated, expected })
         };
         if end.count != self.records {
-            return differs("number of records", self.records.to_string(), end.count.to_string());
+            return mismatch_error(
+                "number of records",
+                self.records.to_string(),
+                end.count.to_string(),
+            );
         }
         if (end.last, end.hash) != (actual.sequence, actual.hash) {
-            return differs("last hash", hex::encode(actual.hash), hex::encode(end.hash));
+            return mismatch_error("last hash", hex::encode(actual.hash), hex::encode(end.hash));
         }
 
         Ok(())
     }
 }
 
+/// Parses and validates the first line of an audit export.
+fn parse_header(line: &Line) -> Result<ExportHead, EvidenceError> {
+    let ExportLine::Header(head) = parse_line(line.complete_text()?)? else {
+        return Err(EvidenceError::Misplaced("an export must begin with its header"));
+    };
+
+    head.check()?;
+    Ok(head)
+}
+
 /// Parses a line of an audit export. The line must be exactly what the exporter writes, so that no
 /// byte can be changed undetected.
-fn parse(line: &[u8]) -> Result<ExportLine, EvidenceError> {
-    let malformed = |fault: String| EvidenceError::Malformed { kind: WHAT, fault };
+fn parse_line(line: &[u8]) -> Result<ExportLine, EvidenceError> {
+    let malformed_error = |fault: String| EvidenceError::Malformed { kind: WHAT, fault };
     let parsed: ExportLine =
-        serde_json::from_slice(line).map_err(|error| malformed(error.to_string()))?;
+        serde_json::from_slice(line).map_err(|error| malformed_error(error.to_string()))?;
     if serde_json::to_vec(&parsed).is_ok_and(|written| written == line) {
         Ok(parsed)
     } else {
-        Err(malformed("the line is not written as an export writes it".to_owned()))
+        Err(malformed_error("the line is not written as an export writes it".to_owned()))
     }
 }
 
@@ -205,12 +219,12 @@ pub fn verify_export(
 ) -> Result<VerifiedExport, EvidenceError> {
     let mut scanner = Scanner::open(reader)?;
     let head = scanner.head.clone();
-    let mut known = Anchors::new(anchors, &head)?;
-    known.compare(head.before())?;
+    let mut tally = Anchors::new(anchors, &head)?;
+    tally.compare(head.before())?;
 
     loop {
-        match scanner.step()? {
-            Step::Record(position) => known.compare(position)?,
+        match scanner.verify_next_line()? {
+            Step::Record(position) => tally.compare(position)?,
             Step::End => break,
             Step::TruncatedLine(line) => return Err(EvidenceError::TruncatedLine.at_line(line)),
             Step::Eof => {
@@ -225,22 +239,25 @@ pub fn verify_export(
     }
 
     let end = scanner.chain.head();
-    known.check_reached(end, &head)?;
+    tally.check_reached(end, &head)?;
 
-    let anchors = known.agreed;
-    let known_to = known.good;
-    let records = scanner.records;
     let erasures = scanner.chain.erasures();
-    let erased = erasures.erased();
-    let newest_erasure = erasures.newest_erasure();
-    Ok(VerifiedExport { head, records, end, anchors, known_to, erased, newest_erasure })
+    Ok(VerifiedExport {
+        head,
+        records: scanner.records,
+        end,
+        anchors: tally.agreed,
+        known_to: tally.good,
+        erased: erasures.erased(),
+        newest_erasure: erasures.newest_erasure(),
+    })
 }
 
 /// Reads and verifies an interrupted audit export, and returns the state needed to resume it.
-pub fn resumable(reader: impl BufRead) -> Result<ResumableExport, EvidenceError> {
+pub fn read_resumable(reader: impl BufRead) -> Result<ResumableExport, EvidenceError> {
     let mut scanner = Scanner::open(reader)?;
     let complete = loop {
-        match scanner.step()? {
+        match scanner.verify_next_line()? {
             Step::Record(_) => {}
             Step::End => break true,
             Step::TruncatedLine(_) | Step::Eof => break false,
@@ -255,7 +272,9 @@ pub fn resumable(reader: impl BufRead) -> Result<ResumableExport, EvidenceError>
 /// of the matches so far.
 struct Anchors<'a> {
     anchors: BTreeMap<u64, Vec<&'a Anchor>>,
+    /// The number of anchors that have matched.
     agreed: u64,
+    /// Sequence number of the last record that matched an anchor; 0 if none has.
     good: u64,
 }
 
@@ -305,30 +324,26 @@ impl<'a> Anchors<'a> {
         Ok(())
     }
 
-    /// Checks that no anchor lies after the audit export's last record. The export's date is
-    /// unsigned, so it cannot prove that the export is complete, but it can prove truncation.
+    /// Checks that no anchor lies after the audit export's last record. If an anchor does, the
+    /// export's date decides which error is returned. The date is not signed, so it cannot prove
+    /// that the export is complete. But if the anchor's record is older than that date, the export
+    /// was certainly truncated.
     fn check_end(&self, end: AuditPosition, head: &ExportHead) -> Result<(), EvidenceError> {
         let last = end.sequence;
         let mut later =
             self.anchors.range(last.saturating_add(1)..).flat_map(|(_, anchors)| anchors);
 
-        // The exporting machine's clock may differ from the signing node's.
-        let predates_export = |anchor: &Anchor| {
-            let time = anchor.time.map(|time| time.as_millis().saturating_add(MAX_CLOCK_SKEW_MS));
-            time.is_some_and(|time| time < head.exported_at_ms)
-        };
-
         let Some(first) = later.clone().next() else { return Ok(()) };
         let known = first.position.sequence;
         let anchor = first.source.clone();
 
-        // The header declares a partial export. That does not prove that the file was not truncated
-        // further.
+        // The header declares an export of only a range of records. This is still an error, because
+        // without an anchor in that range, nothing proves that the file was not truncated further.
         if head.last < head.head_sequence {
             return Err(EvidenceError::PartialExport { first: head.first, last, known, anchor });
         }
 
-        match later.find(|anchor| predates_export(anchor)) {
+        match later.find(|anchor| predates_export(anchor, head)) {
             Some(proof) => Err(EvidenceError::Truncated {
                 last,
                 known: proof.position.sequence,
@@ -338,4 +353,11 @@ impl<'a> Anchors<'a> {
             None => Err(EvidenceError::PossiblyTruncated { last, known, anchor, good: self.good }),
         }
     }
+}
+
+/// Returns whether the anchor's record existed before the export began, allowing for a difference
+/// between the clocks of the exporting machine and the signing node.
+fn predates_export(anchor: &Anchor, head: &ExportHead) -> bool {
+    let Some(time) = anchor.time else { return false };
+    time.as_millis().saturating_add(MAX_CLOCK_SKEW_MS) < head.exported_at_ms
 }

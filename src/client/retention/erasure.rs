@@ -10,8 +10,9 @@ impl Client {
     /// Requests the erasure of the personal data of `user`, who also acted as `logins`.
     ///
     /// # Errors
-    /// An accepted request fails with [`ClientError::is_pending`], because it always becomes a
-    /// pending change. The call is refused while a login of the user still has a role.
+    /// An accepted request always becomes a pending change, so it fails with an error for which
+    /// [`ClientError::is_pending`] is true. The request is refused while a login of the user still
+    /// has a role.
     pub async fn erase_user(
         &self,
         user: &User,
@@ -24,7 +25,8 @@ impl Client {
             logins: logins.iter().map(ToString::to_string).collect(),
             reason: reason.to_owned(),
         };
-        self.call(message).await.map(drop)
+        self.call(message).await?;
+        Ok(())
     }
 
     /// Counts, by action, the audit records that the pending erasure `change_id` would change.
@@ -32,11 +34,13 @@ impl Client {
         &self,
         change_id: u64,
     ) -> Result<Vec<v1::ErasureCount>, ClientError> {
-        Ok(self.read(v1::PreviewErasureRequest { change_id }).await?.counts)
+        let response = self.read(v1::PreviewErasureRequest { change_id }).await?;
+        Ok(response.counts)
     }
 
     /// Returns the last 100 erasures with their progress, oldest first.
     pub async fn erasures(&self) -> Result<Vec<v1::Erasure>, ClientError> {
-        Ok(self.read(v1::ListErasuresRequest {}).await?.erasures)
+        let response = self.read(v1::ListErasuresRequest {}).await?;
+        Ok(response.erasures)
     }
 }

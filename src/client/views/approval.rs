@@ -124,14 +124,14 @@ impl Show for ApprovalsView {
             Some(format!("request {}: {warning}", approval.approval_id))
         });
 
-        let several = self.approvals.iter().filter(|approval| approval.keys.len() > 1);
-        let covered = several.map(|approval| {
-            let id = approval.approval_id;
-            let names = NamedKeyView::names(&approval.keys);
-            format!("request {id} covers the keys of {names}")
-        });
+        let coverage_lines =
+            self.approvals.iter().filter(|approval| approval.keys.len() > 1).map(|approval| {
+                let id = approval.approval_id;
+                let names = NamedKeyView::names(&approval.keys);
+                format!("request {id} covers the keys of {names}")
+            });
 
-        TextOutput::new().table(header, rows).lines(covered).lines(warnings)
+        TextOutput::new().table(header, rows).lines(coverage_lines).lines(warnings)
     }
 }
 

@@ -50,16 +50,22 @@ impl BackupView {
             location => format!("to {location}"),
         };
         let overdue = if self.overdue { ", OVERDUE" } else { "" };
-        let failure = self.last_failure().map(|failure| format!("; last failure {failure}"));
+        let failure = match self.last_failure() {
+            Some(failure) => format!("; last failure {failure}"),
+            None => String::new(),
+        };
 
-        format!("{schedule}, {newest}{overdue}{}", failure.unwrap_or_default())
+        format!("{schedule}, {newest}{overdue}{failure}")
     }
 
     /// Describes the last attempt that failed, even if a later one has succeeded.
     pub fn last_failure(&self) -> Option<String> {
-        let Self { failure, failure_ms, failure_node_id, .. } = self;
-        let at = time(*failure_ms);
-        (!failure.is_empty()).then(|| format!("{at} on node {failure_node_id}: {failure}"))
+        if self.failure.is_empty() {
+            return None;
+        }
+
+        let failed_at = time(self.failure_ms);
+        Some(format!("{failed_at} on node {}: {}", self.failure_node_id, self.failure))
     }
 }
 

@@ -15,19 +15,22 @@ pub struct NamedKeyView {
 }
 
 impl From<v1::NamedKey> for NamedKeyView {
-    fn from(v1::NamedKey { protector_id, version, mount_point }: v1::NamedKey) -> Self {
-        Self { protector_id, version, mount_point }
+    fn from(key: v1::NamedKey) -> Self {
+        Self { protector_id: key.protector_id, version: key.version, mount_point: key.mount_point }
     }
 }
 
 impl NamedKeyView {
     /// Returns the names of the volumes, separated by commas.
     pub fn names(keys: &[Self]) -> String {
-        let names = keys.iter().map(|key| key.mount_point.as_str()).filter(|name| !name.is_empty());
-        names.collect::<Vec<_>>().join(", ")
+        keys.iter()
+            .map(|key| key.mount_point.as_str())
+            .filter(|name| !name.is_empty())
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
-    fn is(&self, key: &KeyView) -> bool {
+    fn is_same_key(&self, key: &KeyView) -> bool {
         (&self.protector_id, self.version) == (&key.protector_id, key.version)
     }
 }
@@ -60,6 +63,8 @@ impl KeyView {
         let devices: Vec<_> = keys.iter().map(|key| key.device_id.clone()).collect();
 
         keys.sort_by_cached_key(|key| {
+            // Sorting by the position of a device's first key keeps the devices in their original
+            // order.
             let device = devices.iter().position(|id| *id == key.device_id);
             (device, volume_order(key.boot_order, &key.mount_point))
         });
@@ -82,13 +87,13 @@ impl KeyView {
         }
     }
 
-    /// Returns true if `keys` offers the first key of the same boot, whose disclosure includes this
-    /// key, so that a page does not have to offer both.
+    /// Returns true if disclosing another key in `keys` also discloses this key. That is the case
+    /// if `keys` offers the first key of the same boot. A page then does not have to offer both
+    /// keys.
     pub fn is_covered_by(&self, keys: &[Self]) -> bool {
-        let first = self.boot_keys.first().filter(|first| !first.is(self));
-        first.is_some_and(|first| {
-            keys.iter().any(|key| first.is(key) && key.is_offered_without_id())
-        })
+        let Some(first) = self.boot_keys.first() else { return false };
+        !first.is_same_key(self)
+            && keys.iter().any(|key| first.is_same_key(key) && key.is_offered_without_id())
     }
 }
 

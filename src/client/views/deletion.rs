@@ -77,13 +77,14 @@ impl DeletedKeyView {
     }
 }
 
-/// Returns the notice that the audit records up to `sequence` are no longer on the servers; `None`
-/// for 0.
+/// Returns the notice that the audit records up to `sequence` are no longer on the servers. Returns
+/// `None` if `sequence` is 0, which means that no record is archived.
 pub fn archived_notice(sequence: u64) -> Option<String> {
-    (sequence > 0).then(|| {
-        format!(
-            "audit records 1 to {sequence} are not included: they are archived at the backup \
-             location"
-        )
-    })
+    if sequence == 0 {
+        return None;
+    }
+
+    Some(format!(
+        "audit records 1 to {sequence} are not included: they are archived at the backup location"
+    ))
 }

@@ -12,7 +12,7 @@ use super::{
 use crate::console::{Show, TextOutput, dash, time};
 
 /// Describes the reasons for a device's compliance status.
-fn details(status: i32, reasons: &[u32]) -> String {
+fn describe_reasons(status: i32, reasons: &[u32]) -> String {
     let status = match v1::ComplianceStatus::try_from(status) {
         Ok(v1::ComplianceStatus::PolicyNotEnforced) => ComplianceStatus::PolicyNotEnforced,
         _ => ComplianceStatus::NonCompliant,
@@ -99,26 +99,32 @@ pub struct DeviceView {
 impl DeviceView {
     /// Returns true if a volume in the last report has a TPM enrolment that no longer unlocks.
     pub fn has_stale_tpm(&self) -> bool {
-        let mut reported = self.volumes.iter().filter(|volume| volume.in_last_report);
-        reported.any(|volume| volume.unlocked_by.contains(&UnlockMethod::StaleTpm.phrase()))
+        self.volumes
+            .iter()
+            .filter(|volume| volume.in_last_report)
+            .any(|volume| volume.unlocked_by.contains(&UnlockMethod::StaleTpm.phrase()))
     }
 
     /// Returns true if an administrator can dismiss a finding of one of the volumes.
     pub fn has_dismissible_finding(&self) -> bool {
-        let reasons = self.volumes.iter().flat_map(|volume| &volume.reasons);
-        reasons.copied().collect::<ReasonCodes>().has_dismissible()
+        self.volumes
+            .iter()
+            .flat_map(|volume| &volume.reasons)
+            .copied()
+            .collect::<ReasonCodes>()
+            .has_dismissible()
     }
 
     /// Returns the warning that several running machines act as the device; empty if they do not.
     fn id_conflict_warning(&self) -> String {
         match self.id_conflict_at_ms {
             0 => String::new(),
-            at => format!(
+            detected_at_ms => format!(
                 "Several running machines act as this device (last detected {}), so its data may \
                  come from any of them. Each machine keeps its own key, and rotations wait until \
                  the conflict ends. Rely on the key id that the machine shows or try each \
                  verified key, and tell an administrator.",
-                time(at)
+                time(detected_at_ms)
             ),
         }
     }
@@ -132,13 +138,15 @@ impl DeviceView {
     }
 
     /// Returns the device's state, followed by `lost` and `hold` if they apply.
-    fn states(&self) -> String {
-        let marks = [self.lost.as_ref().map(|_| "lost"), self.hold.as_ref().map(|_| "hold")];
-        [self.state.as_str()]
-            .into_iter()
-            .chain(marks.into_iter().flatten())
-            .collect::<Vec<_>>()
-            .join(", ")
+    fn states_in_words(&self) -> String {
+        let mut states = vec![self.state.as_str()];
+        if self.lost.is_some() {
+            states.push("lost");
+        }
+        if self.hold.is_some() {
+            states.push("hold");
+        }
+        states.join(", ")
     }
 
     /// Returns a sentence with the device's name, its compliance status and the reasons for that
@@ -149,9 +157,10 @@ impl DeviceView {
             return format!("{name} is {}, and not part of the compliance figures", self.state);
         }
 
-        let status = match self.compliance == Compliance::NoRecoveryKey {
-            true => format!("{name} has no recovery key"),
-            false => format!("{name} is {}", self.compliance),
+        let status = if self.compliance == Compliance::NoRecoveryKey {
+            format!("{name} has no recovery key")
+        } else {
+            format!("{name} is {}", self.compliance)
         };
         match self.details.as_str() {
             "" => status,
@@ -161,31 +170,28 @@ impl DeviceView {
 
     /// Returns advice on how to remove the reasons for the device's compliance status.
     pub fn remedies(&self) -> Vec<&'static str> {
-        let is_at_fault = |volume: &&VolumeView| !volume.is_exempt();
-        let reasons = self.volumes.iter().filter(is_at_fault).flat_map(|volume| &volume.reasons);
-        let is_actionable = self.state == DeviceState::Active && self.lost.is_none();
-        reasons.copied().collect::<ReasonCodes>().remedies().filter(|_| is_actionable).collect()
+        if self.state != DeviceState::Active || self.lost.is_some() {
+            return Vec::new();
+        }
+
+        let reasons: ReasonCodes = self
+            .volumes
+            .iter()
+            .filter(|volume| !volume.is_exempt())
+            .flat_map(|volume| &volume.reasons)
+            .copied()
+            .collect();
+        reasons.remedies().collect()
     }
 
     /// Returns a summary line (mount point, encryption, policy violations) for each volume in the
     /// device's last report.
     pub fn volume_summaries(&self) -> Vec<String> {
-        let volumes = self
-            .volumes
+        self.volumes
             .iter()
-            .filter(|volume| volume.in_last_report || !volume.reasons.is_empty());
-        let line = |volume: &VolumeView| {
-            let problems = match volume.details() {
-                details if details.is_empty() => "nothing is wrong".to_owned(),
-                details => details,
-            };
-            let mount_point = dash(&volume.mount_point);
-            let kind = volume.volume_kind;
-            let cipher = &volume.cipher;
-            format!("  {mount_point} ({kind}, {}, {}): {problems}", volume.encryption, dash(cipher))
-        };
-
-        volumes.map(line).collect()
+            .filter(|volume| volume.in_last_report || !volume.reasons.is_empty())
+            .map(VolumeView::summary)
+            .collect()
     }
 }
 
@@ -200,40 +206,9 @@ impl From<v1::Device> for DeviceView {
         let state = device.state().into();
         let compliance = device.compliance_status().into();
 
-        let volume = |volume: v1::Volume| {
-            let volume_kind = volume.volume_kind().into();
-            let key_status = volume.key_status().into();
-            let compliance = Some(volume.compliance_status())
-                .filter(|status| *status != v1::ComplianceStatus::Unspecified)
-                .map(Compliance::from);
-            let report = volume.compliance.unwrap_or_default();
-            let reported = volume.reported_at_ms != 0;
-
-            VolumeView {
-                volume_id: volume.volume_id,
-                volume_kind,
-                key_version: volume.key_version,
-                protector_id: volume.protector_id,
-                key_status,
-                rotation_due: volume.rotation_due,
-                compliance,
-                reasons: volume.reasons,
-                encryption: report.encryption_state().into(),
-                unlocked_by: report.unlock_methods().map(unlock_method).collect(),
-                cipher: report.cipher,
-                failure: report
-                    .failure
-                    .map(|failure| VolumeFailure::lossy(failure.code, &failure.text).to_string()),
-                mount_point: report.mount_point,
-                reported_at_ms: volume.reported_at_ms,
-                in_last_report: reported && !volume.gone,
-                verified_at_ms: volume.key_verified_at_ms,
-            }
-        };
-
         Self {
             users: device.users.iter().map(user_text).collect(),
-            volumes: device.volumes.into_iter().map(volume).collect(),
+            volumes: device.volumes.into_iter().map(VolumeView::from).collect(),
             device_id: device.device_id,
             host_name: device.host_name,
             operating_system: device.operating_system,
@@ -254,8 +229,42 @@ impl From<v1::Device> for DeviceView {
             lost: device.lost.map(MarkView::from),
             hold: device.hold.map(MarkView::from),
             compliance,
-            details: details(device.compliance_status, &device.reasons),
+            details: describe_reasons(device.compliance_status, &device.reasons),
             reasons: device.reasons,
+        }
+    }
+}
+
+impl From<v1::Volume> for VolumeView {
+    fn from(volume: v1::Volume) -> Self {
+        let volume_kind = volume.volume_kind().into();
+        let key_status = volume.key_status().into();
+        let compliance = match volume.compliance_status() {
+            v1::ComplianceStatus::Unspecified => None,
+            status => Some(Compliance::from(status)),
+        };
+        let report = volume.compliance.unwrap_or_default();
+        let is_reported = volume.reported_at_ms != 0;
+
+        Self {
+            volume_id: volume.volume_id,
+            volume_kind,
+            key_version: volume.key_version,
+            protector_id: volume.protector_id,
+            key_status,
+            rotation_due: volume.rotation_due,
+            compliance,
+            reasons: volume.reasons,
+            encryption: report.encryption_state().into(),
+            unlocked_by: report.unlock_methods().map(unlock_method).collect(),
+            cipher: report.cipher,
+            failure: report
+                .failure
+                .map(|failure| VolumeFailure::lossy(failure.code, &failure.text).to_string()),
+            mount_point: report.mount_point,
+            reported_at_ms: volume.reported_at_ms,
+            in_last_report: is_reported && !volume.gone,
+            verified_at_ms: volume.key_verified_at_ms,
         }
     }
 }
@@ -283,6 +292,16 @@ impl VolumeView {
         self.reasons.iter().copied().collect::<ReasonCodes>().to_string()
     }
 
+    /// Returns a line with the volume's mount point, encryption and policy violations.
+    fn summary(&self) -> String {
+        let details = self.details();
+        let problems = if details.is_empty() { "nothing is wrong" } else { details.as_str() };
+        let mount_point = dash(&self.mount_point);
+        let kind = self.volume_kind;
+        let cipher = dash(&self.cipher);
+        format!("  {mount_point} ({kind}, {}, {cipher}): {problems}", self.encryption)
+    }
+
     /// Returns true if an exemption excuses all findings about the volume.
     pub fn is_exempt(&self) -> bool {
         matches!(self.compliance, Some(Compliance::Exempt | Compliance::TemporarilyExempt))
@@ -295,20 +314,30 @@ impl VolumeView {
 
     /// Returns the status of the newest key for display, and whether its rotation is due.
     pub fn key_status_in_words(&self) -> String {
-        status_in_words(self.key_status, 0, self.rotation_due)
+        // The time of the verification has a column of its own.
+        let omitted_verification_time = 0;
+        status_in_words(self.key_status, omitted_verification_time, self.rotation_due)
     }
 
-    /// Returns a sentence with the failure that the agent reports for the volume, if it is present.
+    /// Returns a sentence with the failure that the agent reports for the volume. Returns `None` if
+    /// there is no failure, or if the last report does not list the volume.
     pub fn failure_in_words(&self) -> Option<String> {
-        let failure = self.failure.as_ref().filter(|_| self.in_last_report)?;
+        if !self.in_last_report {
+            return None;
+        }
+
+        let failure = self.failure.as_ref()?;
         Some(format!("The agent reports for the volume {}: {failure}", self.mount_point))
     }
 
     pub fn encryption_in_words(&self) -> String {
-        match self.encryption {
-            _ if self.reported_at_ms == 0 => "-".to_owned(),
-            previous if !self.in_last_report => format!("not found (was {previous})"),
-            current => current.to_string(),
+        let was_never_reported = self.reported_at_ms == 0;
+        if was_never_reported {
+            "-".to_owned()
+        } else if self.in_last_report {
+            self.encryption.to_string()
+        } else {
+            format!("not found (was {})", self.encryption)
         }
     }
 }
@@ -343,11 +372,16 @@ impl Show for DeviceAnswerView {
             "key id",
         ];
 
+        let mut id_warning = device.id_conflict_warning();
+        if id_warning.is_empty() && device.shared {
+            id_warning = SHARED.to_owned();
+        }
+
         let output = TextOutput::new()
             .key_values([
                 ("device", device.device_id.clone()),
                 ("host", dash(&device.host_name)),
-                ("state", device.states()),
+                ("state", device.states_in_words()),
                 ("former names", dash(&device.former_host_names.join(", "))),
                 ("system", dash(&device.operating_system)),
                 ("hardware", dash(format!("{} {}", device.manufacturer, device.model).trim())),
@@ -363,10 +397,7 @@ impl Show for DeviceAnswerView {
             .lines(device.remedies().into_iter().map(str::to_owned))
             .lines(device.volumes.iter().filter_map(VolumeView::failure_in_words))
             .lines(device.marks_in_words())
-            .line(match device.id_conflict_warning() {
-                warning if warning.is_empty() && device.shared => SHARED.to_owned(),
-                warning => warning,
-            })
+            .line(id_warning)
             .lines(self.links.lines())
             .lines(self.links.remedy())
             .lines(self.primary_user_change.iter().map(super::PrimaryUserChangeView::warning))
@@ -389,20 +420,21 @@ pub struct DevicesView {
 impl Show for DevicesView {
     fn text_output(&self) -> TextOutput {
         let rows = self.devices.iter().map(|device| {
+            let host = match device.matched_by {
+                Some(kind) => format!("{} (by {})", dash(&device.host_name), super::spaced(kind)),
+                None => dash(&device.host_name),
+            };
+            let is_active = device.state == DeviceState::Active;
+            let compliance = if is_active { device.compliance.as_str() } else { "-" };
+
             [
                 device.device_id.clone(),
-                match device.matched_by {
-                    Some(kind) => {
-                        format!("{} (by {})", dash(&device.host_name), super::spaced(kind))
-                    }
-                    None => dash(&device.host_name),
-                },
+                host,
                 device.volumes.len().to_string(),
                 dash(&device.users.join(", ")),
                 dash(&device.groups.join(", ")),
-                device.states(),
-                if device.state == DeviceState::Active { device.compliance.as_str() } else { "-" }
-                    .to_owned(),
+                device.states_in_words(),
+                compliance.to_owned(),
                 time(device.last_contact_ms),
             ]
         });

@@ -36,19 +36,17 @@ fn serialize_counts<S: serde::Serializer>(
 
 impl Show for DryRunView {
     fn text_output(&self) -> TextOutput {
-        let rows = by_title(&self.now).into_iter().zip(by_title(&self.then).into_values());
-        let rows = rows.map(|((title, now), proposed)| {
-            [title.to_owned(), now.to_string(), proposed.to_string()]
-        });
-        let output = TextOutput::new().table(["devices", "now", "with this policy"], rows);
-        self.warnings
-            .iter()
-            .fold(output, |output, warning| output.line(format!("warning: {warning}")))
+        let rows = by_title(&self.now).into_iter().zip(by_title(&self.then).into_values()).map(
+            |((title, now), proposed)| [title.to_owned(), now.to_string(), proposed.to_string()],
+        );
+        let warnings = self.warnings.iter().map(|warning| format!("warning: {warning}"));
+        TextOutput::new().table(["devices", "now", "with this policy"], rows).lines(warnings)
     }
 }
 
-/// Evaluates a policy against all devices, and collects warnings about possible mistakes. `summary`
-/// runs the enterprise compliance report for a request, and returns its figures.
+/// Evaluates a policy against all devices, and collects warnings about possible mistakes. The
+/// caller supplies `summary`, which runs the enterprise compliance report for a request and returns
+/// its figures.
 pub async fn dry_run<E, F>(
     text: String,
     summary: impl Fn(v1::RunReportRequest) -> F,
@@ -68,7 +66,8 @@ where
     }
 
     let contradictory = v1::RunReportRequest { reason: Some(CONTRADICTION), ..with_policy };
-    if let devices @ 1.. = summary(contradictory).await?.managed() {
+    let devices = summary(contradictory).await?.managed();
+    if devices > 0 {
         warnings.push(format!(
             "devices that can never meet it: {devices}. One section requires of them what another \
              forbids"
@@ -85,7 +84,8 @@ where
         }
 
         let in_group = v1::RunReportRequest { group: group.to_string(), ..Default::default() };
-        if summary(in_group).await?.managed() == 0 {
+        let members = summary(in_group).await?.managed();
+        if members == 0 {
             warnings.push(format!("no device is in the group {group}"));
         }
     }

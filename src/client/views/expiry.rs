@@ -30,15 +30,24 @@ impl From<v1::CertificateExpiry> for ExpiryView {
 impl ExpiryView {
     /// Returns the certificate's name and expiry if a person has to renew it.
     pub(super) fn summary(&self) -> Option<String> {
-        self.renewal_due.then(|| match self.not_after_ms {
-            0 => format!("{} is not valid", self.name),
-            until if self.in_browser => format!(
-                "{} in a browser is valid until {}: issue a new .p12 file with `holdfast user \
-                 create NAME --out DIR`",
-                self.name,
-                time(until)
-            ),
-            until => format!("{} is valid until {}", self.name, time(until)),
-        })
+        if !self.renewal_due {
+            return None;
+        }
+
+        let name = &self.name;
+        let is_invalid = self.not_after_ms == 0;
+        if is_invalid {
+            return Some(format!("{name} is not valid"));
+        }
+
+        let expiry = time(self.not_after_ms);
+        if self.in_browser {
+            return Some(format!(
+                "{name} in a browser is valid until {expiry}: issue a new .p12 file with \
+                         `holdfast user create NAME --out DIR`"
+            ));
+        }
+
+        Some(format!("{name} is valid until {expiry}"))
     }
 }

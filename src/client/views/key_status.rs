@@ -13,8 +13,11 @@ pub(super) fn status_in_words(
     verified_at_ms: u64,
     rotation_due: bool,
 ) -> String {
-    let at = if verified_at_ms == 0 { String::new() } else { format!(" {}", time(verified_at_ms)) };
-    format!("{status}{at}{}", if rotation_due { ", rotation-due" } else { "" })
+    let is_verified = verified_at_ms != 0;
+    let verification =
+        if is_verified { format!(" {}", time(verified_at_ms)) } else { String::new() };
+    let rotation = if rotation_due { ", rotation-due" } else { "" };
+    format!("{status}{verification}{rotation}")
 }
 
 impl KeyView {
@@ -28,8 +31,8 @@ impl KeyView {
         self.status == KeyStatus::Superseded
     }
 
-    /// Returns true if the key's volume may have a newer key. An imported key can be on its volume
-    /// next to the agent's own.
+    /// Returns true if the key's volume may have a newer key. This includes every imported key,
+    /// because the agent may have added its own key to the same volume.
     pub fn is_older(&self) -> bool {
         self.is_superseded() || self.version == KeyVersion::IMPORTED.get()
     }
@@ -49,13 +52,14 @@ impl KeyView {
         self.status == KeyStatus::NotOnVolume
     }
 
-    /// Returns true if the prompt that asks for this key shows the key's id, as only BitLocker
-    /// does.
+    /// Returns true if the prompt that asks for this key shows the key's id. Only BitLocker's
+    /// prompt does.
     pub fn prompt_shows_id(&self) -> bool {
         self.protector_kind == ProtectorKind::BitLockerRecoveryPassword
     }
 
-    /// Returns true if this is a current key of a volume whose prompt shows no id to choose it by.
+    /// Returns true if this key is current and its prompt shows no key id. The user cannot read out
+    /// an id in that case, so the key has to be offered without one.
     pub fn is_offered_without_id(&self) -> bool {
         !self.prompt_shows_id() && !self.is_superseded() && !self.is_not_on_volume()
     }
@@ -65,11 +69,12 @@ impl KeyView {
         self.protector_kind == ProtectorKind::Luks2RecoveryKey && self.imported_by.is_empty()
     }
 
-    /// Returns true if a list of keys shows this key's status warning. Old keys are expected in a
-    /// list, and need none.
+    /// Returns true if a list of keys should show this key's status warning. Being superseded is
+    /// not enough for a warning, because a list is expected to contain old keys.
     pub fn needs_warning_in_list(&self) -> bool {
-        (self.is_not_on_volume() && !self.is_foreign())
-            || ((self.volume_moved || self.device_shared) && !self.is_superseded())
+        let is_lost_from_volume = self.is_not_on_volume() && !self.is_foreign();
+        let may_be_for_other_machine = self.volume_moved || self.device_shared;
+        is_lost_from_volume || (may_be_for_other_machine && !self.is_superseded())
     }
 
     /// Returns why the key will probably not unlock the device, and what to do; `None` if nothing

@@ -5,18 +5,18 @@ use std::fmt;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// Returns a warning if a device has earlier records that are not merged with it. A mark or a
-/// removal covers only those of their keys that the device has reported.
+/// Returns a warning if a device has earlier records that are not merged with it. Marking the
+/// device, or removing a user from it, covers a key of an earlier record only if the device has
+/// reported that key.
 pub fn earlier_records_warning(links: &v1::DeviceLinks) -> Option<String> {
-    let earlier = links
+    let names: Vec<_> = links
         .restricted_by
         .iter()
-        .filter(|source| !source.volume_id.is_empty() && !source.volume_only);
-    let named = earlier
+        .filter(|source| !source.volume_id.is_empty() && !source.volume_only)
         .filter_map(|source| source.device.as_ref())
-        .filter(|device| !device.device_id.is_empty());
-    let names: Vec<_> =
-        named.map(|device| format!("{} ({})", device.host_name, device.device_id)).collect();
+        .filter(|device| !device.device_id.is_empty())
+        .map(|device| format!("{} ({})", device.host_name, device.device_id))
+        .collect();
     if names.is_empty() {
         return None;
     }
@@ -36,8 +36,8 @@ struct LinkedDeviceView {
 }
 
 impl From<v1::LinkedDevice> for LinkedDeviceView {
-    fn from(v1::LinkedDevice { device_id, host_name }: v1::LinkedDevice) -> Self {
-        Self { device_id, host_name }
+    fn from(device: v1::LinkedDevice) -> Self {
+        Self { device_id: device.device_id, host_name: device.host_name }
     }
 }
 
@@ -62,7 +62,7 @@ struct RestrictionSourceView {
     volume_id: String,
     /// The first restricted key; empty unless the link is a key.
     key_id: String,
-    /// The device that holds that key.
+    /// The device that holds the key `key_id`.
     holder: LinkedDeviceView,
     groups: Vec<String>,
     dual_control: bool,
@@ -80,12 +80,16 @@ impl From<v1::RestrictionSource> for RestrictionSourceView {
     fn from(source: v1::RestrictionSource) -> Self {
         let v1::RestrictionSource { volume_id, key_id, groups, dual_control, lost, hold, .. } =
             source;
-        let link = match (volume_id.is_empty(), source.volume_only) {
-            _ if !key_id.is_empty() => KEY,
-            (true, _) => MERGE,
-            _ if source.firmware => FIRMWARE,
-            (false, false) => DISK,
-            (false, true) => REMOVABLE_DRIVE,
+        let link = if !key_id.is_empty() {
+            KEY
+        } else if volume_id.is_empty() {
+            MERGE
+        } else if source.firmware {
+            FIRMWARE
+        } else if source.volume_only {
+            REMOVABLE_DRIVE
+        } else {
+            DISK
         };
 
         let device = source.device.unwrap_or_default().into();
@@ -114,21 +118,24 @@ impl fmt::Display for RestrictionSourceView {
         }
 
         let groups = format!("groups {}", self.groups.join(", "));
-        let restrictions = [
-            (self.dual_control, "dual control"),
-            (self.lost, "lost"),
-            (self.hold, "legal hold"),
-            (!self.groups.is_empty(), groups.as_str()),
-        ];
+        let mut restrictions = Vec::new();
+        if self.dual_control {
+            restrictions.push("dual control");
+        }
+        if self.lost {
+            restrictions.push("lost");
+        }
+        if self.hold {
+            restrictions.push("legal hold");
+        }
+        if !self.groups.is_empty() {
+            restrictions.push(groups.as_str());
+        }
 
-        let active: Vec<_> = restrictions
-            .into_iter()
-            .filter(|(applies, _)| *applies)
-            .map(|(_, text)| text)
-            .collect();
-        match active.is_empty() {
-            true => f.write_str(": none at present"),
-            false => write!(f, ": {}", active.join("; ")),
+        if restrictions.is_empty() {
+            f.write_str(": none at present")
+        } else {
+            write!(f, ": {}", restrictions.join("; "))
         }
     }
 }
@@ -147,7 +154,8 @@ pub struct LinksView {
     merged_into: Option<LinkedDeviceView>,
     moved: Vec<MovedVolumeView>,
     restricted_by: Vec<RestrictionSourceView>,
-    /// Whether too many devices are linked, so that every restriction in use applies.
+    /// Whether too many devices are linked to list them. Every restriction that is in use then
+    /// applies.
     truncated: bool,
     /// The volume that too many devices have had; empty if there is none or it is not known.
     truncated_volume_id: String,
@@ -157,13 +165,17 @@ pub struct LinksView {
 
 impl From<v1::DeviceLinks> for LinksView {
     fn from(links: v1::DeviceLinks) -> Self {
-        let moved = links.moved.into_iter().map(|moved| MovedVolumeView {
-            volume_id: moved.volume_id,
-            device: moved.device.unwrap_or_default().into(),
-        });
+        let moved = links
+            .moved
+            .into_iter()
+            .map(|moved| MovedVolumeView {
+                volume_id: moved.volume_id,
+                device: moved.device.unwrap_or_default().into(),
+            })
+            .collect();
         Self {
             merged_into: links.merged_into.map(Into::into),
-            moved: moved.collect(),
+            moved,
             restricted_by: links.restricted_by.into_iter().map(Into::into).collect(),
             truncated: links.truncated,
             truncated_volume_id: links.truncated_volume_id,
@@ -175,34 +187,37 @@ impl From<v1::DeviceLinks> for LinksView {
 impl LinksView {
     /// Returns one line of text for each link.
     pub fn lines(&self) -> Vec<String> {
-        let merged = self.merged_into.iter().map(|target| format!("Merged into {target}"));
-        let moved = self.moved.iter().map(|MovedVolumeView { volume_id, device }| {
-            format!("Volume {volume_id} is now in {device}, which replaces its keys")
-        });
-        let truncated = self.truncated.then(|| {
+        let mut lines = Vec::new();
+        if let Some(target) = &self.merged_into {
+            lines.push(format!("Merged into {target}"));
+        }
+        for MovedVolumeView { volume_id, device } in &self.moved {
+            lines.push(format!("Volume {volume_id} is now in {device}, which replaces its keys"));
+        }
+        lines.extend(self.restricted_by.iter().map(ToString::to_string));
+
+        if self.truncated {
             let subject = match self.truncated_key_id.as_str() {
                 "" => "this one".to_owned(),
                 id => format!("key {id:.8}"),
             };
-            format!(
+            lines.push(format!(
                 "Too many devices are linked to {subject}, so every restriction in use applies."
-            )
-        });
-        let restricted = self.restricted_by.iter().map(ToString::to_string);
+            ));
+        }
 
-        merged.chain(moved).chain(restricted).chain(truncated).collect()
+        lines
     }
 
-    /// Returns the command that helps if too many devices are linked, or if a claim is false.
+    /// Returns advice with the command that removes unwanted links: `end-inheritance` if too many
+    /// devices are linked to the device or its volume, and `end-claim` if a link is through a key.
+    /// Returns `None` if neither applies.
     pub(super) fn remedy(&self) -> Option<String> {
         if !self.truncated || !self.truncated_key_id.is_empty() {
             let remedy = "If a holder does not have the disk: `holdfast device end-claim HOLDER \
                  --device DEVICE`";
-            return self
-                .restricted_by
-                .iter()
-                .any(|source| source.link == KEY)
-                .then(|| remedy.to_owned());
+            let has_key_link = self.restricted_by.iter().any(|source| source.link == KEY);
+            return has_key_link.then(|| remedy.to_owned());
         }
 
         let volume = match self.truncated_volume_id.as_str() {

@@ -30,7 +30,7 @@ impl MarkView {
 
     /// Returns the warning that is shown with every key of a device that has this lost mark.
     pub fn lost_warning(&self) -> String {
-        let marked = self.sentence("This device was marked as LOST");
-        format!("{marked} Disclosing its key needs a second person's approval.")
+        let sentence = self.sentence("This device was marked as LOST");
+        format!("{sentence} Disclosing its key needs a second person's approval.")
     }
 }

@@ -11,8 +11,8 @@ use crate::console::{TextOutput, time};
 pub struct NetworkUnlockView {
     /// The reason code for which the device may not use network unlock; `None` if it may.
     pub refusal: Option<String>,
-    /// Whether the machine is lost, and neither a binding nor a reported method unlocks it
-    /// unattended.
+    /// Whether the device is marked as lost and can no longer unlock unattended, either through a
+    /// binding or through another method that it has reported.
     pub stopped_unlocking: bool,
     /// The server's sentences about the state.
     pub notes: Vec<String>,
@@ -28,7 +28,8 @@ pub struct BindingView {
     /// `None` if this program does not know the status.
     status: Option<BindingStatus>,
     cause: String,
-    /// The reason code for which requests are refused from every address.
+    /// The reason code if the binding's requests are refused regardless of their source address;
+    /// otherwise `None`.
     refusal: Option<String>,
     #[serde(skip)]
     refusal_text: String,
@@ -50,14 +51,24 @@ pub struct UnlockAnswerView {
 
 impl From<v1::DeviceNetworkUnlock> for NetworkUnlockView {
     fn from(unlock: v1::DeviceNetworkUnlock) -> Self {
-        let present = |text: String| Some(text).filter(|text| !text.is_empty());
-        let bindings = unlock.bindings.into_iter().map(|binding| BindingView {
+        Self {
+            refusal: non_empty(unlock.refusal),
+            stopped_unlocking: unlock.stopped_unlocking,
+            notes: unlock.notes,
+            bindings: unlock.bindings.into_iter().map(BindingView::from).collect(),
+        }
+    }
+}
+
+impl From<v1::NetworkBinding> for BindingView {
+    fn from(binding: v1::NetworkBinding) -> Self {
+        Self {
             status: mirror!(binding.status(), v1::BindingStatus => BindingStatus),
             id: binding.binding_id,
             volume_id: binding.volume_id,
             mount_point: binding.mount_point,
             cause: binding.cause,
-            refusal: present(binding.refusal),
+            refusal: non_empty(binding.refusal),
             refusal_text: binding.refusal_text,
             created_at_ms: binding.created_at_ms,
             expires_at_ms: binding.expires_at_ms,
@@ -65,62 +76,71 @@ impl From<v1::DeviceNetworkUnlock> for NetworkUnlockView {
             superseded: binding.superseded,
             last_answer: binding.last_answer.map(|answer| UnlockAnswerView {
                 at_ms: answer.at_ms,
-                address: present(answer.address),
+                address: non_empty(answer.address),
                 audit_sequence: answer.audit_sequence,
             }),
-        });
-
-        Self {
-            refusal: present(unlock.refusal),
-            stopped_unlocking: unlock.stopped_unlocking,
-            notes: unlock.notes,
-            bindings: bindings.collect(),
         }
     }
 }
 
+/// Converts a protobuf string, which is empty if it is absent, to an `Option`.
+fn non_empty(text: String) -> Option<String> {
+    (!text.is_empty()).then_some(text)
+}
+
 impl NetworkUnlockView {
-    /// Returns the bindings that output for people lists.
+    /// Returns the bindings to show in human-readable output, which omits superseded bindings.
     pub fn listed(&self) -> impl Iterator<Item = &BindingView> {
         self.bindings.iter().filter(|binding| !binding.superseded)
     }
 
     /// Returns true if the volume has a binding that is not revoked.
     pub fn is_bound(&self, volume_id: &str) -> bool {
-        self.bindings
-            .iter()
-            .any(|binding| binding.volume_id == volume_id && binding.revoked_at_ms == 0)
+        self.bindings.iter().any(|binding| {
+            let is_revoked = binding.revoked_at_ms != 0;
+            binding.volume_id == volume_id && !is_revoked
+        })
     }
 
     /// Appends the section of `holdfast device show`.
     pub(super) fn append_to(&self, output: TextOutput) -> TextOutput {
-        let output = output.line("\nNetwork unlock").lines(self.notes.clone());
-        self.listed().fold(output, |output, binding| {
-            let answer = binding.last_answer.as_ref();
-            let answer =
-                answer.map(|answer| format!("{} {}", time(answer.at_ms), answer.details()));
-            let volume = format!("{} {}", binding.volume_id, binding.mount_point);
-            let rows = [
-                ("volume", volume),
-                ("last reported", binding.status_in_words()),
-                ("requests", binding.requests_in_words()),
-                ("last answer", answer.unwrap_or_else(|| "none".to_owned())),
-            ];
-
-            let times = [
-                ("created", binding.created_at_ms),
-                ("expiry", binding.expires_at_ms),
-                ("revoked", binding.revoked_at_ms),
-            ];
-            let times = times.into_iter().filter(|(_, ms)| *ms != 0);
-            let rows = rows.into_iter().chain(times.map(|(name, ms)| (name, time(ms))));
-
-            output.line(format!("binding {}", binding.id)).key_values(rows)
-        })
+        let mut output = output.line("\nNetwork unlock").lines(self.notes.clone());
+        for binding in self.listed() {
+            output = binding.append_to(output);
+        }
+        output
     }
 }
 
 impl BindingView {
+    /// Appends the binding's heading and its details.
+    fn append_to(&self, output: TextOutput) -> TextOutput {
+        let last_answer = match &self.last_answer {
+            Some(answer) => format!("{} {}", time(answer.at_ms), answer.details()),
+            None => "none".to_owned(),
+        };
+        let mut rows = vec![
+            ("volume", format!("{} {}", self.volume_id, self.mount_point)),
+            ("last reported", self.status_in_words()),
+            ("requests", self.requests_in_words()),
+            ("last answer", last_answer),
+        ];
+
+        let times = [
+            ("created", self.created_at_ms),
+            ("expiry", self.expires_at_ms),
+            ("revoked", self.revoked_at_ms),
+        ];
+        for (name, ms) in times {
+            let is_set = ms != 0;
+            if is_set {
+                rows.push((name, time(ms)));
+            }
+        }
+
+        output.line(format!("binding {}", self.id)).key_values(rows)
+    }
+
     /// Returns the last reported status with its cause.
     pub fn status_in_words(&self) -> String {
         let separator = if self.cause.is_empty() { "" } else { ": " };
@@ -139,7 +159,9 @@ impl BindingView {
 impl UnlockAnswerView {
     /// Returns the text that follows the time: the address and the audit record.
     pub fn details(&self) -> String {
-        let address = self.address.as_ref().map(|address| format!("to {address} "));
-        format!("{}(audit record {})", address.unwrap_or_default(), self.audit_sequence)
+        match &self.address {
+            Some(address) => format!("to {address} (audit record {})", self.audit_sequence),
+            None => format!("(audit record {})", self.audit_sequence),
+        }
     }
 }

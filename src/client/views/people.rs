@@ -37,7 +37,8 @@ pub struct CredentialView {
     pub name: String,
     /// The other credentials of the same person.
     pub linked_to: Vec<String>,
-    /// Whether this certificate does not count as another person than a login yet.
+    /// Whether this certificate still has to be linked. Until then, its holder and a login cannot
+    /// approve each other's requests, because they may be the same person.
     pub needs_link: bool,
     /// The roles of the person, and of the groups with which the login was last used.
     pub roles: BTreeSet<&'static str>,
@@ -74,6 +75,30 @@ impl From<v1::Credential> for CredentialView {
     }
 }
 
+impl CredentialView {
+    /// Returns the credential's row in the table of people.
+    fn table_row(&self) -> [String; 5] {
+        let mut roles: Vec<_> = self.roles.iter().copied().collect();
+        if self.denied {
+            roles.insert(0, "DENIED");
+        }
+
+        let links = if self.needs_link {
+            "NOT LINKED".to_owned()
+        } else {
+            dash(&self.linked_to.join(", "))
+        };
+
+        [
+            dash(&self.name),
+            dash(&roles.join(", ")),
+            self.identity.clone(),
+            links,
+            time(self.seen_at_ms),
+        ]
+    }
+}
+
 impl PeopleView {
     pub fn new(grants: Vec<v1::Grant>, credentials: Vec<v1::Credential>) -> Self {
         Self {
@@ -100,22 +125,7 @@ impl Show for PeopleView {
             ]
         });
 
-        let people = self.credentials.iter().map(|credential| {
-            let denied = credential.denied.then_some("DENIED");
-            [
-                dash(&credential.name),
-                dash(
-                    &denied.iter().chain(&credential.roles).copied().collect::<Vec<_>>().join(", "),
-                ),
-                credential.identity.clone(),
-                if credential.needs_link {
-                    "NOT LINKED".to_owned()
-                } else {
-                    dash(&credential.linked_to.join(", "))
-                },
-                time(credential.seen_at_ms),
-            ]
-        });
+        let people = self.credentials.iter().map(CredentialView::table_row);
 
         let mut output = TextOutput::new();
         if !self.grants.is_empty() {

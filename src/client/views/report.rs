@@ -7,6 +7,9 @@ use serde_json::{Map, Value};
 use crate::ClientError;
 use crate::console::{Show, TextOutput, dash, time};
 
+/// The `age_ms` of a server that has not been in contact with a quorum since it started.
+const UNKNOWN_AGE_MS: u64 = u64::MAX;
+
 /// Sparkline characters, each with the lowest percentage that it represents.
 const BARS: [(f64, char); 8] = [
     (0.0, '▁'),
@@ -31,12 +34,12 @@ pub fn report_heading(head: &v1::RunReportResponse) -> String {
 
 /// Describes the log index that a report was read at, and how stale that state is.
 pub fn describe_freshness(head: &v1::RunReportResponse) -> String {
-    let age = match (!head.linearizable, head.age_ms) {
-        (false, _) => "current".to_owned(),
-        (true, u64::MAX) => {
-            "STALE: this server has not caught up with a majority since it started".to_owned()
-        }
-        (true, age) => format!("STALE: last known to be current {} s ago", age / 1000),
+    let age = if head.linearizable {
+        "current".to_owned()
+    } else if head.age_ms == UNKNOWN_AGE_MS {
+        "STALE: this server has not caught up with a majority since it started".to_owned()
+    } else {
+        format!("STALE: last known to be current {} s ago", head.age_ms / 1000)
     };
     format!("log index {}, {age}", head.applied_index)
 }
@@ -44,8 +47,9 @@ pub fn describe_freshness(head: &v1::RunReportResponse) -> String {
 /// Returns the figures of the enterprise compliance report from its first message. A response
 /// without them is an error, so that a missing figure is never taken for 0.
 pub fn compliance_counts(head: &v1::RunReportResponse) -> Result<Counts, ClientError> {
-    let missing = || ClientError::BadResponse("the report lacks its figures".to_owned());
-    let counts = head.counts.ok_or_else(missing)?;
+    let counts = head
+        .counts
+        .ok_or_else(|| ClientError::BadResponse("the report lacks its figures".to_owned()))?;
     Ok(Counts {
         active: [
             counts.compliant,
@@ -105,7 +109,8 @@ pub struct ReportView {
     pub columns: Vec<String>,
     #[serde(skip)]
     pub cells: Vec<Vec<String>>,
-    /// The recent days of the report of compliance over time; empty for any other report.
+    /// The figures of recent days, if this is the report of compliance over time; empty for any
+    /// other report.
     #[serde(skip)]
     trend: Vec<v1::DailyCompliance>,
 }
@@ -119,7 +124,7 @@ impl ReportView {
             archived: super::archived_notice(head.archived_sequence),
             applied_index: head.applied_index,
             linearizable: head.linearizable,
-            age_ms: Some(head.age_ms).filter(|age| *age < u64::MAX),
+            age_ms: (head.age_ms != UNKNOWN_AGE_MS).then_some(head.age_ms),
             lines: Vec::new(),
             heading,
             columns: head.columns.clone(),
@@ -130,8 +135,9 @@ impl ReportView {
 
     pub fn extend(&mut self, lines: &[v1::ReportLine]) {
         for line in lines {
-            let named = self.columns.iter().cloned().zip(line.cells.iter().map(cell_json));
-            self.lines.push(named.collect());
+            let object =
+                self.columns.iter().cloned().zip(line.cells.iter().map(cell_json)).collect();
+            self.lines.push(object);
             self.cells.push(line.cells.iter().map(cell_text).collect());
         }
     }
@@ -139,15 +145,17 @@ impl ReportView {
 
 impl ReportView {
     /// Returns a sparkline of recent compliance, if the report has one row per day.
-    fn trend(&self) -> Option<String> {
-        let bar = |day: &v1::DailyCompliance| {
-            BARS.iter()
-                .rev()
-                .find(|(lowest, _)| day.percent_compliant >= *lowest)
-                .map(|(_, bar)| *bar)
-        };
-        (!self.trend.is_empty()).then(|| self.trend.iter().filter_map(bar).collect())
+    fn format_sparkline(&self) -> Option<String> {
+        if self.trend.is_empty() {
+            return None;
+        }
+        Some(self.trend.iter().filter_map(sparkline_bar).collect())
     }
+}
+
+/// Returns the sparkline character that represents a day's compliance.
+fn sparkline_bar(day: &v1::DailyCompliance) -> Option<char> {
+    BARS.iter().rev().find(|(lowest, _)| day.percent_compliant >= *lowest).map(|(_, bar)| *bar)
 }
 
 impl Show for ReportView {
@@ -156,11 +164,15 @@ impl Show for ReportView {
         match &self.cells[..] {
             // Show a single row vertically.
             [line] => {
-                let facts = self.columns.iter().zip(line);
-                output.key_values(facts.map(|(column, cell)| (column.as_str(), dash(cell))))
+                let facts = self
+                    .columns
+                    .iter()
+                    .zip(line)
+                    .map(|(column, cell)| (column.as_str(), dash(cell)));
+                output.key_values(facts)
             }
             lines => {
-                let output = match self.trend() {
+                let output = match self.format_sparkline() {
                     Some(trend) => output.line(format!("% Compliant: {trend}")),
                     None => output,
                 };
@@ -199,6 +211,9 @@ mod tests {
         head.trend = [0.0, 50.0, 100.0]
             .map(|percent_compliant| v1::DailyCompliance { day_ms: 1, percent_compliant })
             .into();
-        assert_eq!(ReportView::new(&head, String::new()).trend().as_deref(), Some("▁▅█"));
+        assert_eq!(
+            ReportView::new(&head, String::new()).format_sparkline().as_deref(),
+            Some("▁▅█")
+        );
     }
 }

@@ -106,7 +106,8 @@ impl From<v1::DeviceState> for DeviceState {
             Api::Retired => Self::Retired,
             Api::Unmanaged => Self::Unmanaged,
             Api::Merged => Self::Merged,
-            // These values are only filters. A device reports such marks beside its state.
+            // These values are used only as filters. A device's marks, such as lost or hold, are
+            // reported separately from its state.
             Api::Lost | Api::Hold | Api::Unplaced | Api::Unspecified => Self::Unknown,
         }
     }

@@ -76,7 +76,7 @@ struct RestoredView {
 
 impl From<v1::GetStatusResponse> for StatusView {
     fn from(status: v1::GetStatusResponse) -> Self {
-        let notices = custody::notices(&status);
+        let notices = custody::collect_notices(&status);
         let members = status.members.into_iter().map(MemberView::from).collect();
         let faults: Vec<_> = status.faults.into_iter().map(FaultView::from).collect();
 
@@ -85,7 +85,7 @@ impl From<v1::GetStatusResponse> for StatusView {
             answered_by: status.node_id,
             addresses: Vec::new(),
             leader_id: status.leader_id,
-            quorum: !has(&faults, FaultKind::NoQuorum),
+            quorum: !has_fault(&faults, FaultKind::NoQuorum),
             safe_to_stop: status.safe_to_stop,
             faults,
             state_version: status.state_version,
@@ -119,15 +119,21 @@ impl StatusView {
     /// Returns the exit code for this cluster status: failed on divergence, unavailable without a
     /// leader or quorum, partial if anything needs attention, otherwise success.
     pub fn exit(&self) -> Exit {
-        if has(&self.faults, FaultKind::StateDiverged) {
+        if has_fault(&self.faults, FaultKind::StateDiverged) {
             Exit::Failed
-        } else if self.leader_id == 0 || !self.quorum {
+        } else if !self.has_leader_and_quorum() {
             Exit::Unavailable
         } else if self.faults.iter().any(FaultView::needs_attention) {
             Exit::Partial
         } else {
             Exit::Ok
         }
+    }
+
+    /// Returns whether the responding node knows a leader and reaches a majority of the voters.
+    fn has_leader_and_quorum(&self) -> bool {
+        let knows_leader = self.leader_id != 0;
+        knows_leader && self.quorum
     }
 
     /// Returns the faults of one server that need attention, with the most urgent first.
@@ -137,26 +143,33 @@ impl StatusView {
             .filter(move |fault| fault.needs_attention() && fault.node_ids.contains(&node))
     }
 
-    /// Returns the lines that state whose view this status is, and what that server reaches.
+    /// Returns the lines that state which server reported this status, and whether that server
+    /// reaches a leader and a majority.
     fn source_facts(&self) -> Vec<(&'static str, String)> {
         let mut facts = vec![("cluster", dash(&self.cluster_id))];
         facts.extend(self.addresses.iter().map(|address| ("asked", address.summary())));
 
-        let reached: Option<Vec<_>> =
+        // `None` if any address has failed. The failed address might belong to any member, so no
+        // member is then listed as untested.
+        let reached_ids: Option<Vec<_>> =
             self.addresses.iter().map(|address| address.node_id).collect();
-        if let Some(reached) = reached {
-            let others = self.members.iter().filter(|member| !reached.contains(&member.node_id));
-            let others: Vec<_> = others.map(|member| format!("node {}", member.node_id)).collect();
+        if let Some(reached_ids) = reached_ids {
+            let others: Vec<_> = self
+                .members
+                .iter()
+                .filter(|member| !reached_ids.contains(&member.node_id))
+                .map(|member| format!("node {}", member.node_id))
+                .collect();
             if !others.is_empty() {
                 facts.push(("client port untested", others.join(", ")));
             }
         }
 
         let node = self.answered_by;
-        let leader = if self.leader_id == 0 || !self.quorum {
-            format!("none that node {node} reaches")
-        } else {
+        let leader = if self.has_leader_and_quorum() {
             self.leader_id.to_string()
+        } else {
+            format!("none that node {node} reaches")
         };
         let majority =
             if self.quorum { "answers".to_owned() } else { format!("NOT REACHED by node {node}") };
@@ -171,40 +184,50 @@ impl StatusView {
 
     /// Returns the lines about the sources of the root key, and the notices.
     fn custody_facts(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let source =
-            |member: &MemberView| format!("node {}: {}", member.node_id, member.root_key_source);
-        let sources: Vec<_> = self.members.iter().map(source).collect();
+        let sources: Vec<_> = self
+            .members
+            .iter()
+            .map(|member| format!("node {}: {}", member.node_id, member.root_key_source))
+            .collect();
         let notices = self.notices.iter().map(|notice| ("NOTICE", notice.message.clone()));
         std::iter::once(("root key", dash(&sources.join(", ")))).chain(notices)
     }
+
+    /// Returns a member's row in the table of members.
+    fn member_row(&self, member: &MemberView) -> [String; 12] {
+        let number_or_dash =
+            |value: Option<u64>| value.map_or("-".to_owned(), |number| number.to_string());
+        let if_reachable = |text: &str| if member.reachable { text } else { "-" }.to_owned();
+
+        let role = if member.reachable || !self.quorum { member.role } else { "UNREACHABLE" };
+        let vote = if member.voter { "yes" } else { "no" };
+        let unsealed = if member.unsealed == Some(true) { "yes" } else { "NO" };
+        let worst_fault = self.faults_of(member.node_id).next();
+
+        [
+            member.node_id.to_string(),
+            role.to_owned(),
+            vote.to_owned(),
+            member.client_address.clone(),
+            number_or_dash(member.term),
+            number_or_dash(member.last_log_index),
+            number_or_dash(member.applied_index),
+            if_reachable(unsealed),
+            if_reachable(member.state_digest.get(..12).unwrap_or_default()),
+            if_reachable(&member.version),
+            number_or_dash(member.newest_state_version.map(u64::from)),
+            dash(worst_fault.map_or("", |fault| &fault.kind)),
+        ]
+    }
 }
 
-fn has(faults: &[FaultView], kind: FaultKind) -> bool {
+fn has_fault(faults: &[FaultView], kind: FaultKind) -> bool {
     faults.iter().any(|fault| FaultKind::from_name(&fault.kind) == kind)
 }
 
 impl Show for StatusView {
     fn text_output(&self) -> TextOutput {
-        let rows = self.members.iter().map(|member| {
-            let number =
-                |value: Option<u64>| value.map_or("-".to_owned(), |number| number.to_string());
-            let known = |text: &str| if member.reachable { text } else { "-" }.to_owned();
-            [
-                member.node_id.to_string(),
-                if member.reachable || !self.quorum { member.role } else { "UNREACHABLE" }
-                    .to_owned(),
-                if member.voter { "yes" } else { "no" }.to_owned(),
-                member.client_address.clone(),
-                number(member.term),
-                number(member.last_log_index),
-                number(member.applied_index),
-                known(if member.unsealed == Some(true) { "yes" } else { "NO" }),
-                known(member.state_digest.get(..12).unwrap_or_default()),
-                known(&member.version),
-                number(member.newest_state_version.map(u64::from)),
-                dash(self.faults_of(member.node_id).next().map_or("", |worst| &worst.kind)),
-            ]
-        });
+        let rows = self.members.iter().map(|member| self.member_row(member));
         let header = [
             "node",
             "role",
@@ -220,38 +243,40 @@ impl Show for StatusView {
             "fault",
         ];
 
-        let lifted = match self.mass_recovery_until_ms {
+        let quotas = match self.mass_recovery_until_ms {
             0 => "in force".to_owned(),
             until => format!("LIFTED BY A MASS RECOVERY until {}", time(until)),
         };
-        let facts = [
+        let mut facts = self.source_facts();
+        facts.extend([
             ("safe to stop a server", if self.safe_to_stop { "yes" } else { "NO" }.to_owned()),
             ("state version", self.state_version.to_string()),
             ("mode", self.mode.to_string()),
-            ("disclosure quotas", lifted),
-        ];
+            ("disclosure quotas", quotas),
+        ]);
 
-        let restored = self.restored.as_ref().map(|last| {
-            let state = time(last.state_time_ms);
-            let since = format!(
+        if let Some(restore) = &self.restored {
+            let state = time(restore.state_time_ms);
+            let progress = format!(
                 "{} of {} devices have checked in since, and {} have sent a newer key",
-                last.called, last.devices, last.newer
+                restore.called, restore.devices, restore.newer
             );
-            ("restored", format!("to the state of {state}; {since}"))
-        });
-        let syncs = self
-            .syncs
-            .iter()
-            .flat_map(|sync| [("sync", sync.summary()), ("Windows computers", sync.computers())]);
-        let due = self
-            .certificates
-            .iter()
-            .filter_map(|certificate| Some(("RENEW", certificate.summary()?)));
+            facts.push(("restored", format!("to the state of {state}; {progress}")));
+        }
 
-        let facts = self.source_facts().into_iter().chain(facts);
-        let facts = facts.chain(restored).chain(syncs).chain(due);
-        let facts = facts.chain(self.backups.iter().map(|backups| ("backups", backups.summary())));
-        TextOutput::new().key_values(facts.chain(self.custody_facts())).line("").table(header, rows)
+        for sync in &self.syncs {
+            facts.push(("sync", sync.summary()));
+            facts.push(("Windows computers", sync.computers()));
+        }
+        for summary in self.certificates.iter().filter_map(ExpiryView::summary) {
+            facts.push(("RENEW", summary));
+        }
+        if let Some(backups) = &self.backups {
+            facts.push(("backups", backups.summary()));
+        }
+        facts.extend(self.custody_facts());
+
+        TextOutput::new().key_values(facts).line("").table(header, rows)
     }
 }
 

@@ -60,8 +60,9 @@ impl SyncView {
             (SyncOutcome::Failed, _) => ", FAILING",
             _ => "",
         };
-        // The number is not known before the first full comparison.
-        let keys = if *keys == 0 { String::new() } else { format!(", {keys} keys") };
+        // The number of keys is 0 until the first full comparison has counted them.
+        let is_counted = *keys != 0;
+        let keys = if is_counted { format!(", {keys} keys") } else { String::new() };
         let colon = if problem.is_empty() { "" } else { ": " };
 
         format!("{source} by {service}: {success}{keys}{state}{colon}{problem}")

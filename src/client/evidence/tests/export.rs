@@ -397,7 +397,7 @@ fn export_interrupted_at_any_byte_resumes_to_the_same_file() {
     let header = text.find('\n').unwrap() + 1;
 
     for length in sample((header..=text.len()).rev()) {
-        let partial = resumable(&text.as_bytes()[..length]).unwrap();
+        let partial = read_resumable(&text.as_bytes()[..length]).unwrap();
         let mut kept = text.as_bytes()[..usize::try_from(partial.length).unwrap()].to_vec();
         if partial.complete {
             assert_eq!(length, text.len());
@@ -414,7 +414,7 @@ fn export_interrupted_at_any_byte_resumes_to_the_same_file() {
 
     // An export that was edited in the meantime is not resumed.
     let edited = text.replacen("INC-7", "INC-8", 1);
-    assert!(resumable(edited.as_bytes()).unwrap_err().to_string().contains("record 1"));
+    assert!(read_resumable(edited.as_bytes()).unwrap_err().to_string().contains("record 1"));
 }
 
 #[test]

@@ -35,7 +35,7 @@ fn no_bytes_in_a_file_make_a_verifier_panic() {
     });
 
     holdfast_core::testing::survives(vec![export(&chain).into_bytes()], |bytes| {
-        drop(resumable(bytes));
+        drop(read_resumable(bytes));
         verify_export(bytes, &[]).is_ok()
     });
 }

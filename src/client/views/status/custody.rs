@@ -1,6 +1,6 @@
 //! Notices about who can obtain recovery keys without the cluster's controls.
 //!
-//! A notice is not a fault. Some can never be cleared, so none of them changes an exit code.
+//! A notice is not a fault. Some notices can never be cleared, so no notice affects the exit code.
 
 use holdfast_proto::v1::{self, RootKeySource};
 use serde::Serialize;
@@ -33,10 +33,9 @@ enum NoticeKind {
     CaKeyHolder,
 }
 
-/// Returns the notices that follow from the state and from the reports of the responding members.
-pub(super) fn notices(status: &v1::GetStatusResponse) -> Vec<NoticeView> {
-    let mut notices = Vec::new();
-    let mut add = |kind, summary: &str| {
+impl NoticeView {
+    /// Creates a notice whose message is `summary`, followed by the advice for its kind.
+    fn new(kind: NoticeKind, summary: &str) -> Self {
         let message = match kind {
             NoticeKind::RootKeyUnencrypted => format!(
                 "{summary}. Run `holdfast root-key protect` on a host with a TPM, or see \"Choose \
@@ -46,30 +45,36 @@ pub(super) fn notices(status: &v1::GetStatusResponse) -> Vec<NoticeView> {
                 format!("{summary} (see \"The two modes\" in the manual)")
             }
         };
-        notices.push(NoticeView { kind, message, summary: summary.to_owned() });
-    };
+        Self { kind, message, summary: summary.to_owned() }
+    }
+}
 
-    let exposed: Vec<_> = status
+/// Returns the notices that follow from the state and from the reports of the responding members.
+pub(super) fn collect_notices(status: &v1::GetStatusResponse) -> Vec<NoticeView> {
+    let mut notices = Vec::new();
+
+    let exposed_nodes: Vec<_> = status
         .members
         .iter()
         .filter(|member| member.root_key_source() == RootKeySource::File)
         .filter_map(|member| Some(format!("node {}", member.node.as_ref()?.node_id)))
         .collect();
-    if !exposed.is_empty() {
-        let nodes = exposed.join(", ");
+    if !exposed_nodes.is_empty() {
+        let nodes = exposed_nodes.join(", ");
         let message = format!("the root key is unencrypted on {nodes}: {ROOT_KEY_UNENCRYPTED}");
-        add(NoticeKind::RootKeyUnencrypted, &message);
+        notices.push(NoticeView::new(NoticeKind::RootKeyUnencrypted, &message));
     }
 
     if status.two_person_mode {
-        // Shares protect nothing while a server is configured to read the whole key.
+        // Key shares protect nothing while any server is configured to read the whole root key, so
+        // the notice then applies even if the key is split.
         let is_stored = status.members.iter().any(|member| {
             !matches!(member.root_key_source(), RootKeySource::Unspecified | RootKeySource::Memory)
         });
         if is_stored || !status.root_key_split {
-            add(NoticeKind::RootKeyHolder, ROOT_KEY_HOLDER);
+            notices.push(NoticeView::new(NoticeKind::RootKeyHolder, ROOT_KEY_HOLDER));
         }
-        add(NoticeKind::CaKeyHolder, CA_KEY_HOLDER);
+        notices.push(NoticeView::new(NoticeKind::CaKeyHolder, CA_KEY_HOLDER));
     }
 
     notices

@@ -56,8 +56,11 @@ impl MemberView {
 
 /// Returns the client address of each member, by its id.
 pub fn server_addresses(members: &[v1::MemberStatus]) -> BTreeMap<u64, String> {
-    let nodes = members.iter().filter_map(|member| member.node.as_ref());
-    nodes.map(|node| (node.node_id, node.client_address.clone())).collect()
+    members
+        .iter()
+        .filter_map(|member| member.node.as_ref())
+        .map(|node| (node.node_id, node.client_address.clone()))
+        .collect()
 }
 
 impl From<v1::MemberStatus> for MemberView {
@@ -73,7 +76,7 @@ impl From<v1::MemberStatus> for MemberView {
         let root_key_source = super::custody::source_name(member.root_key_source());
         let node = member.node.unwrap_or_default();
         let reachable = member.reachable;
-        let number = |value: u64| reachable.then_some(value);
+        let if_reachable = |value: u64| reachable.then_some(value);
 
         Self {
             node_id: node.node_id,
@@ -84,16 +87,16 @@ impl From<v1::MemberStatus> for MemberView {
             reachable,
             error: member.error,
             role,
-            term: number(member.term),
-            last_log_index: number(member.last_log_index),
-            applied_index: number(member.applied_index),
-            snapshot_index: number(member.snapshot_index),
+            term: if_reachable(member.term),
+            last_log_index: if_reachable(member.last_log_index),
+            applied_index: if_reachable(member.applied_index),
+            snapshot_index: if_reachable(member.snapshot_index),
             unsealed: reachable.then_some(member.unsealed),
             root_key_source,
             state_digest: hex::encode(&member.state_digest),
-            record_count: number(member.record_count),
-            audit_sequence: number(member.audit_head.map_or(0, |head| head.sequence)),
-            log_bytes: number(member.log_bytes),
+            record_count: if_reachable(member.record_count),
+            audit_sequence: if_reachable(member.audit_head.map_or(0, |head| head.sequence)),
+            log_bytes: if_reachable(member.log_bytes),
             version: member.version,
             newest_state_version: reachable.then_some(member.newest_state_version),
             divergence: member.divergence,
