@@ -1,4 +1,5 @@
-//! The encoding in a [`crate::SpillList`] of the field types that have no serde implementation.
+//! Encodes the field types that have no serde implementation, so that they can be stored in a
+//! [`crate::SpillList`].
 
 use holdfast_core::domain::{ProtectorKind, VolumeKind};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -86,18 +86,18 @@ impl SkippedLines {
         let Skipped { text, errors } = &*self.0.borrow();
 
         if !text.is_empty() {
-            let (count, lines) = ranges(text)?;
+            let LineSummary { count, ranges } = summarise(text)?;
             results.notes.push(format!(
                 "{source}: lines that were skipped because they are not data, such as a tool's \
-                 messages: {count} (line {lines})."
+                                  messages: {count} (line {ranges})."
             ));
         }
 
         if !errors.is_empty() {
-            let (_, lines) = ranges(errors)?;
+            let ranges = summarise(errors)?.ranges;
             results.incomplete.push(IncompleteSource {
                 source: Arc::clone(source),
-                symptom: format!("the exporting tool reported an error (line {lines})"),
+                symptom: format!("the exporting tool reported an error (line {ranges})"),
                 remedy: "an export that ends without an error".to_owned(),
             });
         }
@@ -106,36 +106,56 @@ impl SkippedLines {
     }
 }
 
-/// Counts the distinct line numbers, and formats them like `1-18, 40`.
-fn ranges(lines: &SpillList<u64>) -> Result<(u64, String), SpillError> {
-    let mut ranges = Vec::<(u64, u64)>::new();
+/// A list of line numbers, summarised for a message to the user.
+struct LineSummary {
+    /// The number of distinct lines.
+    count: u64,
+    /// The first ranges, formatted like `1-18, 40`.
+    ranges: String,
+}
+
+/// Consecutive line numbers, including both ends.
+struct LineRange {
+    first: u64,
+    last: u64,
+}
+
+impl LineRange {
+    fn label(&self) -> String {
+        let Self { first, last } = self;
+        if first == last { first.to_string() } else { format!("{first}-{last}") }
+    }
+}
+
+/// Counts the distinct line numbers, and formats them as ranges.
+fn summarise(lines: &SpillList<u64>) -> Result<LineSummary, SpillError> {
+    let mut ranges = Vec::<LineRange>::new();
     let mut count = 0;
     let mut previous = None;
     for line in lines.iter() {
         let line = line?;
-        if previous.replace(line) == Some(line) {
+        if previous == Some(line) {
             continue;
         }
+        previous = Some(line);
 
         count += 1;
         match ranges.last_mut() {
-            Some((_, last)) if *last + 1 == line => *last = line,
-            _ => ranges.push((line, line)),
+            Some(range) if range.last + 1 == line => range.last = line,
+            _ => ranges.push(LineRange { first: line, last: line }),
         }
+
+        // Keep one range more than is listed, so that the extra range shows that the list was cut.
         ranges.truncate(MAX_LISTED_RANGES + 1);
     }
 
-    let range = |(first, last): &(u64, u64)| match first == last {
-        true => first.to_string(),
-        false => format!("{first}-{last}"),
-    };
-    let listed: Vec<_> = ranges.iter().take(MAX_LISTED_RANGES).map(range).collect();
+    let labels: Vec<_> = ranges.iter().take(MAX_LISTED_RANGES).map(LineRange::label).collect();
     let ellipsis = if ranges.len() > MAX_LISTED_RANGES { ", ..." } else { "" };
-    Ok((count, listed.join(", ") + ellipsis))
+    Ok(LineSummary { count, ranges: labels.join(", ") + ellipsis })
 }
 
-/// A reader of one section of a file at a time. Every line ends with a line feed alone, and a
-/// tool's message becomes an empty line, so that line numbers are preserved.
+/// A reader of one section of a file at a time. It replaces each line ending by a single line feed.
+/// It replaces a tool's message by an empty line, so that line numbers are preserved.
 pub(super) struct Sections<R> {
     text: R,
     skipped: SkippedLines,
@@ -165,15 +185,22 @@ impl<R: BufRead> Sections<R> {
         Self { text, skipped, lines: 0, current, returned: 0, position, is_in_banner: false }
     }
 
-    /// Starts the next section and returns the number of its first line; `None` after the last.
-    /// The unread rest of a section counts as the next section.
+    /// Starts the next section and returns the number of its first line; `None` after the last
+    /// section. If the current section was not read to its end, its unread rest counts as the next
+    /// section.
     pub(super) fn next_section(&mut self) -> Option<u64> {
         let is_in_line = self.position == Position::InLine || self.returned < self.current.len();
         if self.position == Position::SectionEnd {
             self.position = Position::LineStart;
         }
 
-        (self.position != Position::FileEnd).then_some(self.lines + u64::from(!is_in_line))
+        if self.position == Position::FileEnd {
+            return None;
+        }
+
+        // A partly read line is already counted in `lines`. Otherwise the section starts on the
+        // next line.
+        Some(self.lines + u64::from(!is_in_line))
     }
 
     /// Returns true if the current section was ended by a prompt or a transcript's banner.
@@ -186,14 +213,14 @@ impl<R: BufRead> Sections<R> {
         self.returned = 0;
 
         let limit = u64::try_from(HEAD_BYTES).unwrap_or(u64::MAX);
-        let read = self.text.by_ref().take(limit).read_until(b'\n', &mut self.current)?;
-        if read == 0 {
+        let length = self.text.by_ref().take(limit).read_until(b'\n', &mut self.current)?;
+        if length == 0 {
             self.position = Position::FileEnd;
             return Ok(());
         }
 
         let is_start = self.position == Position::LineStart;
-        let is_end = read < HEAD_BYTES || self.current.ends_with(b"\n");
+        let is_end = length < HEAD_BYTES || self.current.ends_with(b"\n");
         self.position = if is_end { Position::LineStart } else { Position::InLine };
         self.lines += u64::from(is_start);
         if !is_end {
@@ -202,7 +229,7 @@ impl<R: BufRead> Sections<R> {
 
         while self.current.pop_if(|byte| matches!(*byte, b'\r' | b'\n')).is_some() {}
         if is_start {
-            clean(&mut self.current);
+            remove_console_artefacts(&mut self.current);
             self.remove_message();
         }
 
@@ -215,6 +242,9 @@ impl<R: BufRead> Sections<R> {
     fn remove_message(&mut self) {
         let line = Zeroizing::new(String::from_utf8_lossy(&self.current).into_owned());
         let is_rule = line.trim_end() == TRANSCRIPT_RULE;
+
+        // A line of asterisks opens a banner, and the next one closes it. An empty line also closes
+        // it.
         self.is_in_banner = (self.is_in_banner ^ is_rule) && !line.is_empty();
 
         if is_error(&line) {
@@ -239,6 +269,7 @@ impl<R: BufRead> Read for Sections<R> {
             self.read_line()?;
         }
 
+        // The fallback is unreachable, because `returned` never exceeds the line's length.
         let count = self.current.get(self.returned..).unwrap_or_default().read(buffer)?;
         self.returned += count;
         Ok(count)
@@ -247,7 +278,8 @@ impl<R: BufRead> Read for Sections<R> {
 
 /// Removes colours, a password prompt, ldifde's progress, the byte order mark of an appended file,
 /// and the zero byte that bcp writes for an empty string.
-fn clean(line: &mut Vec<u8>) {
+fn remove_console_artefacts(line: &mut Vec<u8>) {
+    // A colour code starts with `ESC [` and ends with the next letter.
     while let Some(start) = line.windows(2).position(|pair| pair == b"\x1b[") {
         let length = line.iter().skip(start).position(u8::is_ascii_alphabetic);
         line.drain(start..length.map_or(line.len(), |length| start + length + 1));
@@ -273,43 +305,51 @@ fn clean(line: &mut Vec<u8>) {
     }
 
     line.retain(|byte| *byte != 0);
-    line.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
+    for byte in line.iter_mut() {
+        if *byte == b'\r' {
+            *byte = b'\n';
+        }
+    }
 }
 
 /// Returns true for a prompt of PowerShell, cmd, sqlcmd or a Unix shell.
 fn is_prompt(line: &str) -> bool {
-    let is_drive = |text: &str| text.get(1..3) == Some(":\\");
     let is_windows = line.split_once('>').is_some_and(|(before, _)| {
         let is_number = !before.is_empty() && before.bytes().all(|byte| byte.is_ascii_digit());
-        // A remote session puts "[HOST]: " first.
+        // The prompt of a remote session starts with "[HOST]: ", so skip that prefix.
         let before = before.split_once("]: ").map_or(before, |(_, local)| local);
-        before == "PS" || before.starts_with("PS ") || is_drive(before) || is_number
+        let is_drive = before.get(1..3) == Some(":\\");
+        before == "PS" || before.starts_with("PS ") || is_drive || is_number
     });
 
     let is_unix = line.split_once(['$', '#']).is_some_and(|(before, command)| {
-        let is_host = before.contains('@') && (before.contains(":~") || before.contains(":/"));
+        let has_directory = before.contains(":~") || before.contains(":/");
+        let is_host = before.contains('@') && has_directory && !before.contains(' ');
         let is_bracketed = before.starts_with('[') && before.contains('@') && before.ends_with(']');
         let is_plain = !before.contains([',', ';', '"', '\t']) && !before.starts_with(' ');
-        is_plain && (is_bracketed || is_host && !before.contains(' ')) && !command.starts_with(',')
+        is_plain && (is_bracketed || is_host) && !command.starts_with(',')
     });
 
     is_windows || is_unix || line.starts_with("$ ")
 }
 
 fn is_error(line: &str) -> bool {
-    let number = |text: &str| text.split([',', ' ']).next()?.parse::<u32>().ok();
-    let level = || number(line.strip_prefix("Msg ")?.split_once("Level ")?.1);
-    let status = || number(line.strip_prefix("HTTP/")?.split_once(' ')?.1);
-    let is_cmdlet = |name: &str| {
-        let (verb, noun) = name.trim_end().split_once('-').unwrap_or_default();
-        VERBS.contains(&verb) && noun.bytes().all(|byte| byte.is_ascii_alphabetic())
-    };
+    let parse_leading_number = |text: &str| text.split([',', ' ']).next()?.parse::<u32>().ok();
+    let parse_sql_level =
+        || parse_leading_number(line.strip_prefix("Msg ")?.split_once("Level ")?.1);
+    let parse_http_status = || parse_leading_number(line.strip_prefix("HTTP/")?.split_once(' ')?.1);
 
     ERRORS.iter().any(|start| line.starts_with(start))
         || line.contains("TerminatingError(")
         || line.starts_with("    + CategoryInfo")
         || line.split_once(':').is_some_and(|(name, _)| is_cmdlet(name))
-        // SQL Server's levels up to 10 are informational.
-        || level().is_some_and(|level| level > 10)
-        || status().is_some_and(|status| status >= 400)
+        // SQL Server's messages up to level 10 are informational, so only higher levels are errors.
+        || parse_sql_level().is_some_and(|level| level > 10)
+        || parse_http_status().is_some_and(|status| status >= 400)
+}
+
+/// Returns true for the name of a cmdlet that an export uses.
+fn is_cmdlet(name: &str) -> bool {
+    let (verb, noun) = name.trim_end().split_once('-').unwrap_or_default();
+    VERBS.contains(&verb) && noun.bytes().all(|byte| byte.is_ascii_alphabetic())
 }

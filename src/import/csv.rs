@@ -34,22 +34,25 @@ pub(super) fn read(
     while rows.read_byte_record(&mut record).map_err(|error| input.unreadable(error.into()))? {
         meter.reset();
 
-        // The record's own position precedes the empty lines before it, so count back from its end.
+        // The position that the parser reports for a record lies before any empty lines above the
+        // record. So compute the record's first line from its end: subtract the line breaks inside
+        // its cells and the final line break.
         let breaks = record.as_slice().iter().map(|byte| u64::from(*byte == b'\n')).sum::<u64>();
         let line = rows.position().line().saturating_sub(breaks + 1).max(1);
 
         let cells: Vec<_> = record.iter().map(|cell| Zeroizing::new(decode(cell))).collect();
         let texts: Vec<&str> = cells.iter().map(|cell| cell.as_str()).collect();
         let has_record = texts.iter().any(|cell| is_record(cell));
-        let first = texts.first().copied().unwrap_or_default().trim();
-        let is_comment = texts.len() == 1 && is_blank_or_comment(first);
+        let is_comment = matches!(texts.as_slice(), [only] if is_blank_or_comment(only.trim()));
         if is_comment || texts.iter().all(|cell| is_rule(cell)) {
             continue;
         }
 
-        // Appended exports and sqlcmd's pages repeat the header.
-        let known = || texts.iter().filter(|name| field_of(&plain(name)).is_some()).count();
-        if width.is_none() || !has_record && (known() > 1 || table.has_header(&texts)) {
+        // The first row is a header. A later row can be a header too, because appended exports and
+        // sqlcmd's pages repeat it.
+        let is_header = width.is_none()
+            || (!has_record && (count_known_columns(&texts) > 1 || table.has_header(&texts)));
+        if is_header {
             table.set_header(&texts).map_err(|problem| input.malformed(line, problem))?;
             width = Some(texts.len());
         } else if !has_record && is_message(&texts, width != Some(texts.len())) {
@@ -67,6 +70,11 @@ pub(super) fn read(
     Ok(())
 }
 
+/// Counts the cells that name a known column.
+fn count_known_columns(cells: &[&str]) -> usize {
+    cells.iter().filter(|name| field_of(&plain(name)).is_some()).count()
+}
+
 /// A record of a delimited table that holds no keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CsvRecord {
@@ -80,7 +88,7 @@ pub struct CsvRecord {
 /// records and the `#TYPE` line of PowerShell.
 pub fn csv_records(text: &str) -> std::io::Result<Vec<CsvRecord>> {
     let header = text.lines().find(|line| !is_blank_or_comment(line)).unwrap_or_default();
-    let mut reader = parser(delimiter(header)).from_reader(text.as_bytes());
+    let mut reader = parser(detect_delimiter(header)).from_reader(text.as_bytes());
 
     let mut records = Vec::new();
     for (index, record) in reader.records().enumerate() {
@@ -97,10 +105,14 @@ pub fn csv_records(text: &str) -> std::io::Result<Vec<CsvRecord>> {
 /// Returns true if a line without a key or an id is a message, such as `(3 rows affected)`, and not
 /// the row of a computer.
 fn is_message(cells: &[&str], has_other_width: bool) -> bool {
-    let is_name = |c: char| c.is_alphanumeric() || "-_.$\\".contains(c);
-    let is_prose = |cell: &&str| !cell.trim().chars().all(is_name) || cell.ends_with('.');
-    matches!(cells, [cell] if cell.starts_with('('))
-        || has_other_width && cells.iter().any(is_prose)
+    let is_in_parentheses = matches!(cells, [cell] if cell.starts_with('('));
+    is_in_parentheses || (has_other_width && cells.iter().copied().any(is_prose))
+}
+
+/// Returns true if a cell cannot be the name of a computer.
+fn is_prose(cell: &str) -> bool {
+    let is_name = cell.trim().chars().all(|c| c.is_alphanumeric() || "-_.$\\".contains(c));
+    !is_name || cell.ends_with('.')
 }
 
 pub(super) fn parser(delimiter: u8) -> ReaderBuilder {
@@ -110,7 +122,7 @@ pub(super) fn parser(delimiter: u8) -> ReaderBuilder {
 }
 
 /// Returns the most frequent separator outside quotes, or the first one if there is a tie.
-pub(super) fn delimiter(line: &str) -> u8 {
+pub(super) fn detect_delimiter(line: &str) -> u8 {
     let mut counts = [(0_usize, b','), (0, b';'), (0, b'\t'), (0, b'|')];
     let mut is_quoted = false;
     for byte in line.bytes() {
@@ -120,17 +132,19 @@ pub(super) fn delimiter(line: &str) -> u8 {
         }
     }
 
+    // `max_by_key` returns the last of equal maxima, so reverse the order to prefer the first.
     counts.iter().rev().max_by_key(|(count, _)| count).map_or(b',', |(_, separator)| *separator)
 }
 
 /// Splits one line into its cells.
-pub(super) fn cells(line: &str, delimiter: u8) -> Vec<String> {
+pub(super) fn split_cells(line: &str, delimiter: u8) -> Vec<String> {
     let mut is_quoted = false;
-    let is_between = |c: char| {
+    line.split(|c: char| {
         is_quoted ^= c == '"';
         c == char::from(delimiter) && !is_quoted
-    };
-    line.split(is_between).map(|cell| cell.trim_matches('"').to_owned()).collect()
+    })
+    .map(|cell| cell.trim_matches('"').to_owned())
+    .collect()
 }
 
 /// Returns true for the horizontal lines that database clients draw, and for empty text.

@@ -11,7 +11,8 @@ const TIMES_OF_DAY: [&str; 4] = ["%I:%M:%S %p", "%I:%M %p", "%H:%M:%S", "%H:%M"]
 /// The time in a table cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CellTime {
-    /// The text has one meaning, and does not show the order of its column.
+    /// The text has only one meaning, and says nothing about the order of day and month in its
+    /// column.
     Exact(Timestamp),
     /// The date is valid only with the month first.
     MonthFirst(Timestamp),
@@ -23,19 +24,15 @@ pub(super) enum CellTime {
 
 /// Parses a date with slashes that is followed by a time of day. Returns `None` for other text.
 pub(super) fn parse(text: &str) -> Option<CellTime> {
-    // Only the year comes first in a date that begins with four digits.
-    text.find('/').filter(|at| (1..=2).contains(at))?;
+    // A day or a month has one or two digits. A date that begins with the year is not ambiguous,
+    // and is not handled here.
+    text.find('/').filter(|position| (1..=2).contains(position))?;
 
-    // .NET on Linux and recent Windows put a narrow space before AM and PM.
+    // .NET on Linux and recent Windows put a narrow space before AM and PM. Replace it with the
+    // ordinary space that the formats expect.
     let text = text.replace(['\u{202f}', '\u{a0}'], " ");
-    let read = |date: &str| {
-        let parse = |time| jiff::civil::DateTime::strptime(format!("{date} {time}"), &text).ok();
-        let time = TIMES_OF_DAY.into_iter().find_map(parse)?;
-        let time = time.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok()?.timestamp();
-        u64::try_from(time.as_millisecond()).ok().map(Timestamp::from_millis)
-    };
 
-    match (read("%m/%d/%Y"), read("%d/%m/%Y")) {
+    match (parse_as(&text, "%m/%d/%Y"), parse_as(&text, "%d/%m/%Y")) {
         (Some(time), Some(other)) if time == other => Some(CellTime::Exact(time)),
         (Some(month_first), Some(day_first)) => {
             Some(CellTime::Ambiguous { month_first, day_first })
@@ -44,6 +41,15 @@ pub(super) fn parse(text: &str) -> Option<CellTime> {
             month_first.map(CellTime::MonthFirst).or(day_first.map(CellTime::DayFirst))
         }
     }
+}
+
+/// Parses a date in `date_format` that is followed by a time of day in UTC.
+fn parse_as(text: &str, date_format: &str) -> Option<Timestamp> {
+    let civil_time = TIMES_OF_DAY.into_iter().find_map(|time_format| {
+        jiff::civil::DateTime::strptime(format!("{date_format} {time_format}"), text).ok()
+    })?;
+    let time = civil_time.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok()?.timestamp();
+    u64::try_from(time.as_millisecond()).ok().map(Timestamp::from_millis)
 }
 
 /// Both meanings of a key's date, which [`DateColumn::resolve`] chooses between after its table has
@@ -90,8 +96,8 @@ impl DateColumn {
         self.ambiguous > 0
     }
 
-    /// Returns the meaning of a date of this column, or `None` if the column shows no order or
-    /// both.
+    /// Chooses the meaning of an ambiguous date by the order of this column's other dates. Returns
+    /// `None` if they show no order, or both orders.
     pub(super) const fn resolve(&self, date: AmbiguousDate) -> Option<Timestamp> {
         match (self.has_month_first, self.has_day_first) {
             (true, false) => Some(date.month_first),
@@ -102,6 +108,11 @@ impl DateColumn {
 
     /// Describes how the ambiguous dates are read; `None` if there are none.
     pub(super) fn describe(&self) -> Option<String> {
+        let count = self.ambiguous;
+        if count == 0 {
+            return None;
+        }
+
         let decision = match (self.has_month_first, self.has_day_first) {
             (true, false) => "They are read with the month first, like its other dates.",
             (false, true) => "They are read with the day first, like its other dates.",
@@ -112,8 +123,6 @@ impl DateColumn {
             }
         };
 
-        let count = self.ambiguous;
-        (count > 0)
-            .then(|| format!("dates whose day and month could be swapped: {count}. {decision}"))
+        Some(format!("dates whose day and month could be swapped: {count}. {decision}"))
     }
 }

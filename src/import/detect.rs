@@ -11,16 +11,19 @@ use super::text::is_blank_or_comment;
 use super::unread::holds_key;
 use super::{columns, csv, embedded, labelled, list, saved, wrapped};
 
-/// The beginnings of lines that only LDIF has, in lower case. `grep` may have removed the others.
+/// The beginnings of lines that occur only in LDIF, in lower case. Any one of them identifies the
+/// format, because `grep` may have removed all other lines of the export.
 const LDIF_LINES: [&str; 6] =
     ["dn:", "msfve-recoverypassword:", "msfve-recoveryguid:", "search: ", "result: ", "ref: ldap"];
 /// The name that SQL Server gives to the only column of a query with `FOR JSON`.
 const FOR_JSON_COLUMN: &str = "JSON_F52E2B61-18A1-11d1-B105-00805F49916B";
 
-/// Maximum number of lines, such as the title of a report, above a table with keys in texts.
+/// Number of lines in which the start of a table is searched whose cells have keys inside longer
+/// text. Other lines, such as the title of a report, can precede that table.
 const MAX_TITLE_LINES: usize = 10;
 
-/// The format of a section. A table without a header line holds the cells of its fullest row.
+/// The format of a section. For a table without a header line, `sample` holds the cells of the row
+/// with the most values.
 pub(super) enum Format {
     Json { is_in_rows: bool },
     Wrapped(wrapped::Layout),
@@ -33,20 +36,34 @@ pub(super) enum Format {
     Columns { sample: Option<Vec<String>> },
 }
 
-/// Returns the index of the first line of data and its format; `None` if no data is recognised.
-pub(super) fn find_data(lines: &[&str], overrides: &ColumnOverrides) -> Option<(usize, Format)> {
-    // The text in an element or a cell may look like any other format.
-    let (at, first) = lines.iter().enumerate().find(|(_, line)| !is_blank_or_comment(line))?;
+/// Where the data of a section begins, and in which format.
+pub(super) struct DataStart {
+    /// The index of the first line of data.
+    pub(super) first_line: usize,
+    pub(super) format: Format,
+}
+
+/// Finds the start of the data; `None` if no data is recognised.
+pub(super) fn find_data(lines: &[&str], overrides: &ColumnOverrides) -> Option<DataStart> {
+    // Check first for XML and for tables with text cells, because the text inside an element or a
+    // cell may look like any other format.
+    let (index, first) = lines.iter().enumerate().find(|(_, line)| !is_blank_or_comment(line))?;
     if first.trim_start().starts_with('<') {
-        let is_html =
-            |line: &&str| ["<html", "<td"].iter().any(|tag| line.to_lowercase().contains(tag));
-        return (!lines.iter().any(is_html)).then_some((at, Format::Xml));
+        if lines.iter().copied().any(is_html) {
+            return None;
+        }
+        return Some(DataStart { first_line: index, format: Format::Xml });
     }
 
-    let starts = lines.iter().enumerate().filter(|(_, line)| !is_blank_or_comment(line));
-    for (at, line) in starts.take(MAX_TITLE_LINES).take_while(|(_, line)| !is_json(line)) {
-        if let Some(format) = with_text_cells(lines.get(at..)?) {
-            return Some((at, format));
+    let candidates = lines
+        .iter()
+        .enumerate()
+        .filter(|(_, line)| !is_blank_or_comment(line))
+        .take(MAX_TITLE_LINES)
+        .take_while(|(_, line)| !is_json(line));
+    for (index, line) in candidates {
+        if let Some(format) = detect_table_with_text_cells(lines.get(index..)?) {
+            return Some(DataStart { first_line: index, format });
         }
         if is_record(line) {
             break;
@@ -54,128 +71,189 @@ pub(super) fn find_data(lines: &[&str], overrides: &ColumnOverrides) -> Option<(
     }
 
     if lines.iter().any(|line| line.trim() == saved::HEADING) {
-        return Some((0, Format::Saved));
+        return Some(DataStart { first_line: 0, format: Format::Saved });
     }
     if lines.iter().any(|line| starts_with(line, "dn:")) {
-        return Some((0, Format::Ldif));
+        return Some(DataStart { first_line: 0, format: Format::Ldif });
     }
     if let Some(labels) = labelled::detect(lines) {
-        return Some((0, Format::Labelled(labels)));
+        return Some(DataStart { first_line: 0, format: Format::Labelled(labels) });
     }
 
-    let (at, format) = (0..lines.len()).find_map(|at| format_at(lines, at, overrides))?;
-    let above = lines.iter().enumerate().take(at).rfind(|(_, line)| !line.trim().is_empty());
+    let DataStart { first_line: start, format } =
+        (0..lines.len()).find_map(|index| detect_format_at(lines, index, overrides))?;
+
+    // If a heading that names a computer is directly above the data, include it in the data.
+    let line_above =
+        lines.iter().enumerate().take(start).rfind(|(_, line)| !line.trim().is_empty());
     let can_group = matches!(format, Format::List | Format::Columns { sample: None });
-    let heading = above.filter(|(_, line)| can_group && group_heading(line).is_some());
-    Some((heading.map_or(at, |(at, _)| at), format))
+    if can_group
+        && let Some((index, line)) = line_above
+        && group_heading(line).is_some()
+    {
+        return Some(DataStart { first_line: index, format });
+    }
+
+    Some(DataStart { first_line: start, format })
+}
+
+/// Returns true if a line has a tag of an HTML page or table.
+fn is_html(line: &str) -> bool {
+    ["<html", "<td"].iter().any(|tag| line.to_lowercase().contains(tag))
 }
 
 /// Recognises a delimited table whose first key is within a text, whatever its columns are called.
-fn with_text_cells(lines: &[&str]) -> Option<Format> {
-    let delimiter = csv::delimiter(lines.first()?);
+fn detect_table_with_text_cells(lines: &[&str]) -> Option<Format> {
+    let delimiter = csv::detect_delimiter(lines.first()?);
     let text = Zeroizing::new(lines.join("\n"));
     let mut rows = csv::parser(delimiter).from_reader(text.as_bytes()).into_records().flatten();
     let first = rows.next().filter(|row| row.len() > 1)?;
 
-    let mut table_rows =
-        std::iter::once(first.clone()).chain(rows).take_while(|row| row.len() == first.len());
-    let row = table_rows.find(|row| row.iter().any(holds_key))?;
+    let row = std::iter::once(first.clone())
+        .chain(rows)
+        .take_while(|row| row.len() == first.len())
+        .find(|row| row.iter().any(holds_key))?;
 
     let has_text = row.iter().any(|cell| !embedded::keys(cell.trim()).is_empty());
+    if !has_text || !row.iter().any(|cell| is_host_name(cell.trim())) {
+        return None;
+    }
+
     let sample = (row == first).then(|| row.iter().map(str::to_owned).collect());
-    (has_text && row.iter().any(|cell| is_host_name(cell.trim())))
-        .then_some(Format::Delimited { delimiter, sample })
+    Some(Format::Delimited { delimiter, sample })
 }
 
 fn starts_with(line: &str, start: &str) -> bool {
     line.get(..start.len()).is_some_and(|first| first.eq_ignore_ascii_case(start))
 }
 
-fn format_at(lines: &[&str], at: usize, overrides: &ColumnOverrides) -> Option<(usize, Format)> {
-    let line = *lines.get(at).filter(|line| !is_blank_or_comment(line))?;
-    let next = lines.get(at + 1).copied().unwrap_or_default();
+fn detect_format_at(
+    lines: &[&str],
+    index: usize,
+    overrides: &ColumnOverrides,
+) -> Option<DataStart> {
+    let line = *lines.get(index).filter(|line| !is_blank_or_comment(line))?;
+    let next = lines.get(index + 1).copied().unwrap_or_default();
 
     if is_json(line) {
-        let is_in_rows = lines.iter().take(at).any(|line| line.trim() == FOR_JSON_COLUMN);
-        return Some((at, Format::Json { is_in_rows }));
+        let is_in_rows = lines.iter().take(index).any(|line| line.trim() == FOR_JSON_COLUMN);
+        return Some(DataStart { first_line: index, format: Format::Json { is_in_rows } });
     }
 
-    if let Some(layout) = wrapped::Layout::detect(lines.get(at..)?, overrides) {
-        return Some((at, Format::Wrapped(layout)));
+    if let Some(layout) = wrapped::Layout::detect(lines.get(index..)?, overrides) {
+        return Some(DataStart { first_line: index, format: Format::Wrapped(layout) });
     }
 
     if LDIF_LINES.iter().any(|start| starts_with(line, start)) {
-        return Some((0, Format::Ldif));
+        return Some(DataStart { first_line: 0, format: Format::Ldif });
     }
     if saved::is_key_line(line) {
-        return Some((0, Format::Saved));
+        return Some(DataStart { first_line: 0, format: Format::Saved });
     }
 
-    // French headings also have a space before the colon, but no value.
+    // A French heading has a space before its colon, like a property, but has no value. So a line
+    // without a value counts as a property only if the next line is a property too.
     if list::is_property(line) && (!line.trim_end().ends_with(':') || list::is_property(next)) {
-        return Some((at, Format::List));
+        return Some(DataStart { first_line: index, format: Format::List });
     }
 
     if columns::is_ruler(next) {
-        let row = lines.get(at + 2).copied().unwrap_or_default();
+        let row = lines.get(index + 2).copied().unwrap_or_default();
         let is_wanted =
-            columns::is_header(line, next, overrides) || is_record(row) && !is_json(row);
-        return is_wanted.then_some((at, Format::Columns { sample: None }));
+            columns::is_header(line, next, overrides) || (is_record(row) && !is_json(row));
+        return is_wanted
+            .then_some(DataStart { first_line: index, format: Format::Columns { sample: None } });
     }
 
     if columns::is_dsquery_header(line) {
-        return Some((at, Format::Columns { sample: None }));
+        return Some(DataStart { first_line: index, format: Format::Columns { sample: None } });
     }
 
-    let delimiter = csv::delimiter(line);
-    let cells = csv::cells(line, delimiter);
+    let delimiter = csv::detect_delimiter(line);
+    let cells = csv::split_cells(line, delimiter);
     if cells.len() > 1 && cells.iter().any(|cell| is_key(cell.trim())) {
-        let (at, sample) = without_header(lines, at, |line| csv::cells(line, delimiter));
-        return Some((at, Format::Delimited { delimiter, sample }));
+        let TableStart { first_line, sample } =
+            find_table_start(lines, index, |line| csv::split_cells(line, delimiter));
+        return Some(DataStart { first_line, format: Format::Delimited { delimiter, sample } });
     }
 
-    // A sentence can contain a comma and a column's name, but no row follows it.
-    let mut rows = lines.iter().skip(at + 1).filter(|row| !row.trim().is_empty());
-    let has_row = rows.next().is_none_or(|row| {
-        csv::cells(row, delimiter).len() >= cells.len() || row.contains('"') || csv::is_rule(row)
+    // A sentence can contain a comma and a column's name, and so look like a header. Accept the
+    // line as a header only if the next line looks like a row, or if no line follows.
+    let next_row = lines.iter().skip(index + 1).find(|row| !row.trim().is_empty());
+    let has_row = next_row.is_none_or(|row| {
+        csv::split_cells(row, delimiter).len() >= cells.len()
+            || row.contains('"')
+            || csv::is_rule(row)
     });
     if cells.len() > 1 && has_row && names_columns(&cells, overrides) {
-        return Some((at, Format::Delimited { delimiter, sample: None }));
+        return Some(DataStart {
+            first_line: index,
+            format: Format::Delimited { delimiter, sample: None },
+        });
     }
 
     let words = columns::words(line);
     if words.iter().any(|word| is_key(word)) && words.iter().any(|word| is_guid(word)) {
-        let (at, sample) = without_header(lines, at, columns::words);
-        return sample.is_some().then_some((at, Format::Columns { sample }));
+        let TableStart { first_line, sample } = find_table_start(lines, index, columns::words);
+        return sample
+            .is_some()
+            .then_some(DataStart { first_line, format: Format::Columns { sample } });
     }
 
     None
 }
 
-/// Finds the start of a table whose line `at` holds a key although no header was recognised.
-/// Returns the index of its first line and, unless that line is a header, its fullest row.
-fn without_header(
+/// The start of a table in which no header was recognised.
+struct TableStart {
+    /// The index of the table's first line.
+    first_line: usize,
+    /// The fullest row; `None` if the first line is a header.
+    sample: Option<Vec<String>>,
+}
+
+/// Finds the start of a table whose line `index` holds a key although no header was recognised.
+fn find_table_start(
     lines: &[&str],
-    at: usize,
+    index: usize,
     split: impl Fn(&str) -> Vec<String>,
-) -> (usize, Option<Vec<String>>) {
-    let width = lines.get(at).map_or(0, |line| split(line).len());
-    let before = lines.iter().enumerate().take(at).rev();
-    let first = before.take_while(|(_, line)| split(line).len() == width).last();
+) -> TableStart {
+    // The fallback is unreachable, because the caller has already read the line at `index`.
+    let width = lines.get(index).map_or(0, |line| split(line).len());
+
+    // The table starts at the topmost of the directly preceding lines that have the same number of
+    // cells.
+    let first = lines
+        .iter()
+        .enumerate()
+        .take(index)
+        .rev()
+        .take_while(|(_, line)| split(line).len() == width)
+        .last();
+
+    // That line is a header with unknown names if it has no key, id or NULL, and at most a third of
+    // its cells are empty.
     if let Some((first, line)) = first
         && !is_record(line)
         && !line.contains("NULL")
         && split(line.trim_matches('|')).iter().filter(|cell| cell.trim().is_empty()).count()
             <= width / 3
     {
-        return (first, None);
+        return TableStart { first_line: first, sample: None };
     }
 
-    let is_filled = |cell: &&String| !cell.trim().is_empty() && cell.trim() != "NULL";
-    let rows = lines.iter().skip(at).rev().map(|line| split(line));
-    let rows = rows.filter(|row| row.len() == width && row.iter().any(|cell| is_key(cell.trim())));
-    let sample = rows.max_by_key(|row| row.iter().filter(is_filled).count());
-    (first.map_or(at, |(first, _)| first), sample)
+    let sample = lines
+        .iter()
+        .skip(index)
+        .rev()
+        .map(|line| split(line))
+        .filter(|row| row.len() == width && row.iter().any(|cell| is_key(cell.trim())))
+        .max_by_key(|row| count_filled_cells(row));
+    TableStart { first_line: first.map_or(index, |(first, _)| first), sample }
+}
+
+/// Counts the cells of a row that have a value.
+fn count_filled_cells(row: &[String]) -> usize {
+    row.iter().filter(|cell| !cell.trim().is_empty() && cell.trim() != "NULL").count()
 }
 
 /// Returns true if a JSON document begins in this line, and not a GUID or a message like `[1/5]`.
@@ -191,28 +269,34 @@ fn is_json(line: &str) -> bool {
 
 /// Chooses a reader for a whole file in which no data was recognised. The reader then reports what
 /// is missing.
-pub(super) fn fallback(lines: &[&str]) -> Result<(usize, Format), &'static str> {
+pub(super) fn fallback(lines: &[&str]) -> Result<DataStart, &'static str> {
     // An LDIF comment continues on lines that start with a space.
     let mut is_comment = false;
     let first = lines.iter().enumerate().find(|(_, line)| {
-        is_comment = line.starts_with('#') || is_comment && line.starts_with(' ');
+        is_comment = line.starts_with('#') || (is_comment && line.starts_with(' '));
         !is_comment && !is_blank_or_comment(line)
     });
-    let Some((at, line)) = first else { return Ok((0, Format::Ldif)) };
+    let Some((index, line)) = first else {
+        return Ok(DataStart { first_line: 0, format: Format::Ldif });
+    };
 
     if line.trim_start().starts_with('<') {
         return Err("this is HTML: export a table as CSV instead (PowerShell: Export-Csv)");
     }
     if line.trim_start().starts_with(['{', '[']) {
-        return Ok((at, Format::Json { is_in_rows: false }));
+        return Ok(DataStart { first_line: index, format: Format::Json { is_in_rows: false } });
     }
 
     let (name, _) = line.split_once(':').unwrap_or_default();
-    let is_attribute = |byte: u8| byte.is_ascii_alphanumeric() || b"-;. ".contains(&byte);
+    let is_attribute =
+        name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-;. ".contains(&byte));
     // The concatenated snapd output of several devices looks like LDIF. Read it as a table, because
     // that reader reports which format is needed.
-    if !name.is_empty() && name != "recovery" && name.bytes().all(is_attribute) {
-        return Ok((0, Format::Ldif));
+    if !name.is_empty() && name != "recovery" && is_attribute {
+        return Ok(DataStart { first_line: 0, format: Format::Ldif });
     }
-    Ok((at, Format::Delimited { delimiter: csv::delimiter(line), sample: None }))
+    Ok(DataStart {
+        first_line: index,
+        format: Format::Delimited { delimiter: csv::detect_delimiter(line), sample: None },
+    })
 }

@@ -65,41 +65,48 @@ impl DirectoryImporter {
     pub fn add_entry(&mut self, entry: Entry, results: &mut ImportResult) {
         self.entries = self.entries.saturating_add(1);
 
-        let text = |name: &str| entry.text(name);
-        let dn = if entry.dn.is_empty() { text("distinguishedname") } else { Some(&*entry.dn) };
-        let parsed_dn = ParsedDn::new(dn.unwrap_or_default());
-        let has_class = |class: &str| {
-            entry.attributes.iter().any(|(name, value)| {
-                name == "objectclass" && value.eq_ignore_ascii_case(class.as_bytes())
-            })
+        let attribute_text = |name: &str| entry.text(name);
+        let dn = if entry.dn.is_empty() {
+            attribute_text("distinguishedname")
+        } else {
+            Some(&*entry.dn)
         };
+        let parsed_dn = ParsedDn::new(dn.unwrap_or_default());
 
-        let password = text(PASSWORD).filter(|password| !password.is_empty());
-        let has = |name| entry.value(name).is_some_and(|value| !value.is_empty());
-        if has(PASSWORD)
-            || has(GUID)
+        let password = attribute_text(PASSWORD).filter(|password| !password.is_empty());
+        let has_attribute = |name| entry.value(name).is_some_and(|value| !value.is_empty());
+        if has_attribute(PASSWORD)
+            || has_attribute(GUID)
             || parsed_dn.id.is_some()
-            || has_class("msFVE-RecoveryInformation")
+            || has_class(&entry, "msFVE-RecoveryInformation")
         {
             self.objects = self.objects.saturating_add(1);
-            let in_name = ["name", "cn"].iter().find_map(|name| names::id_in_name(text(name)?));
-            self.add_recovery_object(&entry, parsed_dn, in_name, password, results);
+            let id_in_name =
+                ["name", "cn"].iter().find_map(|name| names::id_in_name(attribute_text(name)?));
+            self.add_recovery_object(&entry, parsed_dn, id_in_name, password, results);
             return;
         }
 
-        let account = text("samaccountname").unwrap_or_default();
-        // Service accounts also have the object class "computer".
-        let is_service =
-            has_class("msDS-GroupManagedServiceAccount") || has_class("msDS-ManagedServiceAccount");
-        let host = text("dnshostname").unwrap_or_default().split('.').next().unwrap_or_default();
-        if is_service || !(has_class("computer") || account.ends_with('$') || !host.is_empty()) {
+        let account = attribute_text("samaccountname").unwrap_or_default();
+        // Managed service accounts also have the object class "computer", so they must be excluded
+        // explicitly.
+        let is_service = has_class(&entry, "msDS-GroupManagedServiceAccount")
+            || has_class(&entry, "msDS-ManagedServiceAccount");
+
+        // The host name may be missing, but `split` always yields a first part.
+        let host =
+            attribute_text("dnshostname").unwrap_or_default().split('.').next().unwrap_or_default();
+        if is_service
+            || !(has_class(&entry, "computer") || account.ends_with('$') || !host.is_empty())
+        {
             return;
         }
 
-        // The directory truncates a computer's name to 15 characters, so prefer the DNS host name.
+        // The directory truncates a computer's name to 15 characters. Record the DNS host name as
+        // an alias, so that the full name is preferred.
         if !host.is_empty() && !host.eq_ignore_ascii_case(&parsed_dn.computer.name) {
-            let known = Computer { name: host.to_owned(), ..parsed_dn.computer.clone() };
-            results.aliases.push((parsed_dn.computer.clone(), known));
+            let alias = Computer { name: host.to_owned(), ..parsed_dn.computer.clone() };
+            results.aliases.push((parsed_dn.computer.clone(), alias));
         }
 
         results.add_computer(&parsed_dn.computer);
@@ -109,42 +116,50 @@ impl DirectoryImporter {
         &mut self,
         entry: &Entry,
         parsed_dn: ParsedDn,
-        in_name: Option<ProtectorId>,
+        id_in_name: Option<ProtectorId>,
         password: Option<&str>,
         results: &mut ImportResult,
     ) {
-        let text = |name: &str| entry.text(name);
+        let attribute_text = |name: &str| entry.text(name);
 
-        let in_name = parsed_dn.id.or(in_name);
+        let id_in_name = parsed_dn.id.or(id_in_name);
         let guid = entry.value(GUID).filter(|guid| !guid.is_empty()).map(names::id_of_attribute);
-        let single = [PASSWORD, GUID, "distinguishedname", "name", "cn"];
-        let id = if single.iter().any(|name| values(entry, name).nth(1).is_some()) {
+        let single_valued = [PASSWORD, GUID, "distinguishedname", "name", "cn"];
+        let id = if single_valued.iter().any(|name| values(entry, name).nth(1).is_some()) {
             Err(MULTIPLE_KEYS_REASON)
-        } else if guid == Some(None) && in_name.is_none() {
+        } else if guid == Some(None) && id_in_name.is_none() {
             Err(names::INCOMPLETE_ID_REASON)
         } else {
-            names::same_id(guid.flatten(), in_name)
+            names::reconcile_ids(guid.flatten(), id_in_name)
         };
 
-        // For a deleted object, only this attribute identifies the former parent.
-        let parent = text("lastknownparent").map(|parent| ParsedDn::new(parent).computer);
-        let deleted =
-            parsed_dn.computer.deleted || text("isdeleted").and_then(names::flag) == Some(true);
-        // The attribute also remains on an object that was restored or moved.
-        let computer = parent.filter(|_| deleted || parsed_dn.computer.name.is_empty());
-        let computer = computer.unwrap_or(parsed_dn.computer);
+        // The distinguished name of a deleted object no longer names its computer. Only
+        // `lastKnownParent` does.
+        let parent = attribute_text("lastknownparent").map(|parent| ParsedDn::new(parent).computer);
+        let deleted = parsed_dn.computer.deleted
+            || attribute_text("isdeleted").and_then(names::flag) == Some(true);
+        // `lastKnownParent` also remains on an object that was restored or moved, where it is
+        // outdated. So use it only if the object is deleted or its name shows no computer.
+        let computer = match parent {
+            Some(parent) if deleted || parsed_dn.computer.name.is_empty() => parent,
+            Some(_) | None => parsed_dn.computer,
+        };
 
-        let named_at = ["name", "cn"].iter().find_map(|name| names::time(text(name)?));
-        let stored_at = text("whencreated").and_then(names::time);
-        let volume = entry.value("msfve-volumeguid").and_then(names::id_of_attribute);
+        let named_at = ["name", "cn"].iter().find_map(|name| names::time(attribute_text(name)?));
+        let stored_at = attribute_text("whencreated").and_then(names::time);
+        let volume = entry
+            .value("msfve-volumeguid")
+            .and_then(names::id_of_attribute)
+            .and_then(names::volume_of_guid);
+        let created = results.key_time(parsed_dn.created.or(named_at), stored_at);
         let metadata = KeyMetadata {
-            created: results.key_time(parsed_dn.created.or(named_at), stored_at),
-            volume: volume.and_then(names::volume_of_guid),
+            created,
+            volume,
             deleted: deleted || computer.deleted,
             package: entry
                 .value("msfve-keypackage")
                 .map(|package| Zeroizing::new(package.to_vec())),
-            ..KeyMetadata::new(entry.location.clone(), computer, id.unwrap_or(in_name))
+            ..KeyMetadata::new(entry.location.clone(), computer, id.unwrap_or(id_in_name))
         };
 
         match (id, password, metadata.protector) {
@@ -166,29 +181,19 @@ impl DirectoryImporter {
     /// Records signs of missing keys in the import result, after the directory's last entry.
     /// `complete` is true if the server confirmed that its response is complete.
     pub fn finish(self, complete: bool, results: &mut ImportResult) {
-        let mut report_incomplete = |symptom: String, remedy: &str| {
-            let source = Arc::clone(&self.source);
-            results.incomplete.push(IncompleteSource {
-                source,
-                symptom,
-                remedy: remedy.to_owned(),
-            });
-        };
-
         if self.entries == 0 {
-            report_incomplete(
-                "it has no entries: an account without rights gets an empty response instead of \
-                 an error"
-                    .to_owned(),
-                REQUIRED_RIGHTS,
-            );
+            let symptom = "it has no entries: an account without rights gets an empty response \
+                                       instead of an error";
+            self.report_incomplete(symptom.to_owned(), REQUIRED_RIGHTS, results);
         } else if !complete && SERVER_LIMITS.contains(&self.entries) {
-            report_incomplete(
-                format!(
-                    "it has exactly {} entries, a limit at which servers truncate a response",
-                    self.entries
-                ),
+            let symptom = format!(
+                "it has exactly {} entries, a limit at which servers truncate a response",
+                self.entries
+            );
+            self.report_incomplete(
+                symptom,
                 "a paged search (ldapsearch -E pr=1000/noprompt)",
+                results,
             );
         }
 
@@ -200,10 +205,24 @@ impl DirectoryImporter {
             ));
         }
     }
+
+    /// Records that this source may lack keys.
+    fn report_incomplete(&self, symptom: String, remedy: &str, results: &mut ImportResult) {
+        let source = Arc::clone(&self.source);
+        results.incomplete.push(IncompleteSource { source, symptom, remedy: remedy.to_owned() });
+    }
+}
+
+/// Returns true if a directory entry has this object class.
+fn has_class(entry: &Entry, class: &str) -> bool {
+    values(entry, "objectclass").any(|value| value.eq_ignore_ascii_case(class.as_bytes()))
 }
 
 /// Returns all values of a directory entry's attribute.
 fn values<'a>(entry: &'a Entry, name: &str) -> impl Iterator<Item = &'a [u8]> {
-    let attributes = entry.attributes.iter().filter(move |(other, _)| other == name);
-    attributes.map(|(_, value)| value.as_slice())
+    entry
+        .attributes
+        .iter()
+        .filter(move |(other, _)| other == name)
+        .map(|(_, value)| value.as_slice())
 }

@@ -106,7 +106,7 @@ pub(super) const FIELDS: [(&str, &[&str]); 21] = [
     ("user", &["userprincipalname", "primaryuserupn", "upn", "primaryuser", "username", "user"]),
 ];
 
-/// The names for a computer's column that also name other things.
+/// Column names that may hold a computer's name, but are also used for other things.
 pub(super) const GENERIC_COMPUTER_NAMES: [&str; 3] = ["name", "displayname", "device"];
 
 /// Names of the JSON fields in which a wrapper object holds the actual records to import.
@@ -130,52 +130,74 @@ pub(super) fn field_of(name: &str) -> Option<&'static str> {
 /// not count, because the output of any command may have them.
 pub(super) fn names_columns(names: &[String], overrides: &ColumnOverrides) -> bool {
     names.iter().map(|name| plain(name)).any(|name| {
-        overrides.values().any(|chosen| !chosen.is_empty() && plain(chosen) == name)
-            || field_of(&name).is_some_and(|field| field != "user")
-                && !["name", "id", "date", "time", "gmt", "serial"].contains(&name.as_str())
+        let is_chosen =
+            overrides.values().any(|chosen| !chosen.is_empty() && plain(chosen) == name);
+        let is_known = field_of(&name).is_some_and(|field| field != "user");
+        let is_generic = ["name", "id", "date", "time", "gmt", "serial"].contains(&name.as_str());
+        is_chosen || (is_known && !is_generic)
     })
 }
 
-/// Returns the index of the column that an override names. A path may omit its beginning if only
-/// one column ends like it, and `*` stands for a name that differs between records.
+/// Returns the index of the column that an override refers to. The override is tried as an exact
+/// name, as a [`plain`] name, as a path, and as a 1-based column number. A path may omit its
+/// beginning if only one column ends like it, and `*` stands for a name that differs between
+/// records.
 pub(super) fn find_column(names: &[&str], wanted: &str) -> Option<usize> {
-    let parts = |path: &str| -> Vec<String> {
-        let parts = path.split(['.', '/']).map(|part| part.split('[').next().unwrap_or_default());
-        let parts = parts.map(|part| if part == "*" { part.to_owned() } else { plain(part) });
-        parts.filter(|part| !part.is_empty()).rev().collect()
-    };
+    if let Some(index) = names.iter().position(|name| *name == wanted) {
+        return Some(index);
+    }
+    if wanted != "*"
+        && let Some(index) = names.iter().position(|name| plain(name) == plain(wanted))
+    {
+        return Some(index);
+    }
+    if let Some(index) = find_by_path(names, wanted) {
+        return Some(index);
+    }
 
-    let by_path = || {
-        let wanted = parts(wanted);
-        let mut matching = names.iter().enumerate().filter(|(_, name)| {
-            let path = parts(name);
-            path.first().is_some_and(|last| Some(last) == wanted.first())
-                && path.iter().zip(&wanted).all(|(a, b)| a == b || a == "*" || b == "*")
-                && wanted
-                    .iter()
-                    .skip(path.len())
-                    .all(|part| WRAPPER_FIELDS.contains(&part.as_str()))
-        });
-        matching.next().filter(|_| matching.next().is_none()).map(|(at, _)| at)
-    };
-    let by_name = || names.iter().position(|name| plain(name) == plain(wanted) && wanted != "*");
-    let by_number = || wanted.parse::<usize>().ok()?.checked_sub(1).filter(|at| *at < names.len());
+    let number: usize = wanted.parse().ok()?;
+    number.checked_sub(1).filter(|index| *index < names.len())
+}
 
-    names
-        .iter()
-        .position(|name| *name == wanted)
-        .or_else(by_name)
-        .or_else(by_path)
-        .or_else(by_number)
+/// Returns the index of the only column whose path ends like `wanted`.
+fn find_by_path(names: &[&str], wanted: &str) -> Option<usize> {
+    let wanted = reversed_path(wanted);
+    let mut candidates = names.iter().enumerate().filter(|(_, name)| {
+        let path = reversed_path(name);
+
+        // The last parts must be equal, and the earlier parts must match as far as both paths go.
+        // Any further leading parts of `wanted` must be wrapper fields, which the columns' paths
+        // omit.
+        path.first().is_some_and(|last| Some(last) == wanted.first())
+            && path.iter().zip(&wanted).all(|(a, b)| a == b || a == "*" || b == "*")
+            && wanted.iter().skip(path.len()).all(|part| WRAPPER_FIELDS.contains(&part.as_str()))
+    });
+
+    let (index, _) = candidates.next()?;
+    let is_unique = candidates.next().is_none();
+    is_unique.then_some(index)
+}
+
+/// Returns the [`plain`] parts of a column's path, the last one first.
+fn reversed_path(path: &str) -> Vec<String> {
+    // The fallback is unreachable, because `split` always yields a first part.
+    path.split(['.', '/'])
+        .map(|part| part.split('[').next().unwrap_or_default())
+        .map(|part| if part == "*" { part.to_owned() } else { plain(part) })
+        .filter(|part| !part.is_empty())
+        .rev()
+        .collect()
 }
 
 /// Returns true if the label of a GUID shows that it identifies something other than a key.
 pub(super) fn names_other_id(label: &str) -> bool {
     let label = plain(label);
-    let has = |words: &str| words.split(' ').any(|word| label.contains(word));
-    has("device volume computer machine user owner tenant object agent asset site uuid tpm")
-        && !has("key recovery protector password name")
-        || label == "uid"
+    let contains_any_of = |words: &str| words.split(' ').any(|word| label.contains(word));
+    let names_other_thing = contains_any_of(
+        "device volume computer machine user owner tenant object agent asset site uuid tpm",
+    );
+    let names_key = contains_any_of("key recovery protector password name");
+    (names_other_thing && !names_key) || label == "uid"
 }
 
 /// Returns true if the text has the syntax of a host name, with or without a domain.
@@ -189,7 +211,10 @@ pub(super) fn is_host_name(text: &str) -> bool {
 pub(super) fn user(text: &str) -> Option<String> {
     let is_one = text.matches(['@', '\\']).count() <= 1 && text.contains(char::is_alphabetic);
     let is_name = !is_firmware_placeholder(text) && !is_cut_off(text) && !is_record(text);
-    (is_one && is_name && names::displayable(text).parse::<User>().is_ok()).then(|| text.to_owned())
+    if !is_one || !is_name || names::displayable(text).parse::<User>().is_err() {
+        return None;
+    }
+    Some(text.to_owned())
 }
 
 /// Returns true if the text is a GUID with dashes.
@@ -199,15 +224,17 @@ pub(super) fn is_guid(text: &str) -> bool {
 
 /// Returns true if the text holds a key or a GUID, so that it is neither a header nor a message.
 pub(super) fn is_record(text: &str) -> bool {
-    let mut words = text.split(|c: char| !c.is_ascii_hexdigit() && c != '-');
-    text.len() >= FLEET_KEY_BYTES && (words.any(is_guid) || holds_key(text))
+    text.len() >= FLEET_KEY_BYTES
+        && (text.split(|c: char| !c.is_ascii_hexdigit() && c != '-').any(is_guid)
+            || holds_key(text))
 }
 
-/// Returns the fields that the cells of a row evidently hold, for a table without a header. If
-/// several cells fit the id or the computer, that field is left to a proposal.
+/// Guesses the columns of a table without a header from the cells of one row. If several cells
+/// could be the id or the computer, that field is not guessed, and a column is proposed for it
+/// later.
 pub(super) fn guess(cells: &[String]) -> Vec<(&'static str, usize)> {
     let cells: Vec<&str> = cells.iter().map(|cell| cell.trim()).collect();
-    let find = |matches: &dyn Fn(&str) -> bool| cells.iter().position(|cell| matches(cell));
+    let find_column = |matches: &dyn Fn(&str) -> bool| cells.iter().position(|cell| matches(cell));
     let is_kind = |cell: &str| {
         let words = ["volume", "data", "operatingsystem", "drive"];
         names::volume_kind(cell).is_some() && words.iter().any(|word| plain(cell).contains(word))
@@ -215,25 +242,29 @@ pub(super) fn guess(cells: &[String]) -> Vec<(&'static str, usize)> {
     let is_host = |cell: &str| is_host_name(cell) && !is_kind(cell);
 
     let has_one_guid = cells.iter().filter(|cell| is_guid(cell)).count() == 1;
-    // The last two columns of the manual's MBAM query are numbers that only their place identifies.
+    // Recognise the output of the manual's MBAM query by its shape. Its last two columns (disclosed
+    // and volume) are plain numbers, so only their position identifies them.
     let is_mbam_query = matches!(cells.as_slice(), [_, _, _, _, _, _, "0" | "1", _])
-        && (find(&is_guid), find(&is_key)) == (Some(3), Some(4));
+        && (find_column(&is_guid), find_column(&is_key)) == (Some(3), Some(4));
     let has_one_name = cells.iter().filter(|cell| is_host(cell)).count() == 1;
-    let computer = find(&is_host).filter(|_| has_one_name || is_mbam_query);
-    let domain = computer.map(|at| at + 1).filter(|at| cells.get(*at).is_some_and(|c| is_host(c)));
+    let computer = if has_one_name || is_mbam_query { find_column(&is_host) } else { None };
+    let domain = computer
+        .map(|index| index + 1)
+        .filter(|index| cells.get(*index).is_some_and(|c| is_host(c)));
+    let id = if has_one_guid { find_column(&is_guid) } else { None };
 
     let guesses = [
         ("disclosed", is_mbam_query.then_some(6)),
         ("volume", is_mbam_query.then_some(7)),
-        ("key", find(&is_key)),
-        ("id", find(&is_guid).filter(|_| has_one_guid)),
-        ("dn", find(&|cell| cell.contains("DC="))),
+        ("key", find_column(&is_key)),
+        ("id", id),
+        ("dn", find_column(&|cell| cell.contains("DC="))),
         ("computer", computer),
         ("domain", domain),
-        ("kind", find(&is_kind)),
-        ("time", find(&|cell| cell.contains(':') && names::cell_time(cell).is_some())),
+        ("kind", find_column(&is_kind)),
+        ("time", find_column(&|cell| cell.contains(':') && names::cell_time(cell).is_some())),
     ];
-    guesses.into_iter().filter_map(|(field, at)| Some((field, at?))).collect()
+    guesses.into_iter().filter_map(|(field, index)| Some((field, index?))).collect()
 }
 
 /// Returns the kind of the volume with a drive letter. A running Windows is on `C:`.
@@ -264,16 +295,21 @@ pub(super) fn cell<'r>(
 /// Returns the time of a row, whose date, time of day and zone may be in separate columns.
 pub(super) fn time<'r>(cell: &impl Fn(&str) -> Option<&'r str>) -> Option<CellTime> {
     let parts: Vec<&str> = ["time", "clock", "zone"].into_iter().filter_map(cell).collect();
+
+    // Try all parts together first, and then drop parts from the end until the text parses.
     (1..=parts.len()).rev().find_map(|count| names::cell_time(&parts.get(..count)?.join(" ")))
 }
 
 /// Splits a cell that holds several keys or ids. PowerShell joins them with spaces, and scripts
 /// with commas or semicolons.
-pub(super) fn split(text: &str) -> Vec<&str> {
-    let parts = |between: fn(char) -> bool| -> Vec<&str> {
+pub(super) fn split_list(text: &str) -> Vec<&str> {
+    let split_trimmed = |between: fn(char) -> bool| -> Vec<&str> {
         text.split(between).map(str::trim).filter(|part| !part.is_empty()).collect()
     };
-    let words = parts(|c| c.is_whitespace() || ",;|".contains(c));
+    let words = split_trimmed(|c| c.is_whitespace() || ",;|".contains(c));
+
+    // A GUID has four dashes and a key has seven. If all words are GUIDs or keys, spaces separate
+    // them too. Otherwise a space may be part of a single key.
     if !words.is_empty() && words.iter().all(|word| matches!(word.matches('-').count(), 4 | 7)) {
         return words;
     }
@@ -285,7 +321,7 @@ pub(super) fn split(text: &str) -> Vec<&str> {
     {
         vec![text]
     } else {
-        parts(|c| ",;|".contains(c))
+        split_trimmed(|c| ",;|".contains(c))
     }
 }
 
@@ -297,44 +333,51 @@ pub(super) fn placeholder_computer(device: &str) -> Computer {
 /// Returns the serial number in a cell, in upper case. It is empty for a manufacturer's
 /// placeholder, and `None` if the text cannot be a serial number.
 pub(super) fn serial_number(text: &str) -> Option<String> {
-    let serial = Text::serial_number("serial_number", text).ok();
-    let serial = serial.filter(|_| !is_cut_off(text) && !holds_key(text) && !is_key(text))?;
+    if is_cut_off(text) || holds_key(text) || is_key(text) {
+        return None;
+    }
+
+    let serial = Text::serial_number("serial_number", text).ok()?;
     Some(serial.as_str().to_ascii_uppercase())
 }
 
 /// Returns the computer of a row.
 pub(super) fn computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) -> Computer {
     let serial_number = cell("serial").and_then(serial_number).unwrap_or_default();
-    let named = named_computer(cell, dn);
+    let mut computer = parse_computer_name(cell, dn);
 
-    // A placeholder has the id as its name.
-    let id = cell("device").filter(|id| placeholder_computer(id).name != named.name);
+    // A placeholder computer already has the device id as its name, so the id is not stored again.
+    let id = cell("device").filter(|id| placeholder_computer(id).name != computer.name);
     let guid = id.and_then(|id| uuid::Uuid::try_parse(id).ok());
-    // In WMI, `DeviceID` is a drive letter or a volume's path. Sources write a missing id like a
-    // missing serial number, for example as N/A.
-    let is_id =
-        |id: &&str| !is_firmware_placeholder(id) && !id.contains([':', '\\']) && !is_cut_off(id);
-    let other_id = id.filter(|_| guid.is_none()).filter(is_id).map(placeholder_computer);
 
-    Computer {
-        serial_number,
-        source_guid: guid
-            .filter(|guid| !guid.is_nil())
-            .map(|guid| guid.to_string())
-            .unwrap_or_default(),
-        source_id: other_id.unwrap_or_default().name,
-        ..named
-    }
+    computer.serial_number = serial_number;
+    computer.source_guid = match guid {
+        Some(guid) if !guid.is_nil() => guid.to_string(),
+        Some(_) | None => String::new(),
+    };
+    computer.source_id = match id {
+        Some(id) if guid.is_none() && is_source_id(id) => placeholder_computer(id).name,
+        Some(_) | None => String::new(),
+    };
+    computer
 }
 
-fn named_computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) -> Computer {
+/// Returns true if the text can be a source's id for a computer. Drive letters and volume paths are
+/// rejected, because WMI's `DeviceID` column holds these. Placeholders such as N/A are rejected,
+/// because sources write them for a missing id.
+fn is_source_id(text: &str) -> bool {
+    !is_firmware_placeholder(text) && !text.contains([':', '\\']) && !is_cut_off(text)
+}
+
+fn parse_computer_name<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) -> Computer {
     // Prefer the distinguished name: a directory's "name" column may refer to any object.
     if !dn.name.is_empty() {
         return dn.clone();
     }
 
-    let is_whole = |name: &&str| names::id_in_name(name).is_none() && !is_cut_off(name);
-    let Some(name) = cell("computer").filter(is_whole) else {
+    let whole_name =
+        cell("computer").filter(|name| names::id_in_name(name).is_none() && !is_cut_off(name));
+    let Some(name) = whole_name else {
         return cell("device").map(placeholder_computer).unwrap_or_default();
     };
     if name.contains(",DC=") {
@@ -365,8 +408,8 @@ pub(super) fn computer_named(name: &str, domain: &str) -> Computer {
     let (prefix, name) = name.rsplit_once('\\').unwrap_or(("", name));
     let (name, suffix) = name.split_once('.').unwrap_or((name, ""));
 
-    let domain = [domain, prefix, suffix];
-    let domain = domain.into_iter().find(|domain| !domain.is_empty()).unwrap_or_default();
+    let domain =
+        [domain, prefix, suffix].into_iter().find(|domain| !domain.is_empty()).unwrap_or_default();
     let name = names::displayable(name.trim_end_matches('$')).to_owned();
     Computer { domain: names::displayable(domain).to_owned(), name, ..Computer::default() }
 }

@@ -26,13 +26,14 @@ pub struct ImportResult {
     pub incomplete: SpillList<IncompleteSource>,
     /// Informational notes about the import for the administrator.
     pub notes: SpillList<String>,
-    /// The proposed columns, each for the first source that has it.
+    /// The proposed columns. If several sources lead to the same proposal, only the first is kept.
     pub(super) proposals: Vec<Proposal>,
     /// The topics for which [`Self::note_once`] has added a note.
     noted: BTreeSet<String>,
     /// Keys that an import source lists without their secret, sorted by id.
     pub listed: SpillList<ListedKey>,
-    /// The number of recovery objects that were created more than a day from their key's time.
+    /// The number of recovery objects whose creation time differs from their key's time by more
+    /// than a day.
     pub(super) redated: u64,
     /// The time columns of the tables, which decide the order of their ambiguous dates.
     pub(super) date_columns: Vec<DateColumn>,
@@ -47,8 +48,10 @@ pub struct ImportResult {
 impl Default for ImportResult {
     fn default() -> Self {
         Self {
-            keys: SpillList::<FoundKey>::sorted(|found, key| found.computer.by_name(key)),
-            computers: SpillList::sorted(Computer::by_name),
+            keys: SpillList::<FoundKey>::sorted(|found, key| {
+                found.computer.add_name_to_sort_key(key)
+            }),
+            computers: SpillList::sorted(Computer::add_name_to_sort_key),
             refused: SpillList::default(),
             incomplete: SpillList::default(),
             notes: SpillList::default(),
@@ -59,13 +62,16 @@ impl Default for ImportResult {
             }),
             redated: 0,
             date_columns: Vec::new(),
-            aliases: SpillList::<(Computer, Computer)>::sorted(|(alias, _), key| alias.order(key)),
+            aliases: SpillList::<(Computer, Computer)>::sorted(|(alias, _), key| {
+                alias.add_to_sort_key(key)
+            }),
             handled: HandledKeys::default(),
         }
     }
 }
 
-/// A column that seems to hold a field, by its content. It is not used until it is confirmed.
+/// A column whose content suggests that it holds a field. The column is not used until it is
+/// confirmed.
 #[derive(Debug, Serialize)]
 pub struct Proposal {
     pub source: String,
@@ -82,14 +88,15 @@ pub struct Proposal {
     pub alternatives: Vec<String>,
     /// Whether the column may well hold something else.
     pub is_doubtful: bool,
-    /// Whether searches depend on the field, so that no key is stored without a decision.
+    /// Whether searches depend on the field. If so, no key is stored until the proposal is decided.
     pub is_required: bool,
 }
 
 impl ImportResult {
     /// Adds a proposal unless an earlier source has the same one.
     pub(super) fn propose(&mut self, proposal: Proposal) {
-        if self.noted.insert(format!("--column {}={}", proposal.field, proposal.column)) {
+        let topic = format!("--column {}={}", proposal.field, proposal.column);
+        if self.noted.insert(topic) {
             self.proposals.push(proposal);
         }
     }
@@ -187,8 +194,9 @@ pub struct Computer {
     /// The GUID that the source has given the computer, such as Entra's `deviceId`, in lower case
     /// with dashes; empty if unknown.
     pub source_guid: String,
-    /// The source's id for the computer if that is no GUID, such as Fleet's host number, in lower
-    /// case; empty if unknown. It comes from another system than a GUID, so the two never conflict.
+    /// The source's id for the computer if that id is not a GUID, such as Fleet's host number, in
+    /// lower case; empty if unknown. It is kept apart from `source_guid` because the two kinds of
+    /// id come from different systems, so a computer can have both.
     pub source_id: String,
     /// True if the computer was deleted in the source.
     pub deleted: bool,
@@ -196,12 +204,12 @@ pub struct Computer {
 
 impl Computer {
     /// Adds the host name in lower case to a sort key.
-    pub(super) fn by_name(&self, key: &mut SortKey<'_>) {
+    pub(super) fn add_name_to_sort_key(&self, key: &mut SortKey<'_>) {
         key.text(&self.name.to_lowercase());
     }
 
     /// Adds all fields to a sort key, which then agrees with the computer's [`Ord`].
-    pub(super) fn order(&self, key: &mut SortKey<'_>) {
+    pub(super) fn add_to_sort_key(&self, key: &mut SortKey<'_>) {
         let Self { domain, name, serial_number, source_guid, source_id, deleted } = self;
         key.text(domain).text(name).text(serial_number).text(source_guid).text(source_id);
         key.flag(*deleted);
@@ -215,10 +223,12 @@ impl Computer {
 
     /// Returns the computer's host name as agents report it, with the domain appended.
     pub fn qualified_name(&self) -> String {
-        match self.domain.as_str() {
-            _ if self.name.is_empty() => String::new(),
-            "" => self.name.clone(),
-            domain => format!("{}.{domain}", self.name),
+        if self.name.is_empty() {
+            String::new()
+        } else if self.domain.is_empty() {
+            self.name.clone()
+        } else {
+            format!("{}.{}", self.name, self.domain)
         }
     }
 }

@@ -36,15 +36,17 @@ pub(super) fn read(
     results: &mut ImportResult,
 ) -> Result<(), ReadError> {
     let mut objects = ObjectImporter::new(section, results);
-    // The filter also removes the line that Cauliflower Vest puts first, so that a browser cannot
-    // run the response as a script.
+    // The filter removes text between documents. That includes the first line of Cauliflower Vest's
+    // responses, which exists to keep a browser from running them as a script.
     let text = RecordLimiter(text, objects.meter.clone());
     let text = JsonFilter::new(text, section.offset + 1, section.skipped.clone(), is_in_rows);
     let mut input = serde_json::Deserializer::from_reader(text);
 
+    // `end` fails while there is more input, which is then read as the next document.
     while input.end().is_err() {
-        let outcome = DocumentVisitor(&mut objects).deserialize(&mut input);
-        let outcome = outcome.and_then(|value| objects.add_value(value).map_err(Error::custom));
+        let outcome = DocumentVisitor(&mut objects)
+            .deserialize(&mut input)
+            .and_then(|value| objects.add_value(value).map_err(Error::custom));
 
         if let Some(problem) = objects.fault.take() {
             return Err(objects.error(problem));
@@ -57,6 +59,8 @@ pub(super) fn read(
                 Category::Eof => "the file ends in the middle of an object",
                 Category::Syntax | Category::Data => "this is not valid JSON",
             };
+
+            // The conversion cannot fail, because a `usize` has at most 64 bits.
             let line = u64::try_from(error.line()).unwrap_or_default();
             return Err(section.malformed(line, problem.to_owned()));
         }
@@ -95,7 +99,10 @@ impl<'de> Visitor<'de> for DocumentVisitor<'_, '_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Value, A::Error> {
         let mut part = Vec::new();
         while let Some(value) = list.next_element::<Value>()? {
-            part.push(nested::numbered(value));
+            part.push(nested::number_cells(value));
+
+            // To bound memory, import each element of a top-level list at once, and the elements of
+            // a nested list when half of the record size limit is reached.
             if self.0.open.is_empty() || self.0.meter.is_half_full() {
                 self.0.add_part(std::mem::take(&mut part)).map_err(A::Error::custom)?;
             }
@@ -107,8 +114,12 @@ impl<'de> Visitor<'de> for DocumentVisitor<'_, '_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let mut members = Map::new();
         while let Some(reading) = map.next_key::<String>()? {
+            // Keep the members on the `open` stack while the value is read, so that `add_part` can
+            // combine them with the parts of a nested list.
             self.0.open.push(OpenObject { members, reading });
             let value = map.next_value_seed(DocumentVisitor(&mut *self.0))?;
+
+            // The stack is never empty here, because nested objects pop only what they pushed.
             let object = self.0.open.pop().unwrap_or_default();
             members = object.members;
             members.insert(object.reading, value);
@@ -175,8 +186,11 @@ impl<'a> ObjectImporter<'a> {
         ReadError::Format { place: SourceLocation::of_record(&self.source, self.number), problem }
     }
 
-    /// Imports a part of the list that is being read, with the values that precede that list.
+    /// Imports a part of the list that is being read, together with the members of the enclosing
+    /// objects that have been read so far.
     fn add_part(&mut self, part: Vec<Value>) -> Result<(), &'static str> {
+        // Rebuild the enclosing objects around the part, from the inside out. Leave out members
+        // that hold keys, which would otherwise be imported again with every part.
         let document = self.open.iter().rfold(Value::from(part), |inner, outer| {
             let mut members = outer.members.clone();
             members.retain(|_, value| !nested::holds_keys(value));
@@ -198,7 +212,7 @@ impl<'a> ObjectImporter<'a> {
             _ => return Ok(()),
         };
 
-        // The id and the status of a response in Graph's batch do not form a record.
+        // A response in a Graph batch has an id, a status and a body. Only the body holds records.
         if object.get("status").is_some_and(Value::is_number)
             && let Some(body @ Value::Object(_)) = object.get_mut("body")
         {
@@ -207,7 +221,8 @@ impl<'a> ObjectImporter<'a> {
 
         for list in WRAPPER_FIELDS {
             if wraps_records(&object, list) {
-                self.add_value(object.remove(list).unwrap_or_default())?;
+                let records = object.remove(list).unwrap_or_default();
+                self.add_value(records)?;
             }
         }
 
@@ -216,7 +231,10 @@ impl<'a> ObjectImporter<'a> {
         match object.remove("KeyProtector") {
             Some(Value::Array(protectors)) => return self.add_volume(object, protectors),
             Some(protector @ Value::Object(_)) => return self.add_volume(object, vec![protector]),
-            other => object.extend(other.map(|text| ("KeyProtector".to_owned(), text))),
+            Some(text) => {
+                object.insert("KeyProtector".to_owned(), text);
+            }
+            None => {}
         }
 
         let has_more = object.contains_key("@odata.nextLink");
@@ -227,13 +245,14 @@ impl<'a> ObjectImporter<'a> {
                 self.report_error(&error.get("code").and_then(text).unwrap_or_default());
                 return Ok(());
             }
-            // This may be a column of a row that also has a key, so continue.
+            // An "error" string may just be a column of a row that also has a key, so report it and
+            // still import the row.
             Some(Value::String(error)) if !error.is_empty() => self.report_error(error),
             _ => {}
         }
 
-        // Fleet responds like this for a host without a key, and to an account that may not read
-        // the key.
+        // Fleet responds with "message" and "errors" both for a host without a key and to an
+        // account that may not read the key. Only "Resource Not Found" is not reported as an error.
         if let (Some(Value::String(message)), Some(_)) =
             (object.get("message"), object.get("errors"))
         {
@@ -243,12 +262,14 @@ impl<'a> ObjectImporter<'a> {
             return Ok(());
         }
 
-        // Crypt-Server's record of a request for a key. Its "secret" field is a key's row number,
-        // not a key.
+        // Skip Crypt-Server's record of a request for a key. Its "secret" field is a key's row
+        // number, and would be mistaken for a key.
         if object.get("model").is_some_and(|model| model == "server.request") {
             return Ok(());
         }
 
+        // An object with nothing left was the wrapper of a page. Only the last page's link matters,
+        // so overwrite the flag.
         if object.is_empty() {
             self.has_more = has_more;
             return Ok(());
@@ -259,22 +280,26 @@ impl<'a> ObjectImporter<'a> {
         if let (Some(Value::String(dn)), Some(Value::Object(attributes))) =
             (object.get("dn"), object.get("attributes"))
         {
-            let entry = Entry { location, dn: dn.clone(), attributes: attributes_of(attributes) };
-            let directory = || DirectoryImporter::new(Arc::clone(&self.source));
-            self.directory.get_or_insert_with(directory).add_entry(entry, self.results);
+            let entry =
+                Entry { location, dn: dn.clone(), attributes: convert_attributes(attributes) };
+            self.directory
+                .get_or_insert_with(|| DirectoryImporter::new(Arc::clone(&self.source)))
+                .add_entry(entry, self.results);
             return Ok(());
         }
 
+        // The object is not a directory entry. Undo the increment, because `add_row` counts each
+        // row itself.
         self.number -= 1;
-        nested::rows(&flatten_object(object), &mut |cells| self.add_row(cells))
+        nested::for_each_row(&flatten_object(object), &mut |cells| self.add_row(cells))
     }
 
     fn add_row(&mut self, cells: Vec<nested::Cell>) -> Result<(), &'static str> {
         self.number = self.number.saturating_add(1);
         let location = SourceLocation::of_record(&self.source, self.number);
 
-        let (names, labels): (Vec<_>, Vec<_>) =
-            cells.iter().map(|cell| (cell.path.as_str(), cell.label.as_str())).unzip();
+        let names: Vec<_> = cells.iter().map(|cell| cell.path.as_str()).collect();
+        let labels: Vec<_> = cells.iter().map(|cell| cell.label.as_str()).collect();
         if let Err(problem) = self.table.set_labelled_header(&names, &labels) {
             self.fault = Some(problem);
             return Err("invalid names");
@@ -297,8 +322,9 @@ impl<'a> ObjectImporter<'a> {
             *kind = nested::volume_type(kind);
         }
 
-        let rows = self.rows;
-        // PowerShell writes the protector type either by name or by number.
+        let rows_before = self.rows;
+        // PowerShell writes the protector type either by name or by number, and 3 is the number of
+        // `RecoveryPassword`.
         let is_password = |kind: &Value| kind == "RecoveryPassword" || kind == 3;
         for protector in protectors {
             match protector {
@@ -325,7 +351,7 @@ impl<'a> ObjectImporter<'a> {
             }
         }
 
-        if self.rows == rows { self.add_value(Value::Object(volume)) } else { Ok(()) }
+        if self.rows == rows_before { self.add_value(Value::Object(volume)) } else { Ok(()) }
     }
 
     fn report_error(&mut self, error: &str) {
@@ -343,7 +369,8 @@ impl<'a> ObjectImporter<'a> {
     }
 
     fn finish(mut self) -> Result<(), ReadError> {
-        // Any single record may lack a field that the others have.
+        // Check the column overrides only now, because any single record may lack a field that the
+        // others have.
         if self.rows > 0 {
             self.table.check_overrides().map_err(|problem| self.error(problem))?;
         }
@@ -357,7 +384,8 @@ impl<'a> ObjectImporter<'a> {
 
         let is_directory = self.directory.is_some();
         if let Some(directory) = self.directory {
-            directory.finish(false, self.results);
+            let is_confirmed_complete = false;
+            directory.finish(is_confirmed_complete, self.results);
         }
         if self.rows > 0 || !is_directory {
             self.table.finish(self.results);
@@ -367,36 +395,41 @@ impl<'a> ObjectImporter<'a> {
     }
 }
 
-/// Returns true if the member `name` holds records that the rest of `object` does not describe.
+/// Returns true if the member `name` holds records that can be imported on their own. That is not
+/// so if the object holds keys and another member has a key or names a computer.
 fn wraps_records(object: &Map<String, Value>, name: &str) -> bool {
-    let describes = |(other, value): (&String, &Value)| {
-        let is_name =
-            |text: &str| is_host_name(text) && text.contains(|c: char| c.is_ascii_digit());
-        other != name
-            && (nested::holds_keys(value)
-                || field_of(&plain(other)) == Some("computer")
-                || value.as_str().is_some_and(is_name))
-    };
-    let is_records =
-        |value: &Value| !nested::is_scalar(value) || *value == Value::Array(Vec::new());
-    let is_keyless = || !object.values().any(nested::holds_keys);
+    let Some(member) = object.get(name) else { return false };
+    if nested::is_scalar(member) && *member != Value::Array(Vec::new()) {
+        return false;
+    }
 
-    object.get(name).is_some_and(is_records) && (!object.iter().any(describes) || is_keyless())
+    let is_described =
+        object.iter().any(|(other, value)| other != name && describes_records(other, value));
+    !is_described || !object.values().any(nested::holds_keys)
+}
+
+/// Returns true if a member holds a key or names a computer.
+fn describes_records(name: &str, value: &Value) -> bool {
+    nested::holds_keys(value)
+        || field_of(&plain(name)) == Some("computer")
+        || value
+            .as_str()
+            .is_some_and(|text| is_host_name(text) && text.contains(|c: char| c.is_ascii_digit()))
 }
 
 /// Flattens a Fleet or Crypt-Server JSON object so that its fields are table columns. A computer
 /// that is referenced by number gets an id prefixed with the system that assigned the number.
 fn flatten_object(mut object: Map<String, Value>) -> Map<String, Value> {
-    let id = |prefix: &str, number: &Value| Value::String(format!("{prefix} {number}"));
+    let prefixed_id = |prefix: &str, number: &Value| Value::String(format!("{prefix} {number}"));
     if object.get("encryption_key").is_some_and(Value::is_object)
         && let Some(Value::Object(key)) = object.remove("encryption_key")
     {
         // Fleet's response for one host.
-        let host = id("fleet host", object.get("host_id").unwrap_or(&Value::Null));
+        let host = prefixed_id("fleet host", object.get("host_id").unwrap_or(&Value::Null));
         object.extend(key);
         object.insert("host_id".to_owned(), host);
     } else if object.contains_key("osquery_version") {
-        let host = id("fleet host", object.get("id").unwrap_or(&Value::Null));
+        let host = prefixed_id("fleet host", object.get("id").unwrap_or(&Value::Null));
         let system = object.remove("platform").unwrap_or_default();
         object.extend([("host_id".to_owned(), host), ("operatingsystem".to_owned(), system)]);
         object.remove("id");
@@ -406,7 +439,7 @@ fn flatten_object(mut object: Map<String, Value>) -> Map<String, Value> {
         // Django's dumpdata format, as used by Crypt-Server: a computer, or a secret that
         // references a computer.
         let number = fields.remove("computer").unwrap_or(number);
-        fields.insert("device_id".to_owned(), id("crypt-server computer", &number));
+        fields.insert("device_id".to_owned(), prefixed_id("crypt-server computer", &number));
         return fields;
     }
 
@@ -430,21 +463,28 @@ fn text(value: &Value) -> Option<String> {
 
 /// Converts the JSON attributes of an ldap3 entry to name-value pairs, keeping those that the
 /// importer uses. Each has one value or a list, with binary values in base64.
-fn attributes_of(attributes: &Map<String, Value>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
-    let bytes = |value: &Value| {
-        let encoded = value.get("encoded").and_then(Value::as_str);
-        let bytes = encoded.and_then(|encoded| STANDARD.decode(encoded).ok());
-        bytes.or_else(|| text(value).map(String::into_bytes)).map(Zeroizing::new)
-    };
-
+fn convert_attributes(attributes: &Map<String, Value>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
     let mut pairs = Vec::new();
     for (name, value) in attributes {
         let name = name.to_ascii_lowercase();
         if ATTRIBUTES.contains(&name.as_str()) {
             let values = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-            pairs.extend(values.iter().filter_map(bytes).map(|value| (name.clone(), value)));
+            pairs.extend(
+                values.iter().filter_map(attribute_bytes).map(|value| (name.clone(), value)),
+            );
         }
     }
 
     pairs
+}
+
+/// Returns the bytes of one value of an ldap3 attribute.
+fn attribute_bytes(value: &Value) -> Option<Zeroizing<Vec<u8>>> {
+    if let Some(encoded) = value.get("encoded").and_then(Value::as_str)
+        && let Ok(bytes) = STANDARD.decode(encoded)
+    {
+        return Some(Zeroizing::new(bytes));
+    }
+
+    text(value).map(String::into_bytes).map(Zeroizing::new)
 }

@@ -79,11 +79,13 @@ impl KeyMetadata {
         });
     }
 
-    /// Records the key in `text` as refused by the import because of its id or its record. A fault
-    /// of the key itself is reported instead, if it has one.
+    /// Records the key in `text` as refused for `reason`, which concerns its id or its record. If
+    /// the key itself is invalid, that fault is reported instead.
     pub(super) fn refuse_key(self, text: &str, reason: &str, results: &mut ImportResult) {
         results.handled.add(text);
-        self.refuse(parse_key(text, true).err().unwrap_or_else(|| reason.to_owned()), results);
+        let is_folded = true;
+        let reason = parse_key(text, is_folded).err().unwrap_or_else(|| reason.to_owned());
+        self.refuse(reason, results);
     }
 
     /// Records in the import result that the source lists this key without its secret.
@@ -98,9 +100,9 @@ impl KeyMetadata {
 
         let protector = id;
         let remedy = remedy.to_owned();
-        let listed =
+        let listed_key =
             ListedKey { protector, location, computer, volume_kind, volume, created, remedy };
-        results.listed.push(listed);
+        results.listed.push(listed_key);
     }
 
     fn record_found(
@@ -129,9 +131,10 @@ impl KeyMetadata {
 }
 
 impl ImportResult {
-    /// Returns when a key was made. The time in a recovery object's name is the key's own. The
-    /// object may be much younger, for example after a migration to another domain. A name that is
-    /// later than its object comes from a wrong clock.
+    /// Returns when a key was made. The time in a recovery object's name is preferred, because the
+    /// object itself may be much younger than the key, for example after a migration to another
+    /// domain. If the name's time is more than a day later than the object's, it comes from a wrong
+    /// clock, and the object's time is used.
     pub(super) fn key_time(
         &mut self,
         in_name: Option<Timestamp>,
@@ -156,19 +159,21 @@ impl ImportResult {
 
 /// Parses a recovery key from `text`, and adds it to the import result as found or as refused.
 pub(super) fn add(metadata: KeyMetadata, text: &str, results: &mut ImportResult) {
-    parse_and_add(metadata, text, false, results);
+    let is_folded = false;
+    parse_and_add(metadata, text, is_folded, results);
 }
 
 /// Parses a recovery key and adds it to the import result like [`add`], but for LDIF: if the last
 /// group has five digits, the sixth was folded onto the next line.
 pub(super) fn add_folded(metadata: KeyMetadata, text: &str, results: &mut ImportResult) {
-    parse_and_add(metadata, text, true, results);
+    let is_folded = true;
+    parse_and_add(metadata, text, is_folded, results);
 }
 
 fn parse_and_add(metadata: KeyMetadata, text: &str, is_folded: bool, results: &mut ImportResult) {
     results.handled.add(text);
     match parse_key(text, is_folded) {
-        Ok((key, repaired)) => metadata.record_found(key, repaired, results),
+        Ok(ParsedKey { key, repair }) => metadata.record_found(key, repair, results),
         Err(reason) => metadata.refuse(reason, results),
     }
 }
@@ -181,9 +186,10 @@ pub(super) fn is_key(text: &str) -> bool {
 /// Returns true if `text` has the shape of a snapd recovery key: eight groups of five digits. Such
 /// a key has no check digits, so only its dashes identify it.
 pub(super) fn is_snapd(text: &str) -> bool {
-    let is_group =
-        |group: &str| group.len() == 5 && group.bytes().all(|byte| byte.is_ascii_digit());
-    text.split('-').count() == GROUPS && text.split('-').all(is_group)
+    text.split('-').count() == GROUPS
+        && text
+            .split('-')
+            .all(|group| group.len() == 5 && group.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 /// Returns true if `text` is evidently a passphrase of Fleet. It has no checksum, so only its mixed
@@ -207,8 +213,12 @@ pub(super) fn is_scientific_notation(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_digit() || "eE+,.".contains(c))
 }
 
-/// A parsed recovery key, and a description of the repair that it needed, if any.
-type ParsedKey = (RecoveryKey, Option<&'static str>);
+/// A parsed recovery key.
+struct ParsedKey {
+    key: RecoveryKey,
+    /// A description of the repair that the key needed, if any.
+    repair: Option<&'static str>,
+}
 
 fn parse_key(text: &str, is_folded: bool) -> Result<ParsedKey, String> {
     let text = text.trim_matches(|c: char| c.is_whitespace() || "\"'`{}[]=".contains(c));
@@ -217,14 +227,15 @@ fn parse_key(text: &str, is_folded: bool) -> Result<ParsedKey, String> {
     }
 
     let digits = text.bytes().filter(u8::is_ascii_digit);
-    // Programs that treat a key as a number keep 15 to 17 digits and pad with zeros. A group of
-    // zeros is divisible by 11, so it would pass validation.
+    // Programs that treat a key as a number keep 15 to 17 digits and pad with zeros. Reject such a
+    // key here, because a group of zeros is divisible by 11 and would pass validation.
     if digits.clone().rev().take_while(|digit| *digit == b'0').count() >= DIGITS / 2 {
         return Err(NUMBER_REASON.to_owned());
     }
 
     if let Ok(key) = RecoveryKey::parse_lenient(BITLOCKER, text) {
-        return Ok((key, (digits.count() < DIGITS).then_some(ZEROS_REPAIR)));
+        let repair = (digits.count() < DIGITS).then_some(ZEROS_REPAIR);
+        return Ok(ParsedKey { key, repair });
     }
 
     let mut groups: Vec<&str> =
@@ -236,28 +247,33 @@ fn parse_key(text: &str, is_folded: bool) -> Result<ParsedKey, String> {
         return parse_non_numeric(text, &groups);
     }
 
+    // Split a key without separators into groups of six digits. The last digit may be missing.
     if groups.len() == 1 && (DIGITS - 1..=DIGITS).contains(&text.len()) {
         groups = (0..GROUPS)
-            .filter_map(|at| {
-                text.get(at * GROUP_DIGITS..DIGITS.min((at + 1) * GROUP_DIGITS).min(text.len()))
+            .filter_map(|index| {
+                text.get(
+                    index * GROUP_DIGITS..DIGITS.min((index + 1) * GROUP_DIGITS).min(text.len()),
+                )
             })
             .collect();
     }
 
     let plain = Zeroizing::new(groups.join("-"));
     let snapd_error = match RecoveryKey::parse(SNAPD, &plain) {
-        Ok(key) => return Ok((key, None)),
+        Ok(key) => return Ok(ParsedKey { key, repair: None }),
         Err(error) => error,
     };
     let error = match RecoveryKey::parse(BITLOCKER, &plain) {
-        Ok(key) => return Ok((key, None)),
+        Ok(key) => return Ok(ParsedKey { key, repair: None }),
         Err(error) => error,
     };
 
+    // If both repairs give a valid key, the key is ambiguous, unless the format folds long lines.
+    // Then the last digit is known to be the missing one.
     match (restore_last_digit(&plain), restore_leading_zeros(&groups)) {
         (Some(_), Some(_)) if !is_folded => return Err(AMBIGUOUS_REASON.to_owned()),
-        (Some(key), _) => return Ok((key, Some(LAST_DIGIT_REPAIR))),
-        (None, Some(key)) => return Ok((key, Some(ZEROS_REPAIR))),
+        (Some(key), _) => return Ok(ParsedKey { key, repair: Some(LAST_DIGIT_REPAIR) }),
+        (None, Some(key)) => return Ok(ParsedKey { key, repair: Some(ZEROS_REPAIR) }),
         (None, None) => {}
     }
 
@@ -307,8 +323,9 @@ fn restore_last_digit(plain: &str) -> Option<RecoveryKey> {
 /// Restores the leading zeros of groups that a program has converted to numbers. Returns `None` if
 /// a group is not divisible by 11.
 fn restore_leading_zeros(groups: &[&str]) -> Option<RecoveryKey> {
-    let whole = groups.iter().map(|group| format!("{group:0>GROUP_DIGITS$}"));
-    let whole = Zeroizing::new(whole.collect::<Vec<_>>().join("-"));
+    let padded_groups: Vec<_> =
+        groups.iter().map(|group| format!("{group:0>GROUP_DIGITS$}")).collect();
+    let whole = Zeroizing::new(padded_groups.join("-"));
     RecoveryKey::parse(BITLOCKER, &whole).ok()
 }
 
@@ -316,14 +333,15 @@ fn restore_leading_zeros(groups: &[&str]) -> Option<RecoveryKey> {
 /// which is refused.
 fn parse_non_numeric(text: &str, groups: &[&str]) -> Result<ParsedKey, String> {
     if let Ok(key) = RecoveryKey::parse_lenient(ProtectorKind::Luks2RecoveryKey, text) {
-        return Ok((key, None));
+        return Ok(ParsedKey { key, repair: None });
     }
 
-    // A passphrase that is in one case only has been converted, or is an id.
+    // Accept a Fleet passphrase only in mixed case. Text in a single case is either an id, or a
+    // passphrase whose case a program has changed.
     if let Ok(key) = RecoveryKey::parse(ProtectorKind::FleetPassphrase, text)
         && is_fleet(text)
     {
-        return Ok((key, None));
+        return Ok(ParsedKey { key, repair: None });
     }
 
     Err(if is_scientific_notation(text) {

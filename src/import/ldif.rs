@@ -17,6 +17,8 @@ use super::spill::{SpillError, SpillList};
 use super::text::{self, Input, MAX_RECORD_BYTES};
 use super::{Entry, ImportResult, IncompleteSource, ReadError, RefusedKey, SourceLocation};
 
+/// The line number of an entry of which no line has been read yet.
+const NO_LINE: u64 = 0;
 const PAGED_SEARCH_REMEDY: &str = "a paged search (ldapsearch -E pr=1000/noprompt)";
 
 /// Reads all entries of an LDIF file or similar directory listing into the import result.
@@ -31,11 +33,13 @@ pub(super) fn read(
     let mut whole = Zeroizing::new(Vec::new());
     let mut begin = 0;
     for number in input.offset + 1.. {
-        let Some(line) = text::line(text).map_err(|error| input.unreadable(error))? else { break };
+        let Some(line) = text::read_line(text).map_err(|error| input.unreadable(error))? else {
+            break;
+        };
         match line.strip_prefix(b" ") {
             Some(rest) if !whole.is_empty() => whole.extend_from_slice(rest),
             _ => {
-                ldif.line(begin, &whole, results)?;
+                ldif.add_line(begin, &whole, results)?;
                 whole = line;
                 begin = number;
             }
@@ -47,7 +51,7 @@ pub(super) fn read(
         }
     }
 
-    ldif.line(begin, &whole, results)?;
+    ldif.add_line(begin, &whole, results)?;
     Ok(ldif.finish(results)?)
 }
 
@@ -57,7 +61,8 @@ struct LdifParser {
     directory: DirectoryImporter,
     entry: Entry,
     /// The entries before `entry` in a listing that has neither `dn:` nor empty lines, such as that
-    /// of `dsquery * -l`. Only its end shows whether it was split in the right places.
+    /// of `dsquery * -l`. They are held back, because only the listing's last entry shows whether
+    /// it was split in the right places.
     unseparated: SpillList<Entry>,
     /// Size of the LDIF entry being parsed so far, in bytes.
     bytes: usize,
@@ -79,7 +84,7 @@ impl LdifParser {
             skipped: input.skipped.clone(),
             source: Arc::clone(source),
             directory: DirectoryImporter::new(Arc::clone(source)),
-            entry: entry(source),
+            entry: empty_entry(source),
             unseparated: SpillList::default(),
             bytes: 0,
             is_password_external: false,
@@ -89,7 +94,7 @@ impl LdifParser {
         }
     }
 
-    fn line(
+    fn add_line(
         &mut self,
         number: u64,
         line: &[u8],
@@ -99,20 +104,21 @@ impl LdifParser {
             return self.end_entry(results);
         }
         if let Some(url) = line.strip_prefix(b"ref:").or_else(|| line.strip_prefix(b"# ref")) {
-            self.referral(&String::from_utf8_lossy(url), results);
+            self.note_referral(&String::from_utf8_lossy(url), results);
             return Ok(());
         }
 
-        // With -L, ldapsearch writes everything that is not LDIF as comments.
+        // With -L, ldapsearch writes everything that is not LDIF as comments. Remove the comment
+        // marker from the paging state, which shows whether pages are missing.
+
+        // The slice is never too short, because the line starts with the marker.
         let line =
-            line.strip_prefix(b"# pagedresults").map_or(line, |_| line.get(2..).unwrap_or(line));
+            if line.starts_with(b"# pagedresults") { line.get(2..).unwrap_or(line) } else { line };
         if line.starts_with(b"#") {
             return Ok(());
         }
 
-        let is_name =
-            |colon: &usize| !line.get(..*colon).unwrap_or_default().trim_ascii().contains(&b' ');
-        let Some(colon) = line.iter().position(|byte| *byte == b':').filter(is_name) else {
+        let Some(colon) = find_end_of_name(line) else {
             self.skipped.add(number);
             return Ok(());
         };
@@ -120,11 +126,15 @@ impl LdifParser {
 
         // AdFind prefixes attributes with ">" and Ldp with a tab. Neither writes base64.
         let is_listing = matches!(name, [b'>' | b'\t', ..]);
-        let value =
-            value.trim_ascii_end().strip_suffix(b";").filter(|_| is_listing).unwrap_or(value);
-        let name =
+        let value = match value.trim_ascii_end().strip_suffix(b";") {
+            Some(without_semicolon) if is_listing => without_semicolon,
+            Some(_) | None => value,
+        };
+        let name_with_options =
             String::from_utf8_lossy(name).trim_matches(['>', ' ', '\t']).to_ascii_lowercase();
-        let name = name.split(';').next().unwrap_or_default();
+
+        // The fallback is unreachable, because `split` always yields a first part.
+        let name = name_with_options.split(';').next().unwrap_or_default();
 
         let (is_file, value) = match value {
             [b':', b':', value @ ..] => (false, self.decode(name, value, number, results)),
@@ -133,15 +143,18 @@ impl LdifParser {
             [] => (false, Vec::new()),
         };
         let value = Zeroizing::new(value);
-        let text = || String::from_utf8_lossy(&value).into_owned();
+        let value_as_text = || String::from_utf8_lossy(&value).into_owned();
 
         match name {
             "dn" => {
-                // Lines filtered by grep have no empty lines between entries.
+                // `dn:` also ends the previous entry, because output that was filtered by grep has
+                // no empty lines between entries.
                 self.end_entry(results)?;
-                self.entry.dn = text();
+                self.entry.dn = value_as_text();
             }
-            "result" if self.entry.dn.is_empty() => self.result(&text(), results),
+            "result" if self.entry.dn.is_empty() => {
+                self.note_search_result(&value_as_text(), results)
+            }
             "pagedresults" => self.has_more = !value.ends_with(b"cookie="),
             "msfve-recoverypassword" if is_file => self.is_password_external = true,
             "msfve-keypackage" if is_file || is_listing => {
@@ -155,7 +168,7 @@ impl LdifParser {
             _ => return Ok(()),
         }
 
-        if self.entry.location.line == 0 {
+        if self.entry.location.line == NO_LINE {
             self.entry.location.line = number;
         }
         Ok(())
@@ -177,7 +190,7 @@ impl LdifParser {
 
     /// Handles an LDAP referral in an LDIF file by adding a note that another domain must be
     /// queried too, as the LDAP reader does.
-    fn referral(&self, url: &str, results: &mut ImportResult) {
+    fn note_referral(&self, url: &str, results: &mut ImportResult) {
         let Some(domain) = other_domain(url.trim()) else { return };
 
         let source = &self.source;
@@ -189,19 +202,17 @@ impl LdifParser {
     /// Handles the `result:` line that ends an LDAP response in an LDIF file, reporting the source
     /// as incomplete if the search failed. The file may continue, because each page has such a
     /// line.
-    fn result(&mut self, result: &str, results: &mut ImportResult) {
+    fn note_search_result(&mut self, result: &str, results: &mut ImportResult) {
         self.is_complete = result.split(' ').next() == Some("0");
         if !self.is_complete {
+            // These are LDAP's result codes for an exceeded time, size and administrative limit.
             let is_limit = ["3 ", "4 ", "11 "].iter().any(|code| result.starts_with(code));
+            let remedy =
+                if is_limit { PAGED_SEARCH_REMEDY } else { "a search that ends without an error" };
             results.incomplete.push(IncompleteSource {
                 source: Arc::clone(&self.source),
                 symptom: format!("the server ended the search early: {}", displayable(result)),
-                remedy: if is_limit {
-                    PAGED_SEARCH_REMEDY
-                } else {
-                    "a search that ends without an error"
-                }
-                .to_owned(),
+                remedy: remedy.to_owned(),
             });
         }
     }
@@ -213,14 +224,15 @@ impl LdifParser {
             && first == name
             && last != name
         {
-            self.unseparated.push(mem::replace(&mut self.entry, entry(&self.source)));
+            let finished_entry = mem::replace(&mut self.entry, empty_entry(&self.source));
+            self.unseparated.push(finished_entry);
             self.bytes = 0;
         }
     }
 
     /// Imports the LDIF entry that was just parsed, and starts a new one.
     fn end_entry(&mut self, results: &mut ImportResult) -> Result<(), SpillError> {
-        let mut entry = mem::replace(&mut self.entry, entry(&self.source));
+        let mut entry = mem::replace(&mut self.entry, empty_entry(&self.source));
         self.bytes = 0;
 
         let earlier = mem::take(&mut self.unseparated);
@@ -229,11 +241,13 @@ impl LdifParser {
                 self.directory.add_entry(entry?, results);
             }
         } else {
-            // An entry with several keys or ids is refused.
+            // The boundaries between the entries are uncertain, so join them into one entry. The
+            // importer refuses that entry if it has several keys or ids.
             entry = join(&earlier, entry, results)?;
         }
 
-        if mem::take(&mut self.is_password_external) {
+        if self.is_password_external {
+            self.is_password_external = false;
             let ParsedDn { id, computer, .. } = ParsedDn::new(&entry.dn);
             let reason = "has its password in a separate file: export it without -t and -tt";
             let location = entry.location;
@@ -280,59 +294,76 @@ impl LdifParser {
     }
 }
 
-/// Returns true if no entry of a listing without separators can hold a line of its neighbour. An
-/// attribute that really begins the entries, but is missing from the first, would have been added
-/// to the entry before its own, and the last entry would lack it.
-fn is_split_certain(earlier: &SpillList<Entry>, last: &Entry) -> Result<bool, SpillError> {
-    let fits = |entry: &Entry| {
-        let mut seen = BTreeSet::new();
-        let mut names = entry.attributes.iter().map(|(name, _)| name);
-        names.all(|name| last.value(name).is_some() && (seen.insert(name) || name == "objectclass"))
-    };
+/// Returns the index of the colon after an attribute's name; `None` for any other line.
+fn find_end_of_name(line: &[u8]) -> Option<usize> {
+    let colon = line.iter().position(|byte| *byte == b':')?;
+    let is_one_word = !line.get(..colon)?.trim_ascii().contains(&b' ');
+    is_one_word.then_some(colon)
+}
 
+/// Returns true if a listing without separators was certainly split at the boundaries of its
+/// entries. It is split wherever its first attribute repeats. That is wrong if the entries really
+/// begin with another attribute, which the first entry lacks: each value of that attribute then
+/// ends up in the entry before its own. The last entry would lack the attribute in that case, so
+/// all entries are compared with the last.
+fn is_split_certain(earlier: &SpillList<Entry>, last: &Entry) -> Result<bool, SpillError> {
     for entry in earlier.iter() {
-        if !fits(&entry?) {
+        if !fits_last_entry(&entry?, last) {
             return Ok(false);
         }
     }
 
-    Ok(earlier.is_empty() || fits(last))
+    Ok(earlier.is_empty() || fits_last_entry(last, last))
 }
 
-/// Joins the entries of a listing that cannot be split with certainty. Two values of an attribute
-/// suffice to show that it is ambiguous, so the others are dropped.
+/// Returns true if `last` has every attribute of `entry`, and `entry` repeats no attribute except
+/// `objectClass`.
+fn fits_last_entry(entry: &Entry, last: &Entry) -> bool {
+    let mut seen_names = BTreeSet::new();
+    for (name, _) in &entry.attributes {
+        let is_repeated = !seen_names.insert(name);
+        if last.value(name).is_none() || (is_repeated && name != "objectclass") {
+            return false;
+        }
+    }
+
+    true
+}
+
+/// Joins the entries of a listing that cannot be split with certainty. At most two values of each
+/// attribute are kept, which is enough to show that the attribute is ambiguous.
 fn join(
     earlier: &SpillList<Entry>,
     last: Entry,
     results: &mut ImportResult,
 ) -> Result<Entry, SpillError> {
-    let mut joined = entry(&last.location.source);
+    let mut whole = empty_entry(&last.location.source);
     let mut location = None;
     for part in earlier.iter().chain([Ok(last)]) {
         let part = part?;
         location.get_or_insert(part.location);
-        joined.dn = part.dn;
+        whole.dn = part.dn;
 
         for (name, value) in part.attributes {
-            let mut values = joined.attributes.iter().filter(|(other, _)| *other == name);
+            let mut values = whole.attributes.iter().filter(|(other, _)| *other == name);
             let is_kept = match name.as_str() {
                 "objectclass" => values.all(|(_, other)| *other != value),
                 _ => values.count() < 2,
             };
             if is_kept {
-                joined.attributes.push((name, value));
-            } else if name == PASSWORD && joined.value(PASSWORD).is_some_and(|key| !key.is_empty())
-            {
-                // The refusal of the entry covers this key too.
+                whole.attributes.push((name, value));
+            } else if name == PASSWORD && whole.value(PASSWORD).is_some_and(|key| !key.is_empty()) {
+                // The joined entry will be refused, so mark this dropped key as handled to keep it
+                // from also being reported as unread.
                 results.handled.add(str::from_utf8(&value).unwrap_or_default());
             }
         }
     }
 
-    Ok(Entry { location: location.unwrap_or(joined.location), ..joined })
+    Ok(Entry { location: location.unwrap_or(whole.location), ..whole })
 }
 
-fn entry(source: &Arc<str>) -> Entry {
-    let location = SourceLocation::of_line(source, 0);
+fn empty_entry(source: &Arc<str>) -> Entry {
+    let location = SourceLocation::of_line(source, NO_LINE);
     Entry { location, dn: String::new(), attributes: Vec::new() }
 }

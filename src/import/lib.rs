@@ -51,7 +51,7 @@ pub use spill::{Records, SortKey, SpillError, SpillList};
 pub use table::TableImporter;
 
 use console::{Sections, SkippedLines};
-use detect::Format;
+use detect::{DataStart, Format};
 use text::Input;
 
 /// An error that stops the reading of a file. The records before the error remain in the
@@ -89,19 +89,19 @@ pub fn read(
     results: &mut ImportResult,
 ) -> Result<(), ReadError> {
     let name: Arc<str> = name.into();
-    let failed = |error| ReadError::Io { name: Arc::clone(&name), error };
+    let io_error = |error| ReadError::Io { name: Arc::clone(&name), error };
 
-    // Check this before decoding the file as text: a binary key of 16 bytes may start like any
-    // encoding.
-    let head = text::head(&mut reader).map_err(failed)?;
+    // Check for a snapd key file before decoding the file as text, because a binary key of 16 bytes
+    // may start with bytes that look like any text encoding.
+    let head = text::read_head(&mut reader).map_err(io_error)?;
     if let Some(keys) = snapd::SnapdKeys::parse(&name, &head) {
         keys.add_to(&name, results);
         return Ok(());
     }
 
-    let seen = unread::SeenKeys::default();
+    let seen_keys = unread::SeenKeys::default();
     results.handled = unread::HandledKeys::default();
-    let mut text = text::open(head, reader, &seen);
+    let mut text = text::open(head, reader, &seen_keys);
     let mut input = Input {
         source: Arc::clone(&name),
         overrides: columns,
@@ -109,7 +109,7 @@ pub fn read(
         skipped: SkippedLines::default(),
     };
 
-    check_is_text(text.fill_buf().map_err(failed)?)
+    check_is_text(text.fill_buf().map_err(io_error)?)
         .map_err(|problem| input.malformed(1, problem.to_owned()))?;
 
     let mut sections = Sections::new(text, input.skipped.clone());
@@ -128,8 +128,8 @@ pub fn read(
     }
 
     input.skipped.report(&name, results)?;
-    let handled = std::mem::take(&mut results.handled);
-    results.incomplete.extend(seen.unread(&name, &handled)?);
+    let handled_keys = std::mem::take(&mut results.handled);
+    results.incomplete.extend(seen_keys.report_unread(&name, &handled_keys)?);
     Ok(results.keys.check()?)
 }
 
@@ -138,14 +138,18 @@ fn check_is_text(head: &[u8]) -> Result<(), &'static str> {
         return Err("this is a workbook or an archive: save the table as CSV");
     }
 
-    // bcp writes a zero byte for an empty string, so a zero byte in a field of its own is text.
-    let is_border = |byte: &u8| b"\t,;|\r\n".contains(byte);
-    let is_binary = |bytes: &[u8]| matches!(bytes, [byte, 0] | [0, byte] if !is_border(byte));
     if head.windows(2).any(is_binary) {
         return Err("this is not a text file: expected LDIF, CSV or JSON (bcp: use -c or -w)");
     }
 
     Ok(())
+}
+
+/// Returns true if two neighbouring bytes show that the file is binary: a zero byte next to
+/// anything but a separator. A zero byte between separators is accepted, because bcp writes it for
+/// an empty string.
+fn is_binary(pair: &[u8]) -> bool {
+    matches!(pair, [byte, 0] | [0, byte] if !b"\t,;|\r\n".contains(byte))
 }
 
 /// Reads the output of one command, or a whole file that has no prompts. Returns false if the
@@ -155,28 +159,32 @@ fn read_section(
     sections: &mut Sections<impl BufRead>,
     results: &mut ImportResult,
 ) -> Result<bool, ReadError> {
-    let head = Zeroizing::new(text::head(sections).map_err(|error| input.unreadable(error))?);
+    let head = Zeroizing::new(text::read_head(sections).map_err(|error| input.unreadable(error))?);
     let raw: Vec<&[u8]> = head.split_inclusive(|byte| *byte == b'\n').collect();
-    let lines: Vec<_> = raw.iter().map(|line| Zeroizing::new(text::decode(line))).collect();
-    let lines: Vec<&str> = lines.iter().map(|line| line.trim_end_matches('\n')).collect();
+    let decoded_lines: Vec<_> = raw.iter().map(|line| Zeroizing::new(text::decode(line))).collect();
+    let lines: Vec<&str> = decoded_lines.iter().map(|line| line.trim_end_matches('\n')).collect();
 
-    let data = match detect::find_data(&lines, input.overrides) {
-        None if input.offset == 0 && !sections.is_before_prompt() => Some(
-            detect::fallback(&lines).map_err(|problem| input.malformed(1, problem.to_owned()))?,
-        ),
-        data => data,
-    };
+    let mut data = detect::find_data(&lines, input.overrides);
+    if data.is_none() && input.offset == 0 && !sections.is_before_prompt() {
+        let fallback =
+            detect::fallback(&lines).map_err(|problem| input.malformed(1, problem.to_owned()))?;
+        data = Some(fallback);
+    }
 
-    let skipped_lines = data.as_ref().map_or(lines.len(), |(skipped_lines, _)| *skipped_lines);
+    let skipped_lines = data.as_ref().map_or(lines.len(), |data| data.first_line);
     for line in lines.iter().take(skipped_lines) {
         if !text::is_blank_or_comment(line) && !csv::is_rule(line) {
+            // Line numbers are relative to `offset`, which advances below, so 1 is always this
+            // line.
             input.skip(1);
         }
         input.offset += 1;
     }
 
-    let Some((_, format)) = data else { return Ok(false) };
+    let Some(DataStart { format, .. }) = data else { return Ok(false) };
     let start = raw.iter().take(skipped_lines).map(|line| line.len()).sum();
+
+    // The slice is never too short, because `start` is the length of some of `head`'s lines.
     let mut text = BufReader::new(head.get(start..).unwrap_or_default().chain(sections));
     match format {
         Format::Json { is_in_rows } => json::read(input, text, is_in_rows, results),

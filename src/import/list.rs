@@ -32,40 +32,48 @@ pub(super) fn read(
     let mut table = TableImporter::new(Arc::clone(&input.source), input.overrides);
     let mut names = Vec::<String>::new();
     let mut cells = Vec::<Zeroizing<String>>::new();
-    let mut first = 0;
+    let mut first_line = 0;
     let mut is_grouped = false;
 
     for number in 1.. {
-        let bytes = text::line(text).map_err(|error| input.unreadable(error))?;
+        let bytes = text::read_line(text).map_err(|error| input.unreadable(error))?;
         let line =
             Zeroizing::new(bytes.as_ref().map(|line| text::decode(line)).unwrap_or_default());
 
-        if let Some((name, value)) = line.split_once(':').filter(|_| is_property(&line)) {
+        if is_property(&line)
+            && let Some((name, value)) = line.split_once(':')
+        {
             if names.is_empty() {
-                first = number;
+                first_line = number;
             }
             names.push(name.trim().to_owned());
             cells.push(Zeroizing::new(value.trim().to_owned()));
         } else if line.trim().is_empty() {
             if !names.is_empty() {
                 let titles: Vec<&str> = names.iter().map(String::as_str).collect();
-                table.set_header(&titles).map_err(|problem| input.malformed(first, problem))?;
+                table
+                    .set_header(&titles)
+                    .map_err(|problem| input.malformed(first_line, problem))?;
                 let cells = std::mem::take(&mut cells).into_iter().map(Some).collect();
-                table.add_row(&Row { location: input.location(first), cells }, results);
+                table.add_row(&Row { location: input.location(first_line), cells }, results);
                 names.clear();
             }
-        } else if let Some(computer) =
-            group_heading(&line).filter(|_| names.is_empty() && (number == 1 || is_grouped))
+        } else if names.is_empty()
+            && (number == 1 || is_grouped)
+            && let Some(computer) = group_heading(&line)
         {
             is_grouped = true;
             table.set_group(Some(computer));
-        } else if let Some(last) = cells.last_mut().filter(|_| line.starts_with(' ')) {
+        } else if line.starts_with(' ')
+            && let Some(last) = cells.last_mut()
+        {
             // A value that is wider than the console window continues on the next line.
             last.push_str(line.trim());
         } else {
             input.skip(number);
         }
 
+        // The end of the input was handled above like an empty line, which adds the last object.
         if bytes.is_none() {
             break;
         }

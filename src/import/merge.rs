@@ -1,7 +1,7 @@
 //! Merges the results of all sources.
 //!
-//! Each step reads the keys in an order in which those that it compares are adjacent, and writes
-//! them in the order that the next step needs.
+//! The keys may not fit in memory, so each step reads them sorted such that the keys that it
+//! compares are adjacent. It writes them in the order that the next step needs.
 
 mod computers;
 
@@ -15,7 +15,7 @@ use super::directory::REQUIRED_RIGHTS;
 use super::spill::{Records, SortKey, SpillError, SpillList};
 use super::{
     Computer, FoundKey, ImportResult, IncompleteSource, ListedKey, Proposal, RefusedKey, SharedKey,
-    VolumeName,
+    SourceLocation, VolumeName,
 };
 use computers::{SameName, apply_aliases, identifiers_differ};
 
@@ -60,7 +60,7 @@ pub fn merge(results: ImportResult) -> Result<MergedImport, SpillError> {
     let ImportResult { keys, computers, refused, incomplete, notes, listed, aliases, .. } = results;
     let mut counts = Counts { redated: results.redated, ..Counts::default() };
     let keys = resolve_dates(keys, &results.date_columns)?;
-    let (keys, listed) = resolve_listed(keys, listed, &refused)?;
+    let ResolvedListings { keys, withheld: listed } = resolve_listed(keys, listed, &refused)?;
 
     let keys = apply_aliases(
         keys,
@@ -76,14 +76,17 @@ pub fn merge(results: ImportResult) -> Result<MergedImport, SpillError> {
     )?;
     let computers =
         apply_aliases(computers, &aliases, Computer::clone, |computer, target| *computer = target)?;
-    let by_name = |key: &RefusedKey| Computer { name: key.computer.clone(), ..Computer::default() };
-    let refused =
-        apply_aliases(refused, &aliases, by_name, |key, target| key.computer = target.name)?;
+    let refused = apply_aliases(
+        refused,
+        &aliases,
+        |key: &RefusedKey| Computer { name: key.computer.clone(), ..Computer::default() },
+        |key, target| key.computer = target.name,
+    )?;
     drop(aliases);
 
     let mut merged = MergedImport {
         keys: SpillList::sorted(by_id),
-        without_key: SpillList::sorted(Computer::order),
+        without_key: SpillList::sorted(Computer::add_to_sort_key),
         refused,
         incomplete,
         notes,
@@ -147,29 +150,39 @@ fn by_secret(found_key: &FoundKey, key: &mut SortKey<'_>) {
 
 /// Sorts by host name, then by computer and volume, with the newest key of each volume first.
 fn by_volume(found_key: &FoundKey, key: &mut SortKey<'_>) {
-    found_key.computer.by_name(key);
-    found_key.computer.order(key);
+    found_key.computer.add_name_to_sort_key(key);
+    found_key.computer.add_to_sort_key(key);
+    let is_label = matches!(found_key.volume, Some(VolumeName::Label(_)));
+    key.flag(is_label);
     match &found_key.volume {
-        None => key.flag(false).uuid(None),
-        Some(VolumeName::Guid(id)) => key.flag(false).uuid(Some(VolumeId::as_bytes(id))),
-        Some(VolumeName::Label(label)) => key.flag(true).text(label),
+        None => key.uuid(None),
+        Some(VolumeName::Guid(id)) => key.uuid(Some(VolumeId::as_bytes(id))),
+        Some(VolumeName::Label(label)) => key.text(label),
     };
     newest_first(found_key.created, key);
 }
 
 fn newest_first(created: Option<Timestamp>, key: &mut SortKey<'_>) {
+    // Keys without a time sort last. Inverting the bits of the time makes later times sort first.
     key.flag(created.is_none()).number(!created.unwrap_or_default().as_millis());
 }
 
-/// Completes the keys that have no computer from the listings of their ids. Returns the keys, and
-/// the listed keys that no source provides, not even in a refused record.
+/// The result of matching the keys with the listings of their ids.
+struct ResolvedListings {
+    keys: SpillList<FoundKey>,
+    /// The listed keys that no source provides, not even in a refused record.
+    withheld: SpillList<ListedKey>,
+}
+
+/// Matches the keys with the listings of their ids. A key without a computer takes its metadata
+/// from its listing. A listing that has no key is returned as withheld.
 fn resolve_listed(
     keys: SpillList<FoundKey>,
     listed: SpillList<ListedKey>,
     refused: &SpillList<RefusedKey>,
-) -> Result<(SpillList<FoundKey>, SpillList<ListedKey>), SpillError> {
+) -> Result<ResolvedListings, SpillError> {
     if listed.is_empty() {
-        return Ok((keys, listed));
+        return Ok(ResolvedListings { keys, withheld: listed });
     }
 
     let mut refused_ids = SpillList::<ProtectorId>::sorted(|id, key| _ = key.id(Some(*id)));
@@ -184,10 +197,13 @@ fn resolve_listed(
     let mut listed = listed.iter();
     let mut refused_ids = refused_ids.iter();
 
-    while let Some(mut last) = listed.next().transpose()? {
-        let id = last.protector;
+    // All three lists are sorted by id, so they can be walked together.
+    while let Some(mut listing) = listed.next().transpose()? {
+        let id = listing.protector;
+
+        // If an id is listed several times, use its last listing.
         while let Some(later) = listed.next_if(|later| later.protector == id)? {
-            last = later;
+            listing = later;
         }
 
         while let Some(key) = keys.next_if(|key| key.protector < Some(id))? {
@@ -196,17 +212,17 @@ fn resolve_listed(
 
         if keys.peek()?.is_none_or(|key| key.protector != Some(id)) {
             if !refused_ids.skip_to(&id)? {
-                withheld.push(last);
+                withheld.push(listing);
             }
             continue;
         }
 
         while let Some(mut key) = keys.next_if(|key| key.protector == Some(id))? {
             if key.computer.name.is_empty() {
-                key.computer.clone_from(&last.computer);
-                key.volume_kind = last.volume_kind;
-                key.volume = key.volume.or_else(|| last.volume.clone());
-                key.created = key.created.or(last.created);
+                key.computer.clone_from(&listing.computer);
+                key.volume_kind = listing.volume_kind;
+                key.volume = key.volume.or_else(|| listing.volume.clone());
+                key.created = key.created.or(listing.created);
             }
             completed.push(key);
         }
@@ -215,7 +231,7 @@ fn resolve_listed(
     for key in keys {
         completed.push(key?);
     }
-    Ok((completed, withheld))
+    Ok(ResolvedListings { keys: completed, withheld })
 }
 
 /// Normalises the domain of each key's computer. Both lists are sorted by host name, and the result
@@ -256,23 +272,25 @@ impl MergedImport {
     ) -> Result<SpillList<FoundKey>, SpillError> {
         let mut keys = keys.iter();
         let mut distinct = SpillList::sorted(by_id);
-        while let Some(mut kept) = keys.next().transpose()? {
-            while let Some(mut next) = keys.next_if(|next| {
-                next.key == kept.key
-                    && (next.protector == kept.protector || next.protector.is_none())
+
+        // The sort order puts the best copy of a key first. Following copies with the same id or
+        // without an id are merged into it.
+        while let Some(mut key) = keys.next().transpose()? {
+            while let Some(mut duplicate) = keys.next_if(|next| {
+                next.key == key.key && (next.protector == key.protector || next.protector.is_none())
             })? {
                 counts.repeated += 1;
-                kept.fill_from(&mut next);
-                if are_different(&kept.computer, &next.computer) {
+                key.fill_from(&mut duplicate);
+                if are_different(&key.computer, &duplicate.computer) {
                     self.shared.push(SharedKey {
-                        location: next.location,
-                        protector: kept.protector,
-                        kept: kept.computer.clone(),
-                        other: next.computer,
+                        location: duplicate.location,
+                        protector: key.protector,
+                        kept: key.computer.clone(),
+                        other: duplicate.computer,
                     });
                 }
             }
-            distinct.push(kept);
+            distinct.push(key);
         }
 
         Ok(distinct)
@@ -293,28 +311,30 @@ impl MergedImport {
                 remaining.push(first);
                 continue;
             };
-            let second = second.location.clone();
+            let second_location = second.location.clone();
 
-            let mut refuse = |key: &FoundKey| {
-                let other = if key.location == first.location { &second } else { &first.location };
-                self.refused.push(RefusedKey {
-                    location: key.location.clone(),
-                    computer: key.computer.name.clone(),
-                    protector: key.protector,
-                    reason: format!(
-                        "differs from the key with the same id at {other}: find out which one is \
-                         right"
-                    ),
-                });
-            };
-
-            refuse(&first);
+            self.refuse_as_different(&first, &second_location);
             while let Some(key) = keys.next_if(has_same_id)? {
-                refuse(&key);
+                // Each refusal names the location of another key with the same id.
+                let other =
+                    if key.location == first.location { &second_location } else { &first.location };
+                self.refuse_as_different(&key, other);
             }
         }
 
         Ok(remaining)
+    }
+
+    /// Refuses a key because the one with the same id at `other` has a different secret.
+    fn refuse_as_different(&mut self, key: &FoundKey, other: &SourceLocation) {
+        self.refused.push(RefusedKey {
+            location: key.location.clone(),
+            computer: key.computer.name.clone(),
+            protector: key.protector,
+            reason: format!(
+                "differs from the key with the same id at {other}: find out which one is right"
+            ),
+        });
     }
 
     /// Adds the keys, which are sorted by volume, counts the computers, and lists those without a
@@ -328,32 +348,25 @@ impl MergedImport {
         let mut keys = keys.iter();
         let mut computers = computers.iter();
         while let Some(group) = SameName::read(&mut computers)? {
-            let mut with_key = BTreeSet::new();
+            let mut owners = BTreeSet::new();
             while let Some(key) = keys.peek()? {
                 let name = key.computer.name.to_lowercase();
                 if name > group.name {
                     break;
                 }
                 if name == group.name {
-                    let domain = key.computer.domain.to_lowercase();
-                    with_key.insert((domain, key.computer.identifiers().map(String::clone)));
+                    owners.insert(KeyOwner::of(&key.computer));
                 }
                 self.add_next_computer(&mut keys, counts)?;
             }
 
             self.computers += group.computers.len();
             counts.shared_names += u64::from(group.has_several_machines());
-            self.without_key.extend(group.computers.into_iter().filter(|computer| {
-                let domain = computer.domain.to_lowercase();
-                let identifiers = computer.identifiers();
-                let is_same_computer =
-                    |(other_domain, other_identifiers): &(String, [String; 3])| {
-                        let mut pairs = identifiers.iter().zip(other_identifiers);
-                        may_be_same_domain(&domain, other_domain)
-                            && pairs.all(|(value, other)| value.is_empty() || *value == other)
-                    };
-                !computer.deleted && !with_key.iter().any(is_same_computer)
-            }));
+            for computer in group.computers {
+                if !computer.deleted && !owners.iter().any(|owner| owner.may_be(&computer)) {
+                    self.without_key.push(computer);
+                }
+            }
         }
 
         while keys.peek()?.is_some() {
@@ -363,9 +376,10 @@ impl MergedImport {
         Ok(())
     }
 
-    /// Adds the keys of one computer, and clears the disclosed flag of those that have since been
-    /// replaced, because they need no rotation. Without a volume id, this is known only for the
-    /// operating system volume: a computer may have several volumes of the other kinds.
+    /// Adds the keys of one computer. Clears the disclosed flag of each key that a newer key of the
+    /// same volume has replaced, because it needs no rotation. If a key has no volume id, this is
+    /// done only for the operating system volume, since a computer may have several volumes of the
+    /// other kinds.
     fn add_next_computer(
         &mut self,
         keys: &mut Records<'_, FoundKey>,
@@ -383,13 +397,22 @@ impl MergedImport {
         while let Some(mut key) = keys.next_if(|key| key.computer == computer)? {
             let is_system = key.volume_kind == VolumeKind::OperatingSystem;
             if has_name && (key.volume.is_some() || is_system) {
+                // Each volume's newest key comes first, so start again when the volume changes.
                 newest.take_if(|(volume, _)| *volume != key.volume);
-                let (_, time) = newest.get_or_insert_with(|| (key.volume.clone(), key.created));
-                key.disclosed &= key.created >= *time || key.created.is_none();
+                let (_, newest_time) =
+                    newest.get_or_insert_with(|| (key.volume.clone(), key.created));
+                let is_replaced = key.created.is_some() && key.created < *newest_time;
+                if is_replaced {
+                    key.disclosed = false;
+                }
             }
 
-            if let Some(volume) = key.volume.as_ref().filter(|_| has_name && is_system) {
-                has_several |= system_volume.get_or_insert_with(|| volume.clone()) != volume;
+            if has_name
+                && is_system
+                && let Some(volume) = &key.volume
+            {
+                let first_volume = system_volume.get_or_insert_with(|| volume.clone());
+                has_several |= first_volume != volume;
             }
 
             counts.without_computer += u64::from(!has_name && key.protector.is_some());
@@ -403,16 +426,16 @@ impl MergedImport {
 
     /// Reports the sources that withhold keys, and an import that has found nothing at all.
     fn report_incomplete(&mut self) -> Result<(), SpillError> {
-        let mut missing: BTreeMap<(Arc<str>, String), u64> = BTreeMap::new();
+        let mut counts: BTreeMap<WithholdingSource, u64> = BTreeMap::new();
         for listed in self.listed.iter() {
             let ListedKey { location, remedy, .. } = listed?;
-            *missing.entry((location.source, remedy)).or_default() += 1;
+            *counts.entry(WithholdingSource { source: location.source, remedy }).or_default() += 1;
         }
 
-        self.incomplete.extend(missing.into_iter().map(|((source, remedy), count)| {
+        for (WithholdingSource { source, remedy }, count) in counts {
             let symptom = format!("recovery keys that it lists without their secret: {count}");
-            IncompleteSource { source, symptom, remedy }
-        }));
+            self.incomplete.push(IncompleteSource { source, symptom, remedy });
+        }
 
         if self.keys.is_empty() && self.refused.is_empty() && self.incomplete.is_empty() {
             self.incomplete.push(IncompleteSource {
@@ -427,8 +450,47 @@ impl MergedImport {
 
     fn check(&self) -> Result<(), SpillError> {
         let Self { keys, without_key, refused, incomplete, notes, listed, shared, .. } = self;
-        keys.check().and(without_key.check()).and(refused.check()).and(incomplete.check())?;
-        notes.check().and(listed.check()).and(shared.check())
+        keys.check()?;
+        without_key.check()?;
+        refused.check()?;
+        incomplete.check()?;
+        notes.check()?;
+        listed.check()?;
+        shared.check()
+    }
+}
+
+/// A source that lists keys without their secret, and what it needs to return them.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct WithholdingSource {
+    source: Arc<str>,
+    remedy: String,
+}
+
+/// What distinguishes a computer that has a key from others with the same host name.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct KeyOwner {
+    /// The domain in lower case.
+    domain: String,
+    identifiers: [String; 3],
+}
+
+impl KeyOwner {
+    fn of(computer: &Computer) -> Self {
+        Self {
+            domain: computer.domain.to_lowercase(),
+            identifiers: computer.identifiers().map(String::clone),
+        }
+    }
+
+    /// Returns true if nothing that is known about `computer` contradicts this owner.
+    fn may_be(&self, computer: &Computer) -> bool {
+        let identifiers_agree = computer
+            .identifiers()
+            .into_iter()
+            .zip(&self.identifiers)
+            .all(|(value, own)| value.is_empty() || value == own);
+        identifiers_agree && may_be_same_domain(&computer.domain.to_lowercase(), &self.domain)
     }
 }
 
@@ -470,9 +532,11 @@ impl Counts {
             ),
         ];
 
-        let nonzero = findings.into_iter().filter(|(count, ..)| *count > 0);
-        notes
-            .extend(nonzero.map(|(count, subject, advice)| format!("{subject}: {count}.{advice}")));
+        for (count, subject, advice) in findings {
+            if count > 0 {
+                notes.push(format!("{subject}: {count}.{advice}"));
+            }
+        }
     }
 }
 
@@ -483,12 +547,15 @@ fn is_unnamed(computer: &Computer) -> bool {
 
 /// Returns true if two records name different computers. One of them may lack the domain.
 fn are_different(computer: &Computer, other: &Computer) -> bool {
+    if is_unnamed(computer) || is_unnamed(other) {
+        return false;
+    }
+
     let has_domains = !computer.domain.is_empty() && !other.domain.is_empty();
-    !is_unnamed(computer)
-        && !is_unnamed(other)
-        && (!computer.name.eq_ignore_ascii_case(&other.name)
-            || identifiers_differ(computer.identifiers(), other.identifiers())
-            || has_domains && !computer.domain.eq_ignore_ascii_case(&other.domain))
+    let domains_differ = has_domains && !computer.domain.eq_ignore_ascii_case(&other.domain);
+    !computer.name.eq_ignore_ascii_case(&other.name)
+        || identifiers_differ(computer.identifiers(), other.identifiers())
+        || domains_differ
 }
 
 impl FoundKey {
@@ -497,9 +564,12 @@ impl FoundKey {
         self.package = self.package.take().or(other.package.take());
         self.user = self.user.take().or(other.user.take());
         self.created = self.created.or(other.created);
-        // A GUID is the greater, and the better id.
+        // `max` prefers a GUID to a label, and either to `None`. A GUID identifies the volume best.
         self.volume = self.volume.take().max(other.volume.take());
         self.disclosed |= other.disclosed;
+
+        // The operating system kind is also the default for an unknown kind, so the duplicate's
+        // kind takes precedence over it.
         if self.volume_kind == VolumeKind::OperatingSystem {
             self.volume_kind = other.volume_kind;
         }

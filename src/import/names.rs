@@ -31,34 +31,57 @@ impl ParsedDn {
     /// Extracts the computer, key id and creation time from a distinguished name (RFC 4514) or a
     /// canonical name (`corp.example/Laptops/PC-0042`).
     pub(super) fn new(dn: &str) -> Self {
-        let parts = if dn.contains('=') { parts(&unescape_csvde(dn)) } else { canonical_parts(dn) };
-        let id = parts.first().and_then(|(_, name)| id_in_name(name));
-        let created = parts.first().filter(|_| id.is_some()).and_then(|(_, name)| time(name));
+        let parts =
+            if dn.contains('=') { split_dn(&unescape_csvde(dn)) } else { split_canonical_name(dn) };
+        let object_name = parts.first().map_or("", |part| part.value.as_str());
+        let id = id_in_name(object_name);
+        let created = if id.is_some() { time(object_name) } else { None };
 
-        let domain: Vec<&str> = parts
-            .iter()
-            .filter(|(kind, _)| kind == "dc")
-            .map(|(_, value)| value.as_str())
-            .collect();
-        let named = parts.get(usize::from(id.is_some())).filter(|(kind, _)| kind == "cn");
-        let computer = match named {
-            // A name that does not end with the domain was truncated, possibly within this
-            // component.
-            Some((_, name)) if !domain.is_empty() && !dn.ends_with("...") && !dn.ends_with('…') =>
-            {
-                let (name, mark) = name.split_once('\n').unwrap_or((name, ""));
+        let labels: Vec<&str> =
+            parts.iter().filter(|part| part.kind == "dc").map(|part| part.value.as_str()).collect();
+        // A name that does not end with the domain was truncated. The cut may be within the
+        // computer's name, so no computer is taken from it.
+        let is_truncated = labels.is_empty() || dn.ends_with("...") || dn.ends_with('…');
+
+        // The computer is the second part of a recovery object's name, and otherwise the first.
+        let computer = match parts.get(usize::from(id.is_some())) {
+            Some(part) if part.kind == "cn" && !is_truncated => {
+                // The name of a deleted object continues with a line feed and `DEL:`.
+                let (name, mark) = part.value.split_once('\n').unwrap_or((part.value.as_str(), ""));
                 let is_container = name == "Deleted Objects";
                 let name = if is_container { "" } else { name };
-                let deleted = is_container || mark.starts_with("DEL:");
-                let domain = domain.join(".");
-                let domain = displayable(&domain).to_owned();
-                let name = displayable(name).to_owned();
-                Computer { domain, name, deleted, ..Computer::default() }
+                Computer {
+                    domain: displayable(&labels.join(".")).to_owned(),
+                    name: displayable(name).to_owned(),
+                    deleted: is_container || mark.starts_with("DEL:"),
+                    ..Computer::default()
+                }
             }
             _ => Computer::default(),
         };
 
         Self { id, created, computer }
+    }
+}
+
+/// One part of a distinguished name, such as `CN=PC-0042`.
+struct DnPart {
+    /// The attribute in lower case.
+    kind: String,
+    /// The unescaped value.
+    value: String,
+}
+
+impl DnPart {
+    fn new(kind: &str, value: &str) -> Self {
+        Self { kind: kind.to_ascii_lowercase(), value: value.to_owned() }
+    }
+
+    /// Parses an unescaped `attribute=value`.
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let text = String::from_utf8_lossy(bytes);
+        let (kind, value) = text.split_once('=')?;
+        Some(Self::new(kind.trim(), value.trim()))
     }
 }
 
@@ -69,33 +92,26 @@ fn unescape_csvde(dn: &str) -> String {
 }
 
 /// Converts a canonical name to the parts of the equivalent distinguished name.
-fn canonical_parts(name: &str) -> Vec<(String, String)> {
+fn split_canonical_name(name: &str) -> Vec<DnPart> {
     let Some((domain, path)) = name.split_once('/') else { return Vec::new() };
-    let objects = path.rsplit('/').map(|object| ("cn".to_owned(), object.to_owned()));
-    objects.chain(domain.split('.').map(|label| ("dc".to_owned(), label.to_owned()))).collect()
+    let objects = path.rsplit('/').map(|object| DnPart::new("cn", object));
+    let labels = domain.split('.').map(|label| DnPart::new("dc", label));
+    objects.chain(labels).collect()
 }
 
-/// Splits a distinguished name into pairs of lower-case attribute and unescaped value.
-fn parts(dn: &str) -> Vec<(String, String)> {
+/// Splits a distinguished name into its parts.
+fn split_dn(dn: &str) -> Vec<DnPart> {
     let mut parts = Vec::new();
-    let mut part = Vec::new();
+    let mut part: Vec<u8> = Vec::new();
     let mut bytes = dn.bytes().peekable();
-
-    let mut end = |part: &mut Vec<u8>| {
-        let text = String::from_utf8_lossy(part).into_owned();
-        if let Some((kind, value)) = text.split_once('=') {
-            parts.push((kind.trim().to_ascii_lowercase(), value.trim().to_owned()));
-        }
-        part.clear();
-    };
 
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => {
                 let Some(first) = bytes.next() else { break };
-                let hex =
+                let parse_hex_digit =
                     |byte: u8| char::from(byte).to_digit(16).and_then(|n| u8::try_from(n).ok());
-                match (hex(first), bytes.peek().copied().and_then(hex)) {
+                match (parse_hex_digit(first), bytes.peek().copied().and_then(parse_hex_digit)) {
                     (Some(high), Some(low)) => {
                         bytes.next();
                         part.push(high << 4 | low);
@@ -103,12 +119,15 @@ fn parts(dn: &str) -> Vec<(String, String)> {
                     _ => part.push(first),
                 }
             }
-            b',' => end(&mut part),
+            b',' => {
+                parts.extend(DnPart::parse(&part));
+                part.clear();
+            }
             _ => part.push(byte),
         }
     }
 
-    end(&mut part);
+    parts.extend(DnPart::parse(&part));
     parts
 }
 
@@ -117,7 +136,7 @@ fn parts(dn: &str) -> Vec<(String, String)> {
 pub(super) fn id_in_name(text: &str) -> Option<ProtectorId> {
     let (before, rest) = text.split_once('{')?;
     let (id, _) = rest.split_once('}')?;
-    before.contains("T").then(|| id.parse().ok()).flatten()
+    if before.contains("T") { id.parse().ok() } else { None }
 }
 
 /// Returns `text` if it is safe to display as a name. Returns an empty string if it is not a valid
@@ -132,10 +151,15 @@ fn id_from_bytes(bytes: &[u8]) -> Option<ProtectorId> {
 }
 
 /// Returns the key id in a directory attribute: 16 bytes in Microsoft's byte order, or text as for
-/// [`id`]. The first 16 characters of a GUID are not mistaken for its bytes.
+/// [`id`]. A value that has only the characters of a GUID is read as text, so that a GUID cut to 16
+/// characters is not mistaken for 16 bytes.
 pub(super) fn id_of_attribute(value: &[u8]) -> Option<ProtectorId> {
     let is_text = value.iter().all(|byte| byte.is_ascii_hexdigit() || b"{-".contains(byte));
-    id_from_bytes(value).filter(|_| !is_text).or_else(|| id(std::str::from_utf8(value).ok()?))
+    if !is_text && let Some(id) = id_from_bytes(value) {
+        return Some(id);
+    }
+
+    id(std::str::from_utf8(value).ok()?)
 }
 
 /// Parses a key id: a GUID with or without braces, or 16 bytes in Microsoft's byte order written as
@@ -156,9 +180,15 @@ pub(super) fn id(text: &str) -> Option<ProtectorId> {
         return Some(id);
     }
 
-    let numbers = text.split(|c: char| !c.is_ascii_digit()).filter(|number| !number.is_empty());
-    let bytes: Result<Vec<u8>, _> = numbers.take(17).map(str::parse).collect();
-    id_from_bytes(&bytes.ok()?)
+    // Read one number more than the 16 bytes of an id, so that a longer list is rejected.
+    let bytes = text
+        .split(|c: char| !c.is_ascii_digit())
+        .filter(|number| !number.is_empty())
+        .take(17)
+        .map(str::parse)
+        .collect::<Result<Vec<u8>, _>>()
+        .ok()?;
+    id_from_bytes(&bytes)
 }
 
 /// Returns the volume with this GUID; `None` for the nil GUID, which stands for an unknown volume.
@@ -169,20 +199,29 @@ pub(super) fn volume_of_guid(guid: ProtectorId) -> Option<VolumeName> {
 /// Parses a volume's id: a GUID in any form that [`id`] accepts or in a path such as
 /// `\\?\Volume{...}\`, a row number or a drive letter. Returns `None` for other text.
 pub(super) fn volume(text: &str) -> Option<VolumeName> {
-    let in_braces = || text.split_once('{')?.1.split_once('}')?.0.parse().ok();
-    if let Some(guid) = id(text).or_else(in_braces) {
+    if let Some(guid) = id(text).or_else(|| guid_in_braces(text)) {
         return volume_of_guid(guid);
     }
 
-    // PowerShell prints the first four bytes of a GUID, which distinguish a computer's volumes.
-    let shown = ["...}", "…}"].iter().find_map(|end| text.strip_suffix(*end));
-    if let Some(first) = shown.and_then(bytes).filter(|first| first.len() >= 4) {
-        return Some(VolumeName::Label(hex::encode(first)));
+    // PowerShell cuts a list of bytes off after four. These four bytes of the GUID suffice to
+    // distinguish a computer's volumes, so use them as a label.
+    if let Some(truncated_list) = text.strip_suffix("...}").or_else(|| text.strip_suffix("…}"))
+        && let Some(first_bytes) = bytes(truncated_list)
+        && first_bytes.len() >= 4
+    {
+        return Some(VolumeName::Label(hex::encode(first_bytes)));
     }
 
     let label = text.trim_end_matches([':', '\\']);
     let is_label = (1..=20).contains(&label.len()) && label.chars().all(char::is_alphanumeric);
     is_label.then(|| VolumeName::Label(label.to_uppercase()))
+}
+
+/// Parses the text in the first pair of braces as a GUID.
+fn guid_in_braces(text: &str) -> Option<ProtectorId> {
+    let (_, rest) = text.split_once('{')?;
+    let (guid, _) = rest.split_once('}')?;
+    guid.parse().ok()
 }
 
 /// Parses binary data that was written as text: csvde's `X'ff00'`, SQL's `0xFF00`, decimal numbers
@@ -192,16 +231,20 @@ pub(super) fn bytes(text: &str) -> Option<Vec<u8>> {
         return hex::decode(hex.trim_end_matches('\'').replace(" 0x", "")).ok();
     }
 
-    let numbers = text.split([' ', ',', '{', '}']).filter(|number| !number.is_empty());
-    let numbers: Result<Vec<u8>, _> = numbers.map(str::parse).collect();
-    numbers.ok().or_else(|| STANDARD.decode(text).ok()).filter(|bytes| !bytes.is_empty())
+    text.split([' ', ',', '{', '}'])
+        .filter(|number| !number.is_empty())
+        .map(str::parse)
+        .collect::<Result<Vec<u8>, _>>()
+        .or_else(|_| STANDARD.decode(text))
+        .ok()
+        .filter(|bytes| !bytes.is_empty())
 }
 
 /// Returns the key id from an object's attribute or its name, which must agree if both have one.
 ///
 /// # Errors
 /// Returns a refusal reason, worded to follow a location, if the ids differ.
-pub(super) fn same_id(
+pub(super) fn reconcile_ids(
     attribute: Option<ProtectorId>,
     name: Option<ProtectorId>,
 ) -> Result<Option<ProtectorId>, &'static str> {
@@ -222,42 +265,49 @@ pub(super) fn same_id(
 /// treated as UTC. Returns `None` if the text is invalid, and for a date such as `3/4/2026`, whose
 /// order only its column can show.
 pub(super) fn time(text: &str) -> Option<Timestamp> {
-    // Most rows have no object name, and trying every format on it would slow them all down.
+    // Return early for speed: most rows have no object name, and would otherwise be tried with
+    // every format.
     if text.is_empty() {
         return None;
     }
 
     // .NET on Linux and recent Windows put a narrow space before AM and PM.
     let text = text.split('{').next()?.trim().replace('\u{202f}', " ").replace("\\+", "+");
-    let text = text.as_str();
-    let civil = |time: jiff::civil::DateTime| {
-        time.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok().map(|time| time.timestamp())
-    };
-    let date = || text.trim_start_matches(['/', '\\']).strip_prefix("Date(")?.split(')').next();
-
-    let time = if let Some(ms) = date() {
-        jiff::Timestamp::from_millisecond(ms.parse().ok()?).ok()
+    let time = if let Some(rest) = text.trim_start_matches(['/', '\\']).strip_prefix("Date(") {
+        let ms = rest.split(')').next()?.parse().ok()?;
+        jiff::Timestamp::from_millisecond(ms).ok()?
     } else if text.len() >= 14 && text.bytes().take(14).all(|byte| byte.is_ascii_digit()) {
-        jiff::civil::DateTime::strptime("%Y%m%d%H%M%S", text.get(..14)?).ok().and_then(civil)
+        let civil = jiff::civil::DateTime::strptime("%Y%m%d%H%M%S", text.get(..14)?).ok()?;
+        in_utc(civil)?
     } else {
-        let formats = [
-            "%A, %B %d, %Y %I:%M:%S %p",
-            "%d.%m.%Y %H:%M:%S",
-            "%d.%m.%Y %H:%M",
-            "%Y/%m/%d %H:%M:%S",
-        ];
-        let local =
-            || formats.iter().find_map(|format| jiff::civil::DateTime::strptime(format, text).ok());
-        let plain = || {
-            let time = text.parse::<jiff::civil::DateTime>().ok().or_else(local);
-            time.and_then(civil)
-        };
-        // SQL Server puts a space before the offset.
-        let joined = text.replace(" +", "+").replace(" -", "-");
-        joined.parse::<jiff::Timestamp>().ok().or_else(plain)
+        parse_formatted_time(&text)?
     };
 
-    u64::try_from(time?.as_millisecond()).ok().map(Timestamp::from_millis)
+    u64::try_from(time.as_millisecond()).ok().map(Timestamp::from_millis)
+}
+
+/// Parses a time in ISO 8601 or in one of the common local formats.
+fn parse_formatted_time(text: &str) -> Option<jiff::Timestamp> {
+    const LOCAL_FORMATS: [&str; 4] =
+        ["%A, %B %d, %Y %I:%M:%S %p", "%d.%m.%Y %H:%M:%S", "%d.%m.%Y %H:%M", "%Y/%m/%d %H:%M:%S"];
+
+    // SQL Server puts a space before the offset, so remove that space before parsing.
+    if let Ok(time) = text.replace(" +", "+").replace(" -", "-").parse::<jiff::Timestamp>() {
+        return Some(time);
+    }
+    if let Ok(time) = text.parse::<jiff::civil::DateTime>() {
+        return in_utc(time);
+    }
+
+    LOCAL_FORMATS
+        .iter()
+        .find_map(|format| jiff::civil::DateTime::strptime(format, text).ok())
+        .and_then(in_utc)
+}
+
+/// Interprets a time without an offset as UTC.
+fn in_utc(time: jiff::civil::DateTime) -> Option<jiff::Timestamp> {
+    time.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok().map(|time| time.timestamp())
 }
 
 /// Parses the time in a table cell, which may also be a date such as `3/4/2026`.

@@ -3,11 +3,11 @@
 
 use std::io::{self, BufRead};
 
-use holdfast_core::domain::VolumeKind;
+use holdfast_core::domain::{ProtectorId, VolumeKind};
 
 use super::key::{self, KeyMetadata, is_key};
 use super::text::{self, Input};
-use super::{Computer, ImportResult, VolumeName, fields, names};
+use super::{Computer, ImportResult, SourceLocation, VolumeName, fields, names};
 
 /// The heading that an English `manage-bde` prints above the id of a recovery password.
 pub(super) const HEADING: &str = "Numerical Password:";
@@ -38,9 +38,10 @@ struct Headings {
 
 impl Headings {
     /// Records the heading in `line`. Returns false if the line is no heading.
-    fn read(&mut self, line: &str, results: &mut ImportResult) -> bool {
+    fn record_heading(&mut self, line: &str, results: &mut ImportResult) -> bool {
         if line.starts_with("BitLocker") {
-            // The output of another run begins, which may be from another computer.
+            // This title line begins the output of another run. That run may be from another
+            // computer, so forget the earlier headings.
             if self.volume.is_some() {
                 *self = Self::default();
             }
@@ -73,6 +74,15 @@ impl Headings {
         }
         is_computer
     }
+
+    /// Returns the metadata of a key below these headings.
+    fn metadata(&self, location: SourceLocation, id: Option<ProtectorId>) -> KeyMetadata {
+        KeyMetadata {
+            volume: self.volume.clone(),
+            volume_kind: self.kind.unwrap_or(VolumeKind::OperatingSystem),
+            ..KeyMetadata::new(location, self.computer.clone(), id)
+        }
+    }
 }
 
 /// Reads all keys of a saved BitLocker recovery key file, or of `manage-bde` output, into the
@@ -88,23 +98,20 @@ pub(super) fn read(
     let mut headings = Headings::default();
 
     for line in 1.. {
-        let Some(bytes) = text::line(text)? else { break };
+        let Some(bytes) = text::read_line(text)? else { break };
         let words = zeroize::Zeroizing::new(text::decode(&bytes));
-        if headings.read(words.trim(), results) {
+        let is_heading = headings.record_heading(words.trim(), results);
+        if is_heading {
             id = Ok(None);
             is_password = false;
             continue;
         }
 
-        let metadata = |id| KeyMetadata {
-            volume: headings.volume.clone(),
-            volume_kind: headings.kind.unwrap_or(VolumeKind::OperatingSystem),
-            ..KeyMetadata::new(input.location(line), headings.computer.clone(), id)
-        };
+        let metadata_for_id = |id| headings.metadata(input.location(line), id);
         if is_key_line(&words) {
             match std::mem::replace(&mut id, Ok(None)) {
-                Ok(id) => key::add(metadata(id), &words, results),
-                Err(reason) => metadata(None).refuse_key(&words, reason, results),
+                Ok(id) => key::add(metadata_for_id(id), &words, results),
+                Err(reason) => metadata_for_id(None).refuse_key(&words, reason, results),
             }
         } else if words.trim() == HEADING {
             id = Ok(None);
@@ -113,9 +120,11 @@ pub(super) fn read(
             match names::id(word) {
                 Some(protector) => {
                     id = Ok(Some(protector));
-                    // Reported as missing unless a source provides this key.
-                    if std::mem::take(&mut is_password) {
-                        metadata(Some(protector)).record_listed(
+                    // Record the id as listed now. The merge reports it as missing unless a source,
+                    // including this one, provides its key.
+                    if is_password {
+                        is_password = false;
+                        metadata_for_id(Some(protector)).record_listed(
                             protector,
                             UNLOCKED_VOLUME_REMEDY,
                             results,

@@ -2,8 +2,8 @@
 //! --show-keys`, and responses of the REST API.
 //!
 //! None of these identifies the device, and the key has no id, so the file name is used as the
-//! computer name. The API's `key-id` is ignored: it is derived from a digest of the key, and snapd
-//! discards it after five minutes.
+//! computer name. The API's `key-id` is ignored, because it is only a temporary handle: it is
+//! derived from a digest of the key, and snapd discards it after five minutes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -46,27 +46,28 @@ impl SnapdKeys {
     /// Any 16 bytes are a valid key, so a binary key is accepted only if the file name ends in
     /// `.key`.
     pub(super) fn parse(name: &str, file: &[u8]) -> Option<Self> {
-        let owned = |text: &str| Zeroizing::new(text.to_owned());
-        let keys = |recovery, reinstall: Option<&str>| {
-            Some(Self { recovery: owned(recovery), reinstall: reinstall.map(owned) })
+        let to_secret = |text: &str| Zeroizing::new(text.to_owned());
+        let build_keys = |recovery, reinstall: Option<&str>| {
+            Some(Self { recovery: to_secret(recovery), reinstall: reinstall.map(to_secret) })
         };
 
         if let Ok(bytes) = file.try_into()
             && Path::new(name).extension().is_some_and(|ending| ending == "key")
         {
-            let recovery = owned(RecoveryKey::from_snapd_bytes(bytes).expose_secret());
+            let recovery = to_secret(RecoveryKey::from_snapd_bytes(bytes).expose_secret());
             return Some(Self { recovery, reinstall: None });
         }
 
         if let Ok(ApiResponse { result }) = serde_json::from_slice(file) {
-            return keys(result.recovery_key, result.reinstall_key);
+            return build_keys(result.recovery_key, result.reinstall_key);
         }
 
+        // The longest format has four words. Take one more, so that longer text matches no format.
         let words: Vec<&str> = std::str::from_utf8(file).ok()?.split_whitespace().take(5).collect();
         match words[..] {
-            [key] if is_snapd(key) => keys(key, None),
-            ["recovery:", key] => keys(key, None),
-            ["recovery:", key, "reinstall:", other] => keys(key, Some(other)),
+            [key] if is_snapd(key) => build_keys(key, None),
+            ["recovery:", key] => build_keys(key, None),
+            ["recovery:", key, "reinstall:", other] => build_keys(key, Some(other)),
             _ => None,
         }
     }
@@ -74,21 +75,25 @@ impl SnapdKeys {
     /// Adds the snapd keys to the import result, for the computer after which their file is named.
     /// Refuses them if the file name is not a computer name.
     pub(super) fn add_to(self, source: &Arc<str>, results: &mut ImportResult) {
-        let file = Path::new(&**source).file_name().and_then(|name| name.to_str());
-        let file = file.unwrap_or_default();
-        let host = [".key", ".txt", ".json"].iter().find_map(|ending| file.strip_suffix(ending));
-        let host = names::displayable(host.unwrap_or(file));
+        let file =
+            Path::new(&**source).file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let stem = [".key", ".txt", ".json"]
+            .iter()
+            .find_map(|ending| file.strip_suffix(ending))
+            .unwrap_or(file);
+        let host = names::displayable(stem);
 
-        let metadata = |line, computer| {
+        let metadata_for_line = |line, computer| {
             KeyMetadata::new(SourceLocation::of_line(source, line), computer, None)
         };
         if host.is_empty() || COMMON_NAMES.contains(&host) {
             let reason =
                 "has no computer name: name the file after its computer, such as laptop-7.key";
-            return metadata(1, Computer::default()).refuse(reason, results);
+            return metadata_for_line(1, Computer::default()).refuse(reason, results);
         }
 
-        // Add the note only once: one for each of thousands of files would hide all other notes.
+        // Add the note only once, because a note for each of thousands of files would hide all
+        // other notes.
         let note = format!("{FILE_NAME_NOTE}, such as {host} for {source}.");
         results.note_once(FILE_NAME_NOTE, &note);
 
@@ -96,10 +101,12 @@ impl SnapdKeys {
         let name = name.to_owned();
         let domain = domain.to_owned();
         let computer = Computer { domain, name, ..Computer::default() };
-        key::add(metadata(1, computer.clone()), &self.recovery, results);
+        key::add(metadata_for_line(1, computer.clone()), &self.recovery, results);
         if let Some(key) = self.reinstall {
-            let metadata =
-                KeyMetadata { volume_kind: VolumeKind::FixedData, ..metadata(2, computer) };
+            let metadata = KeyMetadata {
+                volume_kind: VolumeKind::FixedData,
+                ..metadata_for_line(2, computer)
+            };
             key::add(metadata, &key, results);
         }
     }

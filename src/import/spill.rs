@@ -95,9 +95,11 @@ impl<T: Serialize + DeserializeOwned> SpillList<T> {
     /// Adds a record. After a failure to store it, every attempt to read the list fails.
     pub fn push(&mut self, record: impl Borrow<T>) {
         self.len += 1;
-        if self.failure.is_none()
-            && let Err(error) = self.store(record.borrow())
-        {
+        if self.failure.is_some() {
+            return;
+        }
+
+        if let Err(error) = self.store(record.borrow()) {
             self.failure = Some(error.into());
             self.runs = Runs::default();
         }
@@ -132,7 +134,9 @@ impl<T: Serialize + DeserializeOwned> SpillList<T> {
 
 impl<T: Serialize + DeserializeOwned> Extend<T> for SpillList<T> {
     fn extend<I: IntoIterator<Item = T>>(&mut self, records: I) {
-        records.into_iter().for_each(|record| self.push(record));
+        for record in records {
+            self.push(record);
+        }
     }
 }
 
@@ -164,12 +168,13 @@ impl<T: DeserializeOwned> Records<'_, T> {
     /// Consumes and returns the next record if it meets the condition.
     pub fn next_if(&mut self, condition: impl FnOnce(&T) -> bool) -> Result<Option<T>, SpillError> {
         let is_met = self.peek()?.is_some_and(condition);
-        Ok(self.peeked.take_if(|_| is_met))
+        if is_met { Ok(self.peeked.take()) } else { Ok(None) }
     }
 }
 
 impl<T: DeserializeOwned + Ord> Records<'_, T> {
-    /// Skips the records below `wanted` in an ascending list, and returns true if it is the next.
+    /// Skips the records below `wanted` in an ascending list. Returns true if the next record then
+    /// equals `wanted`.
     pub(crate) fn skip_to(&mut self, wanted: &T) -> Result<bool, SpillError> {
         while self.next_if(|record| record < wanted)?.is_some() {}
         Ok(self.peek()? == Some(wanted))
@@ -185,9 +190,13 @@ impl<T: DeserializeOwned> Iterator for Records<'_, T> {
         }
 
         let next = match &mut self.merge {
-            Ok(merge) => merge.pop(|block, frame| frame.record(block)).map_err(SpillError::from),
+            Ok(merge) => {
+                merge.pop(|block, frame| frame.decode_record(block)).map_err(SpillError::from)
+            }
             Err(error) => Err(error.clone()),
         };
+
+        // Continue with an empty merge, so that the iteration ends after the error.
         if next.is_err() {
             self.merge = Ok(Merge::default());
         }
@@ -204,9 +213,13 @@ impl SortKey<'_> {
     pub fn text(&mut self, text: &str) -> &mut Self {
         let start = self.0.len();
         self.0.append(text.as_bytes());
-        // UTF-8 has no byte 0xff, so adding one makes zero available as the terminator.
-        self.0.iter_mut().skip(start).for_each(|byte| *byte += 1);
-        self.flag(false)
+        // Increment every byte, so that the text contains no zero. That cannot overflow, because
+        // UTF-8 has no byte 0xff. A zero then ends the text, and sorts before any longer text.
+        for byte in self.0.iter_mut().skip(start) {
+            *byte += 1;
+        }
+        self.0.append(&[0]);
+        self
     }
 
     /// Adds a number.

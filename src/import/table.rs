@@ -14,7 +14,7 @@ use super::dates::{AmbiguousDate, CellTime, DateColumn};
 use super::directory::REQUIRED_RIGHTS;
 use super::embedded::{self, EmbeddedKey};
 use super::fields::{
-    self, ColumnOverrides, FIELDS, cell, computer, placeholder_computer, plain, split,
+    self, ColumnOverrides, FIELDS, cell, computer, placeholder_computer, plain, split_list,
 };
 use super::key::{self, KeyMetadata, is_cut_off, is_fleet, is_key, is_snapd};
 use super::names::{self, ParsedDn};
@@ -41,6 +41,23 @@ const SELECT_KEY_REMEDY: &str = "a request for each key: GET \
 /// Returns true if a cell is nothing but a key, in a format that its content identifies.
 fn is_whole_key(cell: &str) -> bool {
     is_key(cell) || is_snapd(cell) || is_fleet(cell)
+}
+
+/// Returns true if a protector's type, as a name or a number, is that of a recovery password.
+fn is_password_protector(kind: &str) -> bool {
+    kind == "3" || plain(kind).ends_with("lpassword") || plain(kind).contains("recovery")
+}
+
+/// Parses the distinguished name in a cell. csvde writes text that is not ASCII in hexadecimal.
+fn parse_dn(text: &str) -> ParsedDn {
+    if text.starts_with("X'")
+        && let Some(bytes) = names::bytes(text)
+        && let Ok(decoded_text) = String::from_utf8(bytes)
+    {
+        return ParsedDn::new(&decoded_text);
+    }
+
+    ParsedDn::new(text)
 }
 
 impl KeyMetadata {
@@ -74,6 +91,20 @@ struct RowCount {
     printed: u64,
 }
 
+/// A column from which a field of a key was read.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct UsedColumn {
+    field: &'static str,
+    name: String,
+}
+
+/// The time of a row's keys.
+struct KeyTime {
+    created: Option<Timestamp>,
+    /// Both meanings of a date whose order only its column can decide.
+    ambiguous_date: Option<AmbiguousDate>,
+}
+
 /// Importer that extracts recovery keys and computers from the rows of one table, identifying
 /// columns by name.
 #[derive(Debug)]
@@ -82,7 +113,7 @@ pub struct TableImporter<'a> {
     overrides: &'a ColumnOverrides,
     names: Vec<String>,
     labels: Vec<String>,
-    /// The overrides whose column no header has had.
+    /// The overrides whose column has not appeared in any header so far.
     unmatched: BTreeMap<&'a str, &'a str>,
     sample: proposals::Sample,
     columns: BTreeMap<&'static str, usize>,
@@ -93,10 +124,11 @@ pub struct TableImporter<'a> {
     /// The values that cannot be interpreted, by the name of their column.
     ignored: BTreeMap<String, IgnoredValues>,
     /// The columns from which each field of a key was read.
-    used: BTreeSet<(&'static str, String)>,
+    used: BTreeSet<UsedColumn>,
     /// The index of each time column in [`ImportResult::date_columns`], by its name.
     date_columns: BTreeMap<String, usize>,
-    /// Whether the keys are within a column of free text, whose other cells are no keys.
+    /// Whether the key column is free text with keys in it. A cell of that column without a key is
+    /// then a note, and not a damaged key.
     has_keys_in_text: bool,
     /// Whether the format uses the name "id" only for keys.
     is_id_of_key: bool,
@@ -111,29 +143,29 @@ pub struct TableImporter<'a> {
 impl<'a> TableImporter<'a> {
     /// Creates a table importer whose columns are not known until the header is set.
     pub fn new(source: Arc<str>, overrides: &'a ColumnOverrides) -> Self {
-        let names = Vec::new();
-        let columns = BTreeMap::new();
-        let named = overrides.iter().filter(|(_, name)| !name.is_empty());
-        let ignored = BTreeMap::new();
-        let unused = BTreeSet::new();
+        let unmatched = overrides
+            .iter()
+            .filter(|(_, name)| !name.is_empty())
+            .map(|(field, name)| (field.as_str(), name.as_str()))
+            .collect();
 
         Self {
             source,
             overrides,
-            names,
+            names: Vec::new(),
             labels: Vec::new(),
-            unmatched: named.map(|(field, name)| (field.as_str(), name.as_str())).collect(),
+            unmatched,
             sample: proposals::Sample::default(),
-            columns,
+            columns: BTreeMap::new(),
             rows: 0,
             with_key: 0,
             has_named_id: false,
-            ignored,
+            ignored: BTreeMap::new(),
             used: BTreeSet::new(),
             date_columns: BTreeMap::new(),
             has_keys_in_text: false,
             is_id_of_key: false,
-            unused,
+            unused: BTreeSet::new(),
             group: None,
             counted: None,
         }
@@ -144,8 +176,9 @@ impl<'a> TableImporter<'a> {
         Self { is_id_of_key: true, ..self }
     }
 
-    /// Returns the keys within the free text of a cell. The text of a table's only column may be a
-    /// whole row that could not be split, so its keys are left to be reported as unread.
+    /// Returns the keys within the free text of a cell. Returns none if the table has only one
+    /// column, because the cell may then be a whole row that could not be split. Its keys are later
+    /// reported as unread.
     fn embedded_keys<'t>(&self, text: &'t str) -> Vec<EmbeddedKey<'t>> {
         if self.names.len() > 1 { embedded::keys(text) } else { Vec::new() }
     }
@@ -168,7 +201,8 @@ impl<'a> TableImporter<'a> {
         results: &mut ImportResult,
     ) -> Result<(), String> {
         let numbers: Vec<String> = (1..=sample.len()).map(|number| number.to_string()).collect();
-        self.set_header(&numbers.iter().map(String::as_str).collect::<Vec<_>>())?;
+        let header: Vec<&str> = numbers.iter().map(String::as_str).collect();
+        self.set_header(&header)?;
 
         for (field, column) in fields::guess(sample) {
             if !self.columns.values().any(|chosen| *chosen == column)
@@ -198,9 +232,13 @@ impl<'a> TableImporter<'a> {
 
     /// Fails if no header so far has had an overridden column.
     pub(super) fn check_overrides(&self) -> Result<(), String> {
-        self.unmatched.first_key_value().map_or(Ok(()), |(field, name)| {
-            Err(format!("it has no column {name:?}, or several, which was named for the {field}"))
-        })
+        if let Some((field, name)) = self.unmatched.first_key_value() {
+            return Err(format!(
+                "it has no column {name:?}, or several, which was named for the {field}"
+            ));
+        }
+
+        Ok(())
     }
 
     /// Sets column names that `--column` matches, and the labels by which fields are recognised.
@@ -220,31 +258,41 @@ impl<'a> TableImporter<'a> {
             );
         }
 
-        let plain: Vec<String> = labels.iter().map(|name| plain(name)).collect();
-        let find = |name: &str| plain.iter().position(|other| other == name);
+        let plain_labels: Vec<String> = labels.iter().map(|name| plain(name)).collect();
         self.columns.clear();
         for (field, guesses) in FIELDS {
             let column = match self.overrides.get(field) {
                 Some(name) if name.is_empty() => None,
-                Some(name) => fields::find_column(names, name).inspect(|_| {
-                    self.unmatched.remove(field);
-                }),
-                None => guesses.iter().find_map(|name| find(name)),
+                Some(name) => fields::find_column(names, name),
+                None => guesses
+                    .iter()
+                    .find_map(|guess| plain_labels.iter().position(|label| label == guess)),
             };
-            self.columns.extend(column.map(|column| (field, column)));
+            if let Some(column) = column {
+                self.columns.insert(field, column);
+                self.unmatched.remove(field);
+            }
         }
 
-        // A column that was named for one field is not guessed for another.
-        let chosen = |field: &&str| self.overrides.contains_key(*field);
-        let named: Vec<_> =
-            self.columns.iter().filter(|(field, _)| chosen(field)).map(|(_, at)| *at).collect();
-        self.columns.retain(|field, at| chosen(field) || !named.contains(at));
+        // If an override assigns a column to a field, remove any other field that was guessed for
+        // that column.
+        let is_overridden = |field: &&str| self.overrides.contains_key(*field);
+        let overridden_columns: Vec<_> = self
+            .columns
+            .iter()
+            .filter(|(field, _)| is_overridden(field))
+            .map(|(_, column)| *column)
+            .collect();
+        self.columns
+            .retain(|field, column| is_overridden(field) || !overridden_columns.contains(column));
         self.names = names.iter().map(|name| (*name).to_owned()).collect();
 
-        // In a record of a computer, "id" usually identifies the computer. A volume's kind shows
-        // that the record is that of a key, as in Entra.
-        let has = |field| self.columns.contains_key(field);
-        let is_of_computer = (has("computer") || has("serial")) && !has("kind");
+        // A column called just "id" in a record of a computer usually identifies the computer, so
+        // do not use it as the key id. A record that has a volume kind describes a key, as in
+        // Entra, so its "id" is kept.
+        let has_column = |field| self.columns.contains_key(field);
+        let is_of_computer =
+            (has_column("computer") || has_column("serial")) && !has_column("kind");
         if self.has_generic_id() && is_of_computer && !self.is_id_of_key {
             self.columns.remove("id");
         }
@@ -252,43 +300,57 @@ impl<'a> TableImporter<'a> {
         Ok(())
     }
 
-    /// Identifies the key column by a row's content, if no column name has.
+    /// Identifies the key column by a row's content, if it was not identified by its name.
     fn find_key_column(&mut self, row: &Row) {
         if self.columns.contains_key("key") || self.overrides.contains_key("key") {
             return;
         }
 
-        let find = |matches: &dyn Fn(&str) -> bool| {
+        let find_column = |matches: &dyn Fn(&str) -> bool| {
             row.cells.iter().position(|cell| cell.as_ref().is_some_and(|cell| matches(cell)))
         };
-        let in_list = || find(&|cell| split(cell).into_iter().all(is_whole_key));
-        let in_text = || find(&|cell| !self.embedded_keys(cell).is_empty());
-        let key = find(&is_whole_key).or_else(in_text).or_else(in_list);
-        self.columns.extend(key.map(|key| ("key", key)));
+        let column = find_column(&is_whole_key)
+            .or_else(|| find_column(&|cell| !self.embedded_keys(cell).is_empty()))
+            .or_else(|| find_column(&|cell| split_list(cell).into_iter().all(is_whole_key)));
+        if let Some(column) = column {
+            self.columns.insert("key", column);
+        }
     }
 
     /// Returns the time of a row's keys, or both of its meanings if only the column can decide.
-    fn key_time(
+    fn read_key_time(
         &mut self,
         named_at: Option<Timestamp>,
         in_cell: Option<CellTime>,
         results: &mut ImportResult,
-    ) -> (Option<Timestamp>, Option<AmbiguousDate>) {
-        let time = in_cell.and_then(|time| match time {
-            CellTime::Exact(time) => Some(Ok(time)),
-            // The name of a recovery object has the key's own time.
-            CellTime::Ambiguous { .. } if named_at.is_some() => None,
-            CellTime::MonthFirst(_) | CellTime::DayFirst(_) | CellTime::Ambiguous { .. } => {
-                let name = names::displayable(self.name_of("time")).to_owned();
-                let index = *self.date_columns.entry(name).or_insert_with(|| {
-                    results.date_columns.push(DateColumn::default());
-                    results.date_columns.len() - 1
-                });
-                Some(results.date_columns.get_mut(index)?.add(index, time))
+    ) -> KeyTime {
+        let time = match in_cell {
+            None => None,
+            Some(CellTime::Exact(time)) => Some(Ok(time)),
+            // Ignore an ambiguous date if the name of the recovery object already gives the key's
+            // time.
+            Some(CellTime::Ambiguous { .. }) if named_at.is_some() => None,
+            Some(
+                time @ (CellTime::MonthFirst(_)
+                | CellTime::DayFirst(_)
+                | CellTime::Ambiguous { .. }),
+            ) => {
+                let index = self.register_date_column(results);
+                results.date_columns.get_mut(index).map(|column| column.add(index, time))
             }
-        });
+        };
 
-        (results.key_time(named_at, time.and_then(Result::ok)), time.and_then(Result::err))
+        let created = results.key_time(named_at, time.and_then(Result::ok));
+        KeyTime { created, ambiguous_date: time.and_then(Result::err) }
+    }
+
+    /// Adds the time column to [`ImportResult::date_columns`] if it is new, and returns its index.
+    fn register_date_column(&mut self, results: &mut ImportResult) -> usize {
+        let name = names::displayable(self.name_of("time")).to_owned();
+        *self.date_columns.entry(name).or_insert_with(|| {
+            results.date_columns.push(DateColumn::default());
+            results.date_columns.len() - 1
+        })
     }
 
     /// Adds a table row to the import result. The row holds one key, several keys, or a computer
@@ -301,61 +363,77 @@ impl<'a> TableImporter<'a> {
         self.count_ignored(row);
         self.count_columns(row);
 
-        let cell = |field: &str| cell(&self.columns, row, field);
-        // csvde writes text that is not ASCII in hexadecimal.
-        let dn = cell("dn").unwrap_or_default();
-        let decoded = dn.starts_with("X'").then(|| String::from_utf8(names::bytes(dn)?).ok());
-        let dn = ParsedDn::new(decoded.flatten().as_deref().unwrap_or(dn));
+        let cell_of = |field: &str| cell(&self.columns, row, field);
+        let dn = parse_dn(cell_of("dn").unwrap_or_default());
 
-        let name = row.cells.iter().flatten().find(|cell| names::id_in_name(cell).is_some());
-        let name = name.map(|name| name.as_str()).unwrap_or_default();
+        let name = row
+            .cells
+            .iter()
+            .flatten()
+            .find(|cell| names::id_in_name(cell).is_some())
+            .map(|name| name.as_str())
+            .unwrap_or_default();
         let in_name = dn.id.or_else(|| names::id_in_name(name));
         let has_id = in_name.is_some() || embedded.iter().any(|key| key.id.is_some());
         self.has_named_id |= has_id;
 
         let named_at = dn.created.or_else(|| names::time(name));
-        let (created, ambiguous_date) = self.key_time(named_at, fields::time(&cell), results);
+        let KeyTime { created, ambiguous_date } =
+            self.read_key_time(named_at, fields::time(&cell_of), results);
         self.sample_row(row, has_id, !dn.computer.name.is_empty() || self.group.is_some());
 
-        let cell = |field: &str| fields::cell(&self.columns, row, field);
-        let metadata = |protector| KeyMetadata {
+        let cell_of = |field: &str| fields::cell(&self.columns, row, field);
+        let metadata_for_protector = |protector| KeyMetadata {
             protector,
             created,
             ambiguous_date,
-            ..self.metadata(row, &dn)
+            ..self.read_metadata(row, &dn)
         };
 
-        // Text without several groups of digits cannot be a damaged key.
-        let is_prose = |text: &&str| {
-            self.has_keys_in_text
-                && !holds_key(text)
-                && text.bytes().filter(u8::is_ascii_digit).count() < MIN_DAMAGED_KEY_DIGITS
-        };
-        let Some(text) = cell("key").filter(|text| !is_prose(text)) else {
-            // A volume's other protectors, such as its TPM, have ids but no password.
-            let is_password = |kind: &str| {
-                kind == "3"
-                    || plain(kind).ends_with("lpassword")
-                    || plain(kind).contains("recovery")
-            };
-            if cell("protector").is_some_and(|kind| !is_password(kind)) {
-                return results.add_computer(&metadata(None).computer);
+        match cell_of("key") {
+            Some(text) if !self.is_prose(text) => {
+                self.add_keys(row, in_name, text, &embedded, metadata_for_protector, results);
+                self.with_key = self.with_key.saturating_add(1);
             }
-
-            return match self.listed_ids(row, in_name) {
-                Ok(ids) if ids.is_empty() => self.add_keyless_row(&metadata(None), row, results),
-                Ok(ids) => ids
-                    .into_iter()
-                    .for_each(|id| metadata(Some(id)).record_listed(id, self.remedy(), results)),
-                Err(reason) => metadata(None).refuse(format!("is missing, and {reason}"), results),
-            };
-        };
-
-        self.add_keys(row, in_name, text, &embedded, metadata, results);
-        self.with_key = self.with_key.saturating_add(1);
+            _ => self.add_without_secret(row, in_name, metadata_for_protector, results),
+        }
     }
 
-    /// Adds the keys in the text of a row's key cell. `embedded` is not empty if that is free text.
+    /// Returns true if a cell of a free-text key column holds no key, and has too few digits to be
+    /// a damaged key.
+    fn is_prose(&self, text: &str) -> bool {
+        self.has_keys_in_text
+            && !holds_key(text)
+            && text.bytes().filter(u8::is_ascii_digit).count() < MIN_DAMAGED_KEY_DIGITS
+    }
+
+    /// Adds a row that holds no secret: the keys that it only lists, or else its computer.
+    fn add_without_secret(
+        &self,
+        row: &Row,
+        in_name: Option<ProtectorId>,
+        metadata: impl Fn(Option<ProtectorId>) -> KeyMetadata,
+        results: &mut ImportResult,
+    ) {
+        // A volume's other protectors, such as its TPM, have ids but no password.
+        if cell(&self.columns, row, "protector").is_some_and(|kind| !is_password_protector(kind)) {
+            results.add_computer(&metadata(None).computer);
+            return;
+        }
+
+        match self.listed_ids(row, in_name) {
+            Ok(ids) if ids.is_empty() => self.add_keyless_row(&metadata(None), row, results),
+            Ok(ids) => {
+                for id in ids {
+                    metadata(Some(id)).record_listed(id, self.remedy(), results);
+                }
+            }
+            Err(reason) => metadata(None).refuse(format!("is missing, and {reason}"), results),
+        }
+    }
+
+    /// Adds the keys in the text of a row's key cell. If the cell is free text, `embedded` holds
+    /// the keys found in it, and otherwise it is empty.
     fn add_keys(
         &self,
         row: &Row,
@@ -374,16 +452,16 @@ impl<'a> TableImporter<'a> {
         }
 
         let keys = match embedded {
-            [] => split(text),
+            [] => split_list(text),
             _ => embedded.iter().map(|embedded| embedded.key).collect(),
         };
         let ids = self.pair_ids(row, &keys, in_name);
 
-        for (at, key) in keys.iter().enumerate() {
+        for (index, key) in keys.iter().enumerate() {
             match &ids {
                 Ok(ids) => {
-                    let mut metadata = metadata(ids.get(at).copied());
-                    if let Some(embedded_key) = embedded.get(at) {
+                    let mut metadata = metadata(ids.get(index).copied());
+                    if let Some(embedded_key) = embedded.get(index) {
                         metadata.describe_by(embedded_key, embedded.len());
                     }
                     key::add(metadata, key, results);
@@ -394,40 +472,52 @@ impl<'a> TableImporter<'a> {
     }
 
     /// Returns what a row records about its keys, except for their ids and their time.
-    fn metadata(&self, row: &Row, dn: &ParsedDn) -> KeyMetadata {
-        let cell = |field: &str| cell(&self.columns, row, field);
-        let is_set = |field| cell(field).and_then(names::flag).unwrap_or(false);
+    fn read_metadata(&self, row: &Row, dn: &ParsedDn) -> KeyMetadata {
+        let cell_of = |field: &str| cell(&self.columns, row, field);
+        let is_set = |field| cell_of(field).and_then(names::flag).unwrap_or(false);
 
-        // Entra gives the time of the deletion.
+        // Entra writes the time of the deletion instead of a flag, so any time counts as deleted.
         let deleted = dn.computer.deleted
             || is_set("deleted")
-            || cell("deleted").and_then(names::cell_time).is_some();
+            || cell_of("deleted").and_then(names::cell_time).is_some();
 
-        let parent =
-            cell("parent").filter(|_| deleted).map(|parent| ParsedDn::new(parent).computer);
-        let mut computer = computer(&cell, parent.as_ref().unwrap_or(&dn.computer));
+        let parent = match cell_of("parent") {
+            Some(parent) if deleted => Some(ParsedDn::new(parent).computer),
+            _ => None,
+        };
+        let mut computer = computer(&cell_of, parent.as_ref().unwrap_or(&dn.computer));
         let has_column = self.columns.contains_key("computer")
-            && cell("computer").and_then(names::id_in_name).is_none();
-        if let Some(group) = self.group.as_ref().filter(|_| computer.name.is_empty() && !has_column)
+            && cell_of("computer").and_then(names::id_in_name).is_none();
+        if computer.name.is_empty()
+            && !has_column
+            && let Some(group) = &self.group
         {
             computer.clone_from(group);
         }
+
+        // A deleted recovery object, which has an id in its name, does not show that its computer
+        // is deleted.
         computer.deleted |= deleted && dn.id.is_none();
 
-        let kind = cell("kind").and_then(names::volume_kind);
-        let kind = kind.or_else(|| cell("drive").and_then(fields::kind_of_drive));
-        // Different removable drives get the same letter. A computer has one system volume.
-        let drive = cell("drive").filter(|_| kind != Some(VolumeKind::RemovableData));
-        let system = (kind == Some(VolumeKind::OperatingSystem)).then(|| "C".to_owned());
-        let volume = [cell("volume"), drive].into_iter().flatten().find_map(names::volume);
+        let kind = cell_of("kind")
+            .and_then(names::volume_kind)
+            .or_else(|| cell_of("drive").and_then(fields::kind_of_drive));
+        // A drive letter does not identify a removable volume, because different drives get the
+        // same letter. A computer has only one system volume, so that gets the label `C` by
+        // default.
+        let drive = if kind == Some(VolumeKind::RemovableData) { None } else { cell_of("drive") };
+        let mut volume = [cell_of("volume"), drive].into_iter().flatten().find_map(names::volume);
+        if volume.is_none() && kind == Some(VolumeKind::OperatingSystem) {
+            volume = Some(VolumeName::Label("C".to_owned()));
+        }
 
         KeyMetadata {
             volume_kind: kind.unwrap_or(VolumeKind::OperatingSystem),
-            volume: volume.or(system.map(VolumeName::Label)),
+            volume,
             deleted: deleted || computer.deleted,
-            package: cell("package").and_then(names::bytes).map(Zeroizing::new),
+            package: cell_of("package").and_then(names::bytes).map(Zeroizing::new),
             disclosed: is_set("disclosed"),
-            user: cell("user").and_then(fields::user),
+            user: cell_of("user").and_then(fields::user),
             ..KeyMetadata::new(row.location.clone(), computer, None)
         }
     }
@@ -438,20 +528,22 @@ impl<'a> TableImporter<'a> {
             return;
         }
 
-        for (field, at) in &self.columns {
-            let name = self.names.get(*at).map_or("", |name| name.trim());
-            if !self.used.iter().any(|(known, known_name)| known == field && known_name == name)
-                && self.used.len() < MAX_UNUSED_COLUMNS
-            {
-                self.used.insert((field, name.to_owned()));
+        for (&field, &position) in &self.columns {
+            let name = self.names.get(position).map_or("", |name| name.trim());
+            let is_recorded =
+                self.used.iter().any(|column| column.field == field && column.name == name);
+            if !is_recorded && self.used.len() < MAX_UNUSED_COLUMNS {
+                self.used.insert(UsedColumn { field, name: name.to_owned() });
             }
         }
 
-        for (at, (name, value)) in self.names.iter().zip(&row.cells).enumerate() {
-            // The name of a recovery object gives the key's id and time, in whichever column it is.
-            let is_unused = |value: &str| !value.is_empty() && names::id_in_name(value).is_none();
-            if value.as_ref().is_some_and(|value| is_unused(value.trim()))
-                && !self.columns.values().any(|used| *used == at)
+        for (position, (name, value)) in self.names.iter().zip(&row.cells).enumerate() {
+            let value = value.as_ref().map_or("", |value| value.trim());
+            // A column with the name of a recovery object is not unused: the key's id and time are
+            // read from that name, in whichever column it is.
+            if !value.is_empty()
+                && names::id_in_name(value).is_none()
+                && !self.columns.values().any(|column| *column == position)
                 && self.unused.len() < MAX_UNUSED_COLUMNS
                 && !self.unused.contains(name.trim())
             {
@@ -463,67 +555,79 @@ impl<'a> TableImporter<'a> {
     /// Counts the values of a key's row that cannot be interpreted, for a note at the end of the
     /// import.
     fn count_ignored(&mut self, row: &Row) {
-        let cell = |field: &str| cell(&self.columns, row, field);
+        let cell_of = |field: &str| cell(&self.columns, row, field);
         for (field, is_ignored) in [
-            ("time", cell("time").is_some() && fields::time(&cell).is_none()),
-            ("kind", cell("kind").is_some_and(|text| names::volume_kind(text).is_none())),
-            ("volume", cell("volume").is_some_and(|text| names::volume(text).is_none())),
-            ("package", cell("package").is_some_and(|text| names::bytes(text).is_none())),
-            ("computer", cell("computer").is_some_and(is_cut_off)),
-            ("domain", cell("domain").is_some_and(is_cut_off)),
-            ("serial", cell("serial").is_some_and(|text| fields::serial_number(text).is_none())),
-            ("user", cell("user").is_some_and(|text| fields::user(text).is_none())),
-            ("dn", cell("dn").is_some_and(is_cut_off)),
-            ("disclosed", cell("disclosed").is_some_and(|text| names::flag(text).is_none())),
+            ("time", cell_of("time").is_some() && fields::time(&cell_of).is_none()),
+            ("kind", cell_of("kind").is_some_and(|text| names::volume_kind(text).is_none())),
+            ("volume", cell_of("volume").is_some_and(|text| names::volume(text).is_none())),
+            ("package", cell_of("package").is_some_and(|text| names::bytes(text).is_none())),
+            ("computer", cell_of("computer").is_some_and(is_cut_off)),
+            ("domain", cell_of("domain").is_some_and(is_cut_off)),
+            ("serial", cell_of("serial").is_some_and(|text| fields::serial_number(text).is_none())),
+            ("user", cell_of("user").is_some_and(|text| fields::user(text).is_none())),
+            ("dn", cell_of("dn").is_some_and(is_cut_off)),
+            ("disclosed", cell_of("disclosed").is_some_and(|text| names::flag(text).is_none())),
         ] {
-            if is_ignored && cell("key").is_some() {
+            if is_ignored && cell_of("key").is_some() {
                 let column = names::displayable(self.name_of(field)).to_owned();
-                let unseen = || IgnoredValues { count: 0, first: row.location.position() };
-                self.ignored.entry(column).or_insert_with(unseen).count += 1;
+                self.ignored
+                    .entry(column)
+                    .or_insert_with(|| IgnoredValues { count: 0, first: row.location.position() })
+                    .count += 1;
             }
         }
     }
 
     /// Returns the name of the table column that holds an import field; empty if there is none.
     fn name_of(&self, field: &str) -> &str {
-        self.columns.get(field).and_then(|at| self.names.get(*at)).map_or("", String::as_str)
+        self.columns
+            .get(field)
+            .and_then(|column| self.names.get(*column))
+            .map_or("", String::as_str)
     }
 
     /// Returns whether the id column is just called "id", in which case it may identify something
     /// other than a key.
     fn has_generic_id(&self) -> bool {
-        let label = self.columns.get("id").and_then(|at| self.labels.get(*at));
+        let label = self.columns.get("id").and_then(|column| self.labels.get(*column));
         !self.overrides.contains_key("id") && label.is_some_and(|label| plain(label) == "id")
     }
 
     /// Returns the key ids of a row, from the id column and from the name of its directory object.
-    fn ids(
+    fn parse_ids(
         &self,
         row: &Row,
         in_name: Option<ProtectorId>,
     ) -> Result<Vec<ProtectorId>, &'static str> {
-        let Some(text) = cell(&self.columns, row, "id") else { return Ok(Vec::from_iter(in_name)) };
+        let Some(text) = cell(&self.columns, row, "id") else {
+            return Ok(in_name.into_iter().collect());
+        };
         let ids = match names::id(text) {
             Some(id) => Some(vec![id]),
-            None => split(text).into_iter().map(names::id).collect(),
+            None => split_list(text).into_iter().map(names::id).collect(),
         };
 
-        let is_row_number = || {
-            self.has_generic_id()
-                && text.len() < 8
-                && text.bytes().all(|byte| byte.is_ascii_digit())
-        };
+        let is_row_number = text.len() < 8
+            && text.bytes().all(|byte| byte.is_ascii_digit())
+            && self.has_generic_id();
         match ids {
             Some(ids) if in_name.is_none_or(|id| ids.contains(&id)) => Ok(ids),
-            Some(ids) => names::same_id(ids.first().copied(), in_name).map(|_| ids),
-            None if in_name.is_some() || is_row_number() => Ok(Vec::from_iter(in_name)),
+
+            // The id in the object's name is not among the ids. Let `reconcile_ids` choose the
+            // reason for the refusal.
+            Some(ids) => {
+                names::reconcile_ids(ids.first().copied(), in_name)?;
+                Ok(ids)
+            }
+            None if in_name.is_some() || is_row_number => Ok(in_name.into_iter().collect()),
             None if text.starts_with("System.") => Err(TYPE_NAME_REASON),
             None => Err(names::INCOMPLETE_ID_REASON),
         }
     }
 
-    /// Returns one id for each of a row's keys, or none at all if the row has no ids. An error is
-    /// the reason to refuse all of its keys: a guess could store a key under another key's id.
+    /// Returns one id for each of a row's keys, or none at all if the row has no ids. If ids and
+    /// keys cannot be matched, returns the reason to refuse all keys of the row, because a guess
+    /// could store a key under another key's id.
     fn pair_ids(
         &self,
         row: &Row,
@@ -534,7 +638,7 @@ impl<'a> TableImporter<'a> {
             return Err(EXTRA_CELLS_REASON.to_owned());
         }
 
-        let ids = match self.ids(row, in_name) {
+        let ids = match self.parse_ids(row, in_name) {
             // Ignore snapd's key ids: users never look up a key by them.
             Err(_) if keys.iter().all(|key| is_snapd(key)) => Vec::new(),
             ids => ids?,
@@ -556,14 +660,19 @@ impl<'a> TableImporter<'a> {
         row: &Row,
         in_name: Option<ProtectorId>,
     ) -> Result<Vec<ProtectorId>, &'static str> {
-        let ids = self.ids(row, in_name);
+        let ids = self.parse_ids(row, in_name);
         if !self.has_generic_id() {
             return ids;
         }
 
-        // In a list of computers, "id" identifies the computer.
+        // The column is called just "id", which in a list of computers identifies the computer. Use
+        // it only if the table has a column for keys or volume kinds.
         let is_of_keys = ["key", "kind"].iter().any(|field| self.columns.contains_key(field));
-        Ok(ids.ok().filter(|_| is_of_keys).unwrap_or_else(|| Vec::from_iter(in_name)))
+        if is_of_keys && ids.is_ok() {
+            return ids;
+        }
+
+        Ok(in_name.into_iter().collect())
     }
 
     /// Returns what is needed to obtain the keys that this table lists without their secrets.
@@ -580,16 +689,17 @@ impl<'a> TableImporter<'a> {
     }
 
     fn add_keyless_row(&self, metadata: &KeyMetadata, row: &Row, results: &mut ImportResult) {
-        let has = |field: &str| self.columns.contains_key(field);
-        let cell = |field: &str| cell(&self.columns, row, field);
-        if let Some(device) = cell("device") {
+        let cell_of = |field: &str| cell(&self.columns, row, field);
+        if let Some(device) = cell_of("device") {
             results.aliases.push((placeholder_computer(device), metadata.computer.clone()));
         }
 
-        // Entra also lists phones, and a directory lists objects of every class.
+        // Entra also lists phones, and a directory lists objects of every class. Do not count these
+        // as computers without a key.
         let is_other =
-            |field, word| cell(field).is_some_and(|cell| !cell.to_lowercase().contains(word));
-        if has("device") && is_other("system", "windows") || is_other("class", "computer") {
+            |field, word| cell_of(field).is_some_and(|cell| !cell.to_lowercase().contains(word));
+        let is_other_system = self.columns.contains_key("device") && is_other("system", "windows");
+        if is_other_system || is_other("class", "computer") {
             return;
         }
 

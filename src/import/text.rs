@@ -54,8 +54,10 @@ impl Input<'_> {
 
 /// Decodes text as UTF-8, falling back to Latin-1, as Excel writes in Western locales.
 pub(super) fn decode(bytes: &[u8]) -> String {
-    std::str::from_utf8(bytes)
-        .map_or_else(|_| bytes.iter().copied().map(char::from).collect(), str::to_owned)
+    match std::str::from_utf8(bytes) {
+        Ok(text) => text.to_owned(),
+        Err(_) => bytes.iter().copied().map(char::from).collect(),
+    }
 }
 
 /// Returns true for an empty line, a comment, PowerShell's `#TYPE` and Excel's `sep=`.
@@ -65,20 +67,20 @@ pub(super) fn is_blank_or_comment(line: &str) -> bool {
 }
 
 /// Reads the first [`HEAD_BYTES`] of a source, or all of a shorter source.
-pub(super) fn head(reader: &mut impl Read) -> io::Result<Vec<u8>> {
+pub(super) fn read_head(reader: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::with_capacity(HEAD_BYTES);
     reader.take(u64::try_from(HEAD_BYTES).unwrap_or(u64::MAX)).read_to_end(&mut head)?;
     Ok(head)
 }
 
-/// Opens the text of a source whose [`head`] was already read. The first read fills the buffer with
+/// Opens the text of a source whose head was already read. The first read fills the buffer with
 /// that head. `seen` collects the keys in the text.
 pub(super) fn open<'a>(
     mut head: Vec<u8>,
     reader: impl Read + 'a,
     seen: &SeenKeys,
 ) -> TextReader<'a> {
-    let (mark, order) = match (ByteOrder::from_mark(&head), head.as_slice()) {
+    let (mark_len, order) = match (ByteOrder::from_mark(&head), head.as_slice()) {
         (Some((order, _)), _) => (2, Some(order)),
         (None, [0xef, 0xbb, 0xbf, ..]) => (3, None),
         (None, [1..=0xff, 0, 1..=0xff, 0, ..]) => (0, Some(ByteOrder::LittleEndian)),
@@ -86,7 +88,7 @@ pub(super) fn open<'a>(
         (None, _) => (0, None),
     };
 
-    let bytes = Cursor::new(head.split_off(mark)).chain(reader);
+    let bytes = Cursor::new(head.split_off(mark_len)).chain(reader);
     let text: Box<dyn Read + 'a> = match order {
         Some(order) => Box::new(LossyReader::new(bytes, order)),
         None => Box::new(bytes),
@@ -96,15 +98,15 @@ pub(super) fn open<'a>(
 
 /// Reads the next line, without its line ending and limited to [`MAX_RECORD_BYTES`]. Returns `None`
 /// at the end of the input.
-pub(super) fn line(text: &mut impl BufRead) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
+pub(super) fn read_line(text: &mut impl BufRead) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
     let mut line = Zeroizing::new(Vec::new());
     let limit = u64::try_from(MAX_RECORD_BYTES).unwrap_or(u64::MAX);
-    let read = text.by_ref().take(limit).read_until(b'\n', &mut line)?;
+    let count = text.by_ref().take(limit).read_until(b'\n', &mut line)?;
     while line.ends_with(b"\n") || line.ends_with(b"\r") {
         line.pop();
     }
 
-    Ok((read > 0).then_some(line))
+    Ok((count > 0).then_some(line))
 }
 
 /// A shared counter of the bytes read for the current record of an import file, used to limit the
@@ -130,13 +132,16 @@ pub(super) struct RecordLimiter<R>(pub(super) R, pub(super) RecordSize);
 
 impl<R: Read> Read for RecordLimiter<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.0.read(buffer)?;
-        let total = self.1.0.get().saturating_add(read);
-        self.1.0.set(total);
+        let Self(reader, RecordSize(size)) = self;
+        let count = reader.read(buffer)?;
+        let total = size.get().saturating_add(count);
+        size.set(total);
+
+        // The margin allows for bytes that a parser has buffered beyond the end of the record.
         if total > MAX_RECORD_BYTES.saturating_add(HEAD_BYTES) {
             return Err(io::Error::other("a record is longer than 1 MiB: is a quote missing?"));
         }
 
-        Ok(read)
+        Ok(count)
     }
 }

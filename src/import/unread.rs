@@ -9,6 +9,7 @@ use std::io::{self, Read};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::IncompleteSource;
@@ -34,17 +35,23 @@ fn fingerprint(word: &[u8]) -> Option<u64> {
         return None;
     }
 
+    // A word of 48 characters without dashes counts only if it is a valid key. Twelve zeros at the
+    // end are excluded, because a conversion to a number pads with zeros.
     let groups: Vec<&[u8]> = if word.len() == 48 && !word.contains(&b'-') {
         let is_whole = std::str::from_utf8(word).is_ok_and(is_key) && !word.ends_with(&[b'0'; 12]);
-        word.chunks(6).filter(|_| is_whole).collect()
+        if !is_whole {
+            return None;
+        }
+        word.chunks(6).collect()
     } else {
         word.split(|byte| *byte == b'-').collect()
     };
     let [_, middle @ .., _] = <[&[u8]; 8]>::try_from(groups).ok()?;
 
-    let is_digits = |group: &&[u8]| group.iter().all(u8::is_ascii_digit);
-    let is_letters = |group: &&[u8]| group.len() == 8 && group.iter().all(u8::is_ascii_alphabetic);
-    if !middle.iter().all(is_digits) && !middle.iter().all(is_letters) {
+    let are_digits = middle.iter().all(|group| group.iter().all(u8::is_ascii_digit));
+    let are_letters =
+        middle.iter().all(|group| group.len() == 8 && group.iter().all(u8::is_ascii_alphabetic));
+    if !are_digits && !are_letters {
         return None;
     }
 
@@ -67,11 +74,14 @@ struct KeyScanner {
 impl KeyScanner {
     fn push(&mut self, bytes: &[u8], mut on_key: impl FnMut(u64, u64)) {
         for byte in bytes {
-            // JSON writes a line break as `\n`, and that letter is not part of the next word.
+            // JSON writes a line break as `\n`. The letter of an escape sequence must not become
+            // part of the next word.
             let is_escape = self.is_escaped && b"nrt".contains(byte);
             self.is_escaped = *byte == b'\\';
 
             if (byte.is_ascii_alphanumeric() || *byte == b'-') && !is_escape {
+                // Keep at most one byte more than the longest key, which is enough to reject a
+                // longer word.
                 if self.word.len() <= MAX_KEY_BYTES {
                     self.word.push(*byte);
                 }
@@ -87,16 +97,18 @@ impl KeyScanner {
     }
 }
 
-fn each_key(text: &str, mut on_key: impl FnMut(u64)) {
+fn for_each_key(text: &str, mut on_key: impl FnMut(u64)) {
     let mut words = KeyScanner::default();
     words.push(text.as_bytes(), |key, _| on_key(key));
+
+    // A final space ends the last word.
     words.push(b" ", |key, _| on_key(key));
 }
 
 /// Returns whether the text contains a word that looks like a recovery key.
 pub(super) fn holds_key(text: &str) -> bool {
     let mut holds = false;
-    each_key(text, |_| holds = true);
+    for_each_key(text, |_| holds = true);
     holds
 }
 
@@ -113,17 +125,24 @@ impl Default for HandledKeys {
 impl HandledKeys {
     /// Marks every recovery key in `text` as handled, so that it is not reported as unread.
     pub(super) fn add(&mut self, text: &str) {
-        each_key(text, |key| self.0.push(key));
+        for_each_key(text, |key| self.0.push(key));
     }
+}
+
+/// A word in an import file that looks like a recovery key.
+#[derive(Serialize, Deserialize)]
+struct SeenKey {
+    hash: u64,
+    line: u64,
 }
 
 /// Hashes of all words in an import file that look like recovery keys, each with its line.
 #[derive(Clone)]
-pub(super) struct SeenKeys(Rc<RefCell<SpillList<(u64, u64)>>>);
+pub(super) struct SeenKeys(Rc<RefCell<SpillList<SeenKey>>>);
 
 impl Default for SeenKeys {
     fn default() -> Self {
-        let by_hash = SpillList::<(u64, u64)>::sorted(|(hash, _), key| _ = key.number(*hash));
+        let by_hash = SpillList::<SeenKey>::sorted(|word, key| _ = key.number(word.hash));
         Self(Rc::new(RefCell::new(by_hash)))
     }
 }
@@ -137,7 +156,7 @@ impl SeenKeys {
 
     /// Returns a warning about the recovery keys that appear in an import file but were neither
     /// accepted nor refused; `None` if there are none.
-    pub(super) fn unread(
+    pub(super) fn report_unread(
         &self,
         source: &Arc<str>,
         handled: &HandledKeys,
@@ -148,9 +167,13 @@ impl SeenKeys {
         let mut lines = BTreeSet::new();
         let mut previous = None;
 
+        // Both lists are sorted by hash, so they are compared in one pass. Only the lowest line
+        // numbers are kept for the message.
         for word in seen.iter() {
-            let (hash, line) = word?;
-            if previous.replace(hash) != Some(hash) && !handled.skip_to(&hash)? {
+            let SeenKey { hash, line } = word?;
+            let is_repeated = previous == Some(hash);
+            previous = Some(hash);
+            if !is_repeated && !handled.skip_to(&hash)? {
                 count += 1;
                 lines.insert(line);
                 if lines.len() > MAX_LINES {
@@ -159,8 +182,12 @@ impl SeenKeys {
             }
         }
 
+        if count == 0 {
+            return Ok(None);
+        }
+
         let lines: Vec<String> = lines.iter().map(u64::to_string).collect();
-        Ok((count > 0).then(|| IncompleteSource {
+        Ok(Some(IncompleteSource {
             source: Arc::clone(source),
             symptom: format!(
                 "recovery keys that were not read, because they are in no column of their own or \
@@ -184,10 +211,13 @@ impl<R: Read> Read for ScanningReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.text.read(buffer)?;
         let is_end = count == 0 && !buffer.is_empty();
+
+        // At the end of the input, scan a space to end the last word. The slice is never out
+        // of range, because `read` returns at most the length of the buffer.
         let bytes: &[u8] = if is_end { b" " } else { buffer.get(..count).unwrap_or_default() };
 
         let mut seen = self.seen.0.borrow_mut();
-        self.words.push(bytes, |key, line| seen.push((key, line)));
+        self.words.push(bytes, |hash, line| seen.push(SeenKey { hash, line }));
         Ok(count)
     }
 }

@@ -1,5 +1,6 @@
 //! Reader for the tables of sqlcmd and osql whose rows are wrapped at the width of the screen.
-//! Every row is padded, so it takes as many lines as the ruler below the header.
+//! Every row is padded to the full width, so each row takes as many lines as the ruler (the dashes
+//! below the header).
 
 use std::io::BufRead;
 use std::ops::Range;
@@ -42,6 +43,8 @@ impl Layout {
         let (header, rest) = lines.split_at(count);
         let ruler: Vec<&str> =
             rest.iter().copied().take(count + 1).take_while(|line| is_ruler(line)).collect();
+
+        // The table is wrapped only if its header takes several lines, and its ruler as many.
         if count < 2 || ruler.len() != count || header.iter().any(|line| is_record(line)) {
             return None;
         }
@@ -57,17 +60,18 @@ impl Layout {
             start += dashes.len() + 1;
         }
 
-        let names: Vec<_> = layout.cells(header)?.iter().map(|name| name.to_string()).collect();
+        let names: Vec<_> =
+            layout.split_into_cells(header)?.iter().map(|name| name.to_string()).collect();
         (names.len() > 1 && names_columns(&names, overrides)).then_some(layout)
     }
 
     /// Joins the lines of a row, and restores the spaces that an editor removed from their ends.
     fn join(&self, lines: &[impl AsRef<str>]) -> Option<Zeroizing<Vec<char>>> {
         let mut row = Zeroizing::new(Vec::with_capacity(self.lines * self.width));
-        for (at, line) in lines.iter().enumerate() {
+        for (index, line) in lines.iter().enumerate() {
             let line = line.as_ref().trim_end_matches(' ');
             let padding = self.width.checked_sub(line.chars().count())?;
-            let tab = usize::from(self.has_tabs && at > 0);
+            let tab = usize::from(self.has_tabs && index > 0);
             if tab > 0 && !line.is_empty() && !line.starts_with('\t') {
                 return None;
             }
@@ -78,18 +82,19 @@ impl Layout {
         Some(row)
     }
 
-    /// Returns the cells of a row; `None` if it does not fit the columns. After a lost or an
-    /// additional line, a key could otherwise get the id of another row.
-    fn cells(&self, lines: &[impl AsRef<str>]) -> Option<Vec<Zeroizing<String>>> {
+    /// Returns the cells of a row; `None` if it does not fit the columns. The check is strict,
+    /// because a lost or an additional line could otherwise give a key the id of another row.
+    fn split_into_cells(&self, lines: &[impl AsRef<str>]) -> Option<Vec<Zeroizing<String>>> {
         let row = self.join(lines)?;
-        let part = |at: Range<usize>| row.iter().copied().skip(at.start).take(at.len());
+        let chars_in =
+            |range: Range<usize>| row.iter().copied().skip(range.start).take(range.len());
 
         let mut cells = Vec::new();
         let mut end = 0;
         for column in &self.columns {
-            let cell = Zeroizing::new(part(column.clone()).collect::<String>());
+            let cell = Zeroizing::new(chars_in(column.clone()).collect::<String>());
             let is_shifted = cell.starts_with(' ') && is_record(&cell);
-            if is_shifted || !part(end..column.start).all(is_separator) {
+            if is_shifted || !chars_in(end..column.start).all(is_separator) {
                 return None;
             }
 
@@ -97,7 +102,7 @@ impl Layout {
             end = column.end;
         }
 
-        part(end..row.len()).all(is_separator).then_some(cells)
+        chars_in(end..row.len()).all(is_separator).then_some(cells)
     }
 }
 
@@ -110,16 +115,20 @@ pub(super) fn read(
 ) -> Result<(), ReadError> {
     let mut table = TableImporter::new(Arc::clone(&input.source), input.overrides);
     let mut lines = Zeroizing::new(Vec::<String>::new());
-    let mut first = 1;
+    let mut first_line = 1;
 
     for number in 1.. {
-        let line = text::line(text).map_err(|error| input.unreadable(error))?;
+        let line = text::read_line(text).map_err(|error| input.unreadable(error))?;
         let line = line.map(|line| Zeroizing::new(text::decode(&line)));
         let count = line.as_ref().and_then(|line| row_count(line));
 
-        if let Some(line) = line.as_ref().filter(|_| count.is_none()) {
+        // Collect lines until the row is complete. A row count or the end of the input ends it
+        // early.
+        if count.is_none()
+            && let Some(line) = &line
+        {
             if lines.is_empty() {
-                first = number;
+                first_line = number;
             }
             if !(layout.has_tabs && lines.is_empty() && line.is_empty()) {
                 lines.push(line.to_string());
@@ -130,16 +139,19 @@ pub(super) fn read(
         }
 
         if lines.iter().any(|line| !line.trim().is_empty()) {
-            let cells = layout.cells(lines.as_slice());
-            let cells = cells.ok_or_else(|| input.malformed(first, MISFIT.to_owned()))?;
+            let cells = layout
+                .split_into_cells(lines.as_slice())
+                .ok_or_else(|| input.malformed(first_line, MISFIT.to_owned()))?;
             let texts: Vec<&str> = cells.iter().map(|cell| cell.as_str()).collect();
-            if first == 1 {
-                table.set_header(&texts).map_err(|problem| input.malformed(first, problem))?;
+            if first_line == 1 {
+                table.set_header(&texts).map_err(|problem| input.malformed(first_line, problem))?;
             } else if lines.len() < layout.lines && !texts.iter().any(|cell| is_record(cell)) {
-                (first..number).for_each(|line| input.skip(line));
+                for skipped_line in first_line..number {
+                    input.skip(skipped_line);
+                }
             } else if !table.has_header(&texts) && !lines.iter().all(|line| is_ruler(line)) {
                 let cells = cells.into_iter().map(Some).collect();
-                table.add_row(&Row { location: input.location(first), cells }, results);
+                table.add_row(&Row { location: input.location(first_line), cells }, results);
             }
         }
 

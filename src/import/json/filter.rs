@@ -4,9 +4,9 @@ use std::io::{self, Cursor, Read};
 
 use crate::console::SkippedLines;
 
-/// SQL Server returns the result of `FOR JSON` in rows of this many characters, which may end
-/// anywhere. Shorter rows are never joined: a client has cut them off, so that a key could get the
-/// id of another object.
+/// SQL Server splits the result of `FOR JSON` into rows of this many characters, even in the middle
+/// of a value. Only rows of exactly this length are joined. A shorter row was cut off by the
+/// client, and joining it could give a key the id of another object.
 const ROW_LENGTH: usize = 2033;
 
 /// A reader that removes the text between JSON documents, such as the HTTP headers that curl
@@ -75,23 +75,31 @@ impl<R> JsonFilter<R> {
                 self.line += 1;
                 self.joined += 1;
             }
-            // The parser rejects a zero byte wherever it is.
+            // A shorter row inside a document was cut off. Emit a zero byte to make the parser
+            // fail, because it rejects that byte wherever it is.
             b'\n' if self.is_in_rows && self.depth > 0 => output.push(0),
             _ => {
-                for _ in 0..std::mem::take(&mut self.padding) {
-                    self.push(b' ', output);
+                let padding = std::mem::take(&mut self.padding);
+                for _ in 0..padding {
+                    self.filter_byte(b' ', output);
                     self.column += 1;
                 }
 
-                self.push(byte, output);
+                self.filter_byte(byte, output);
+
+                // Bytes of the form 10xxxxxx continue a UTF-8 character, and do not count as a
+                // column.
                 let is_character = byte & 0xc0 != 0x80;
                 self.column =
                     if byte == b'\n' { 0 } else { self.column + usize::from(is_character) };
             }
         }
 
+        // Restore the removed line breaks after the document, so that later line numbers are
+        // correct.
         if self.depth == 0 {
-            output.extend(std::iter::repeat_n(b'\n', std::mem::take(&mut self.joined)));
+            output.extend(std::iter::repeat_n(b'\n', self.joined));
+            self.joined = 0;
         }
     }
 
@@ -103,7 +111,7 @@ impl<R> JsonFilter<R> {
         output.extend_from_slice(quote);
     }
 
-    fn push(&mut self, byte: u8, output: &mut Vec<u8>) {
+    fn filter_byte(&mut self, byte: u8, output: &mut Vec<u8>) {
         if let State::Bracket(bracket) = self.state {
             if !byte.is_ascii_whitespace() && !b"{}[]\"".contains(&byte) {
                 return self.begin_message();
@@ -118,11 +126,17 @@ impl<R> JsonFilter<R> {
             (State::Message, _) => return,
             (State::String, b'\\') => self.state = State::Escape,
             (State::String | State::Escape, _) => self.state = State::String,
-            (_, b'{' | b'[') if self.depth == 0 => return self.state = State::Bracket(byte),
+            (_, b'{' | b'[') if self.depth == 0 => {
+                self.state = State::Bracket(byte);
+                return;
+            }
             (_, _) if self.depth == 0 && !byte.is_ascii_whitespace() => {
                 return self.begin_message();
             }
-            (_, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E') => return self.number.push(byte),
+            (_, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E') => {
+                self.number.push(byte);
+                return;
+            }
             (_, b'"') => self.state = State::String,
             (_, b'{' | b'[') => self.depth += 1,
             (_, b'}' | b']') => self.depth -= 1,
@@ -143,9 +157,9 @@ impl<R> JsonFilter<R> {
 impl<R: Read> Read for JsonFilter<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            let read = self.output.read(buffer)?;
-            if read > 0 || buffer.is_empty() {
-                return Ok(read);
+            let length = self.output.read(buffer)?;
+            if length > 0 || buffer.is_empty() {
+                return Ok(length);
             }
 
             let mut bytes = [0; 4096];

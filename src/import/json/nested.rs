@@ -11,10 +11,11 @@ use crate::key::is_key;
 use crate::names::id_in_name;
 use crate::unread::holds_key;
 
-/// The fields that also describe the keys below an object. Its id and its time do not.
+/// The fields of an object that also apply to the keys nested in it. The object's id and time do
+/// not apply to these keys.
 const INHERITED: [&str; 10] =
     ["computer", "domain", "serial", "dn", "deleted", "device", "kind", "volume", "drive", "user"];
-/// Maximum number of values that a row takes from the objects beside its own.
+/// Maximum number of values that a row takes from nested objects that hold no keys.
 const MAX_SIDE_CELLS: usize = 500;
 
 type Object = Map<String, Value>;
@@ -23,19 +24,22 @@ type Object = Map<String, Value>;
 #[derive(Clone)]
 pub(super) struct Cell {
     pub(super) path: String,
-    /// The name by which the value's field may be recognised; empty if its position forbids that.
+    /// The name by which the value's field may be recognised. It is empty if the value's position
+    /// in the record makes its name unreliable.
     pub(super) label: String,
     pub(super) text: Option<Zeroizing<String>>,
 }
 
 /// Calls `add` for each row of a record, until it fails.
-pub(super) fn rows<E>(
+pub(super) fn for_each_row<E>(
     record: &Object,
     add: &mut impl FnMut(Vec<Cell>) -> Result<(), E>,
 ) -> Result<(), E> {
     descend(record, "", &[], add)
 }
 
+/// Adds a row for `object` if it has a key or no nested keys, and then the rows of its nested keys.
+/// `prefix` is the object's path, and `outer` holds the cells of the objects around it.
 fn descend<E>(
     object: &Object,
     prefix: &str,
@@ -64,9 +68,12 @@ fn descend<E>(
 
     cells.extend(outer.iter().cloned().chain(side));
     if has_key || children.is_empty() {
-        add(without_ambiguous_names(cells.clone()))?;
+        let row = remove_ambiguous_labels(cells.clone());
+        add(row)?;
     }
 
+    // Prepare the cells that nested rows inherit: drop this object's keys, and keep labels only for
+    // the fields that also apply to nested keys.
     cells.retain(|cell| !cell.text.as_ref().is_some_and(|text| holds_key(text)));
     for cell in &mut cells {
         if !field_of(&cell.label).is_some_and(|field| INHERITED.contains(&field)) {
@@ -77,21 +84,31 @@ fn descend<E>(
     for (name, value) in children {
         let path = format!("{prefix}{}", if is_map { "*" } else { name });
         let label = if is_drive(name) { "drive" } else { "" };
-        let name_cell = is_map.then(|| cell(path.clone(), label, &name.as_str().into()));
-        let outer: Vec<_> = name_cell.into_iter().chain(cells.iter().cloned()).collect();
+        let mut inherited_cells = cells.clone();
+
+        // In a map, the member's name is itself a value, such as a drive, so it becomes a cell.
+        if is_map {
+            inherited_cells.insert(0, cell(path.clone(), label, &name.as_str().into()));
+        }
         let prefix = format!("{path}.");
 
-        let scalar = is_scalar(value).then(|| Object::from_iter([("key".into(), value.clone())]));
-        match scalar.or_else(|| named_values(value)) {
-            Some(child) => descend(&child, &prefix, &outer, add)?,
-            None => objects(value).try_for_each(|child| descend(child, &prefix, &outer, add))?,
+        if is_scalar(value) {
+            let child = Object::from_iter([("key".into(), value.clone())]);
+            descend(&child, &prefix, &inherited_cells, add)?;
+        } else if let Some(child) = convert_named_values(value) {
+            descend(&child, &prefix, &inherited_cells, add)?;
+        } else {
+            for child in objects(value) {
+                descend(child, &prefix, &inherited_cells, add)?;
+            }
         }
     }
 
     Ok(())
 }
 
-/// Converts a type of `Get-BitLockerVolume`, where 1 is a data volume. In Entra, 1 is the system's.
+/// Converts a volume type of `Get-BitLockerVolume`. It writes 1 for a data volume, which would
+/// otherwise be read as in Entra, where 1 is the operating system volume.
 pub(super) fn volume_type(value: &Value) -> Value {
     if *value == 1 { "Data".into() } else { value.clone() }
 }
@@ -100,8 +117,8 @@ fn cell(path: String, name: &str, value: &Value) -> Cell {
     Cell { path, label: plain(name), text: super::text(value).map(Zeroizing::new) }
 }
 
-/// Adds the values of an object without keys. Only `--column` gives them a field, because the
-/// object may describe anything.
+/// Adds the values of a nested object that holds no keys. The object may describe anything, so its
+/// values get no label, and only `--column` can assign them to a field.
 fn flatten(path: String, value: &Value, cells: &mut Vec<Cell>) {
     if cells.len() >= MAX_SIDE_CELLS {
         return;
@@ -110,28 +127,29 @@ fn flatten(path: String, value: &Value, cells: &mut Vec<Cell>) {
         return cells.push(cell(path, "", value));
     }
 
-    let named = named_values(value);
-    let only = objects(value).next().filter(|_| objects(value).count() == 1);
-    for (name, value) in named.as_ref().or(only).into_iter().flatten() {
+    let list_as_object = convert_named_values(value);
+    let only_object = if objects(value).count() == 1 { objects(value).next() } else { None };
+    let Some(members) = list_as_object.as_ref().or(only_object) else { return };
+    for (name, value) in members {
         flatten(format!("{path}.{name}"), value, cells);
     }
 }
 
-/// Removes the label of a nested `name` that may be that of a volume, a site or a custom field.
-fn without_ambiguous_names(mut cells: Vec<Cell>) -> Vec<Cell> {
-    let is_generic = |name: &str| GENERIC_COMPUTER_NAMES.contains(&name);
-    // The name of a recovery object does not name a computer.
-    let is_of_key = |cell: &Cell| cell.text.as_ref().is_some_and(|text| id_in_name(text).is_some());
+/// Removes the label of a nested generic name, such as `name`, if another object of the row may
+/// also name the computer. The nested name may then be that of a volume, a site or a custom field.
+fn remove_ambiguous_labels(mut cells: Vec<Cell>) -> Vec<Cell> {
     let parents: Vec<String> = cells
         .iter()
-        .filter(|cell| !is_of_key(cell))
+        // The name of a recovery object does not name a computer.
+        .filter(|cell| cell.text.as_ref().is_none_or(|text| id_in_name(text).is_none()))
         .map(|cell| cell.path.rsplit_once('.').unwrap_or(("", &cell.path)))
         .filter(|(_, name)| *name == "*" || field_of(&plain(name)) == Some("computer"))
         .map(|(parent, _)| parent.to_owned())
         .collect();
 
-    for cell in cells.iter_mut().filter(|cell| is_generic(&cell.label)) {
-        if let Some((own_parent, _)) = cell.path.rsplit_once('.')
+    for cell in &mut cells {
+        if GENERIC_COMPUTER_NAMES.contains(&cell.label.as_str())
+            && let Some((own_parent, _)) = cell.path.rsplit_once('.')
             && parents.iter().any(|parent| parent != own_parent)
         {
             cell.label.clear();
@@ -142,25 +160,33 @@ fn without_ambiguous_names(mut cells: Vec<Cell>) -> Vec<Cell> {
 }
 
 /// Converts a list such as `[{"name": "Key", "value": 1}]` to the object `{"Key": 1}`.
-fn named_values(list: &Value) -> Option<Object> {
-    let pair = |entry: &Value| {
-        let members = || entry.as_object().into_iter().flatten();
-        let (_, value) = members().find(|(name, _)| plain(name).ends_with("value"))?;
-        let is_label = |name: &str| ["name", "label", "field", "fieldname", "key"].contains(&name);
-        let (_, name) = members().find(|(name, _)| is_label(&plain(name)))?;
-        Some((super::text(name).filter(|name| !holds_key(name))?, value.clone()))
-    };
-
+fn convert_named_values(list: &Value) -> Option<Object> {
     let entries = list.as_array()?;
-    let object: Object = entries.iter().map(pair).collect::<Option<_>>()?;
-    let with_keys = entries.iter().filter(|entry| holds_keys(entry)).count();
-    // A list with several keys is a list of records.
-    (with_keys < 2 && object.values().filter(|value| holds_keys(value)).count() == with_keys)
-        .then_some(object)
+    let object: Object = entries.iter().map(convert_named_value).collect::<Option<_>>()?;
+
+    let entries_with_keys = entries.iter().filter(|entry| holds_keys(entry)).count();
+    let values_with_keys = object.values().filter(|value| holds_keys(value)).count();
+    // Do not convert a list with several keys, because it is a list of records. Also do not convert
+    // if the conversion would lose a key.
+    if entries_with_keys > 1 || values_with_keys != entries_with_keys {
+        return None;
+    }
+    Some(object)
+}
+
+/// Converts an entry such as `{"name": "Key", "value": 1}` to the member of an object.
+fn convert_named_value(entry: &Value) -> Option<(String, Value)> {
+    const LABELS: [&str; 5] = ["name", "label", "field", "fieldname", "key"];
+
+    let members = entry.as_object()?;
+    let (_, value) = members.iter().find(|(name, _)| plain(name).ends_with("value"))?;
+    let (_, label) = members.iter().find(|(name, _)| LABELS.contains(&plain(name).as_str()))?;
+    let name = super::text(label).filter(|name| !holds_key(name))?;
+    Some((name, value.clone()))
 }
 
 /// Converts a row that is a list of cells to an object whose names are the cells' numbers.
-pub(super) fn numbered(row: Value) -> Value {
+pub(super) fn number_cells(row: Value) -> Value {
     match row {
         Value::Array(cells) if cells.iter().all(is_scalar) => {
             (1_usize..).map(|number| number.to_string()).zip(cells).collect()
@@ -169,13 +195,20 @@ pub(super) fn numbered(row: Value) -> Value {
     }
 }
 
-/// Returns true if the names of an object's members are values, so that it is a list of records.
+/// Returns true if an object is a map from values, such as host names or drives, to records. It
+/// then counts as a list of records.
 fn is_map(object: &Object) -> bool {
     let mut records =
         object.values().filter(|value| holds_keys(value)).filter_map(|value| objects(value).next());
-    let are_alike = |(first, second): (&Object, &Object)| first.keys().eq(second.keys());
-    records.next().zip(records.next()).is_some_and(are_alike)
-        || object.iter().any(|(name, value)| is_data(name, value) && holds_keys(value))
+
+    // Two members that hold keys and have the same member names are records of one kind.
+    if let (Some(first), Some(second)) = (records.next(), records.next())
+        && first.keys().eq(second.keys())
+    {
+        return true;
+    }
+
+    object.iter().any(|(name, value)| is_data(name, value) && holds_keys(value))
 }
 
 fn is_drive(name: &str) -> bool {
@@ -185,7 +218,8 @@ fn is_drive(name: &str) -> bool {
 /// Returns true if a member's name is itself a value: a drive, an id or a host name.
 fn is_data(name: &str, value: &Value) -> bool {
     let is_numbered = name.contains(|c: char| c.is_ascii_digit()) && is_host_name(name);
-    is_drive(name) || is_guid(name) || is_numbered && (name.contains('-') || !is_scalar(value))
+    let is_host = is_numbered && (name.contains('-') || !is_scalar(value));
+    is_drive(name) || is_guid(name) || is_host
 }
 
 /// Returns true for a value that is the text of one cell.
@@ -193,16 +227,22 @@ pub(super) fn is_scalar(value: &Value) -> bool {
     match value {
         Value::Array(list) => list.iter().all(|element| !element.is_object() && is_scalar(element)),
         Value::Object(object) => {
+            let Some(text) = super::text(value) else { return false };
+            if !object.values().all(is_scalar) {
+                return false;
+            }
+
+            // Treating the object as one cell drops its other members. So it counts as one cell
+            // only if no dropped member is a key or the id of a key.
             let has_id = object.values().filter_map(Value::as_str).any(is_guid);
-            let text = super::text(value).filter(|_| object.values().all(is_scalar));
-            // The other members are dropped, so none may be a key or the id of one.
-            text.is_some_and(|text| !holds_keys(value) || holds_key(&text) && !has_id)
+            !holds_keys(value) || (holds_key(&text) && !has_id)
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => true,
     }
 }
 
-/// PowerShell writes a list with one element as that element.
+/// Returns the objects in a list. A single object counts as a list too, because PowerShell writes a
+/// list with one element as that element.
 fn objects(list: &Value) -> impl Iterator<Item = &Object> {
     list.as_array()
         .map_or(std::slice::from_ref(list), Vec::as_slice)
@@ -224,6 +264,6 @@ fn is_key_member(name: &str, value: &Value) -> bool {
     let name = plain(name);
     let is_set = value.as_str().is_some_and(|text| !text.is_empty());
     let is_named = name.contains("recovery")
-        && field_of(&name).is_some_and(|field| field == "id" || field == "key" && is_set);
+        && field_of(&name).is_some_and(|field| field == "id" || (field == "key" && is_set));
     is_named || holds_keys(value)
 }

@@ -12,7 +12,8 @@ use crate::{ImportResult, ReadError};
 
 /// Maximum depth of elements, as for JSON.
 const MAX_DEPTH: usize = 128;
-/// The parser's own message may contain a part of a key.
+/// The message for every parse error. The parser's own message is not shown, because it may contain
+/// a part of a key.
 const MALFORMED: &str = "this is not well-formed XML, or an element is longer than 1 MiB";
 /// The elements of PowerShell's `Export-Clixml` that only group the members of their parent.
 const GROUPS: [&str; 3] = ["MS", "Props", "LST"];
@@ -43,7 +44,7 @@ fn read_elements(text: impl Read, objects: &mut ObjectImporter<'_>) -> Option<()
         match reader.read_event_into(&mut buffer).ok()? {
             Event::Start(_) if groups.len() >= MAX_DEPTH => return None,
             Event::Start(start) => {
-                let (name, members) = element(&start)?;
+                let (name, members) = parse_start_tag(&start)?;
                 let is_group = GROUPS.contains(&name.as_str());
                 groups.push(is_group);
                 if !is_group {
@@ -62,7 +63,8 @@ fn read_elements(text: impl Read, objects: &mut ObjectImporter<'_>) -> Option<()
             Event::End(_) => {
                 let is_group = groups.pop()?;
                 if !is_group {
-                    close(objects, &std::mem::take(&mut content))?;
+                    close_element(objects, &content)?;
+                    content.clear();
                 }
             }
             Event::Eof => return groups.is_empty().then_some(()),
@@ -72,7 +74,7 @@ fn read_elements(text: impl Read, objects: &mut ObjectImporter<'_>) -> Option<()
 }
 
 /// Returns the name and the attributes of an element. PowerShell puts the name into an attribute.
-fn element(start: &BytesStart<'_>) -> Option<(String, Map<String, Value>)> {
+fn parse_start_tag(start: &BytesStart<'_>) -> Option<(String, Map<String, Value>)> {
     let tag = decode(start.local_name().as_ref());
     let mut members = Map::new();
     for attribute in start.attributes() {
@@ -81,23 +83,27 @@ fn element(start: &BytesStart<'_>) -> Option<(String, Map<String, Value>)> {
         members.insert(decode(attribute.key.local_name().as_ref()), value.into());
     }
 
-    Some(match members.get(if tag == "Property" { "Name" } else { "N" }).and_then(Value::as_str) {
-        Some(name) => (name.to_owned(), Map::new()),
-        None => (tag, members),
-    })
+    let name_attribute = if tag == "Property" { "Name" } else { "N" };
+    match members.get(name_attribute).and_then(Value::as_str) {
+        Some(name) => Some((name.to_owned(), Map::new())),
+        None => Some((tag, members)),
+    }
 }
 
 /// Adds the element that has ended to its parent, or imports it if it is the root.
-fn close(objects: &mut ObjectImporter<'_>, content: &str) -> Option<()> {
+fn close_element(objects: &mut ObjectImporter<'_>, content: &str) -> Option<()> {
     let mut members = objects.open.pop()?.members;
     let content = content.trim().replace("_x000D_", "").replace("_x000A_", "\n");
     let value = if members.is_empty() {
         Value::String(content)
-    } else if let Some(name) = members.get("ToString").filter(|_| members.contains_key("I32")) {
-        // This is a value of an enumeration.
+    } else if members.contains_key("I32")
+        && let Some(name) = members.get("ToString")
+    {
+        // PowerShell writes a value of an enumeration as its number (`I32`) and its name
+        // (`ToString`). Use the name.
         name.clone()
     } else if let Some(number) = members.get("value__").and_then(Value::as_str) {
-        // `ConvertTo-Xml` writes only the number of such a value.
+        // `ConvertTo-Xml` writes only the number of an enumeration's value.
         number.parse::<i64>().ok().into()
     } else {
         if !content.is_empty() {
@@ -110,18 +116,24 @@ fn close(objects: &mut ObjectImporter<'_>, content: &str) -> Option<()> {
         return objects.add_value(value).ok();
     };
 
-    // Only the outermost list may be imported in parts, so that no record is split.
+    // Import a long list in parts only if it is the outermost list, because a part of an inner list
+    // would split a record. An enclosing object is within a list if it already has a member with
+    // the name that is being read.
     let is_outermost = outer.iter().all(|object| !object.members.contains_key(&object.reading));
     let is_full = is_outermost && objects.meter.is_half_full();
 
+    // Repeated elements with the same name become a list.
     match parent.members.get_mut(&parent.reading) {
-        Some(Value::Array(list)) => {
-            let part = is_full.then(|| std::mem::take(list));
+        Some(Value::Array(list)) if is_full => {
+            let part = std::mem::take(list);
             list.push(value);
-            return part.map_or(Some(()), |part| objects.add_part(part).ok());
+            return objects.add_part(part).ok();
         }
+        Some(Value::Array(list)) => list.push(value),
         Some(first) => *first = Value::Array(vec![first.take(), value]),
-        None => drop(parent.members.insert(parent.reading.clone(), value)),
+        None => {
+            parent.members.insert(parent.reading.clone(), value);
+        }
     }
 
     Some(())

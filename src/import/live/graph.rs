@@ -20,7 +20,8 @@ use zeroize::Zeroizing;
 use crate::{ImportResult, RefusedKey, SourceLocation, SpillError};
 pub use feed::EntraFeed;
 
-/// Maximum number of concurrent requests to Microsoft Graph, which responds to more with HTTP 429.
+/// Maximum number of concurrent requests to Microsoft Graph. Graph throttles further requests with
+/// HTTP 429.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
 /// Maximum number of attempts for a Microsoft Graph or login request that is throttled or whose
 /// connection fails.
@@ -111,7 +112,8 @@ pub async fn read(
                 client.add_keys(&mut page, results, &mut line).await?;
             }
             on_page(results, page);
-            // Each key that is read is audited, so do not read keys that cannot be kept.
+            // Stop as soon as the keys cannot be stored, because every further key that is read
+            // leaves a record in the tenant's audit log.
             results.keys.check()?;
         }
     }
@@ -141,8 +143,11 @@ struct GraphResponse {
 impl GraphResponse {
     fn parse(url: &str, response: &Response<Bytes>) -> Result<Self, GraphError> {
         let status = response.status();
-        let seconds = response.headers().get(RETRY_AFTER);
-        let seconds = seconds.and_then(|seconds| seconds.to_str().ok()?.parse().ok());
+        let retry_after = response
+            .headers()
+            .get(RETRY_AFTER)
+            .and_then(|seconds| seconds.to_str().ok()?.parse().ok())
+            .map(Duration::from_secs);
         let body = match serde_json::from_slice(response.body()) {
             Ok(body) => body,
             Err(_) if status == StatusCode::OK => {
@@ -151,18 +156,27 @@ impl GraphResponse {
             Err(_) => Value::Null,
         };
 
-        Ok(Self { status, retry_after: seconds.map(Duration::from_secs), body })
+        Ok(Self { status, retry_after, body })
+    }
+
+    /// Returns a copy of a secret text field of the body.
+    fn secret(&self, name: &str) -> Option<Zeroizing<String>> {
+        let text = self.body.get(name)?.as_str()?;
+        Some(Zeroizing::new(text.to_owned()))
     }
 
     /// Formats a failed response's HTTP status and its error message from OAuth or Microsoft Graph.
     fn error_message(&self) -> String {
-        let text = |pointer: &str| self.body.pointer(pointer).and_then(Value::as_str);
-        let reason = text("/error_description")
-            .or_else(|| text("/error/message"))
-            .or_else(|| text("/error"));
-        let plain =
-            reason.unwrap_or("no details given").chars().filter(|c| !c.is_control()).take(300);
-        format!("{}: {}", self.status, plain.collect::<String>())
+        let string_at = |pointer: &str| self.body.pointer(pointer).and_then(Value::as_str);
+        let reason: String = string_at("/error_description")
+            .or_else(|| string_at("/error/message"))
+            .or_else(|| string_at("/error"))
+            .unwrap_or("no details given")
+            .chars()
+            .filter(|c| !c.is_control())
+            .take(300)
+            .collect();
+        format!("{}: {reason}", self.status)
     }
 }
 
@@ -171,18 +185,20 @@ impl Client<'_> {
     /// device code that a user enters in a browser (RFC 8628).
     async fn log_in(&self, prompt: impl FnOnce(&str)) -> Result<(), GraphError> {
         if self.entra.secret.is_some() {
+            // The stored token is still empty, so passing an empty token as the old one forces a
+            // request.
             return self.renew("").await;
         }
 
-        let scope = ["BitlockerKey.Read.All", "Device.Read.All"]
+        let rights = ["BitlockerKey.Read.All", "Device.Read.All"]
             .map(|right| format!("{}/{right}", self.entra.graph));
-        let scope = format!("{} offline_access", scope.join(" "));
-        let authorization = self.oauth("devicecode", &[("scope", &scope)]).await?;
+        let scope = format!("{} offline_access", rights.join(" "));
+        let authorization = self.post_oauth_form("devicecode", &[("scope", &scope)]).await?;
 
-        let text =
+        let string_field =
             |name: &str| authorization.body.get(name).and_then(Value::as_str).unwrap_or_default();
-        let code = text("device_code");
-        let message = text("message");
+        let code = string_field("device_code");
+        let message = string_field("message");
         if code.is_empty() || message.is_empty() {
             return Err(self.login_error(&authorization));
         }
@@ -193,10 +209,13 @@ impl Client<'_> {
             tokio::time::sleep(Duration::from_secs(pause)).await;
 
             let grant = "urn:ietf:params:oauth:grant-type:device_code";
-            let response =
-                self.oauth("token", &[("grant_type", grant), ("device_code", code)]).await?;
+            let response = self
+                .post_oauth_form("token", &[("grant_type", grant), ("device_code", code)])
+                .await?;
             match response.body.get("error").and_then(Value::as_str) {
                 Some("authorization_pending") => {}
+
+                // RFC 8628 requires the polling interval to grow by five seconds.
                 Some("slow_down") => pause += 5,
                 _ => return self.store_token(&mut *self.token.lock().await, &response),
             }
@@ -219,12 +238,15 @@ impl Client<'_> {
                     ("client_secret", secret),
                     ("scope", &scope),
                 ];
-                self.oauth("token", &form).await?
+                self.post_oauth_form("token", &form).await?
             }
             (None, refresh) => {
                 let refresh = refresh.as_ref().map_or("", |token| token.as_str());
-                self.oauth("token", &[("grant_type", "refresh_token"), ("refresh_token", refresh)])
-                    .await?
+                self.post_oauth_form(
+                    "token",
+                    &[("grant_type", "refresh_token"), ("refresh_token", refresh)],
+                )
+                .await?
             }
         };
 
@@ -232,16 +254,8 @@ impl Client<'_> {
     }
 
     fn store_token(&self, token: &mut Token, response: &GraphResponse) -> Result<(), GraphError> {
-        let text = |name: &str| {
-            response
-                .body
-                .get(name)
-                .and_then(Value::as_str)
-                .map(|text| Zeroizing::new(text.to_owned()))
-        };
-
-        token.access = text("access_token").ok_or_else(|| self.login_error(response))?;
-        token.refresh = text("refresh_token").or_else(|| token.refresh.take());
+        token.access = response.secret("access_token").ok_or_else(|| self.login_error(response))?;
+        token.refresh = response.secret("refresh_token").or_else(|| token.refresh.take());
         Ok(())
     }
 
@@ -249,7 +263,7 @@ impl Client<'_> {
         GraphError::Login(self.entra.tenant.clone(), response.error_message())
     }
 
-    async fn oauth(
+    async fn post_oauth_form(
         &self,
         endpoint: &str,
         fields: &[(&str, &str)],
@@ -259,12 +273,7 @@ impl Client<'_> {
         form.append_pair("client_id", &self.entra.client).extend_pairs(fields);
         let form = Bytes::from(form.finish());
 
-        let build = || {
-            Request::builder()
-                .method(Method::POST)
-                .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
-        };
-        self.send_with_retries(&url, build, form).await
+        self.send_with_retries(&url, form_request, form).await
     }
 
     /// Sends a GET request to Graph. Returns `None` if the resource no longer exists.
@@ -272,17 +281,17 @@ impl Client<'_> {
         let mut renewed = false;
         loop {
             let token = self.token.lock().await.access.clone();
-            let bearer = HeaderValue::from_str(&format!("Bearer {}", *token));
-            let mut bearer =
-                bearer.map_err(|_| response_error(url, "the access token is not plain text"))?;
+            let mut bearer = HeaderValue::from_str(&format!("Bearer {}", *token))
+                .map_err(|_| response_error(url, "the access token is not plain text"))?;
             bearer.set_sensitive(true);
 
-            let build = || Request::builder().header(AUTHORIZATION, bearer.clone());
-            let response = self.send_with_retries(url, build, Bytes::new()).await?;
+            let build_request = || Request::builder().header(AUTHORIZATION, bearer.clone());
+            let response = self.send_with_retries(url, build_request, Bytes::new()).await?;
             match response.status {
                 StatusCode::OK => return Ok(Some(response.body)),
                 StatusCode::NOT_FOUND => return Ok(None),
-                // Tokens expire after an hour, and importing a large tenant takes longer.
+                // Renew the token once and retry. Tokens expire after an hour, and importing a
+                // large tenant takes longer.
                 StatusCode::UNAUTHORIZED if !renewed => self.renew(&token).await?,
                 StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
                     return Err(GraphError::Forbidden(url.to_owned(), response.error_message()));
@@ -333,28 +342,22 @@ impl Client<'_> {
         results: &mut ImportResult,
         line: &mut u64,
     ) -> Result<(), GraphError> {
-        let entries = page.get_mut("value").and_then(Value::as_array_mut).map(std::mem::take);
-        let entries = entries.unwrap_or_default();
-
-        let keys = entries.iter().map(|entry| async move {
-            let id = entry.get("id").and_then(Value::as_str).unwrap_or_default();
-            let id = id
-                .parse::<uuid::Uuid>()
-                .map_err(|_| response_error(KEYS_PATH, "an entry has no id"))?;
-            self.get_optional(&format!("{}{KEYS_PATH}/{id}?$select=key", self.entra.graph)).await
-        });
+        let entries = page
+            .get_mut("value")
+            .and_then(Value::as_array_mut)
+            .map(std::mem::take)
+            .unwrap_or_default();
+        let requests: Vec<_> = entries.iter().map(|entry| self.fetch_key(entry)).collect();
         let keys: Vec<_> =
-            stream::iter(keys).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
+            stream::iter(requests).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
 
         let mut with_secrets = Vec::new();
         for (mut entry, key) in entries.into_iter().zip(keys) {
             *line += 1;
             match (entry.as_object_mut(), key) {
                 (Some(fields), Some(mut key)) => {
-                    fields.insert(
-                        "key".to_owned(),
-                        key.get_mut("key").map_or(Value::Null, Value::take),
-                    );
+                    let secret = key.get_mut("key").map_or(Value::Null, Value::take);
+                    fields.insert("key".to_owned(), secret);
                     with_secrets.push(entry);
                 }
                 _ => results.refused.push(RefusedKey {
@@ -376,9 +379,20 @@ impl Client<'_> {
         Ok(())
     }
 
+    /// Fetches the secret for an entry of the key list. Returns `None` if the key no longer exists.
+    async fn fetch_key(&self, entry: &Value) -> Result<Option<Value>, GraphError> {
+        let id = entry
+            .get("id")
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+            .parse::<uuid::Uuid>()
+            .map_err(|_| response_error(KEYS_PATH, "an entry has no id"))?;
+        self.get_optional(&format!("{}{KEYS_PATH}/{id}?$select=key", self.entra.graph)).await
+    }
+
     /// Sends an HTTP request to Microsoft Graph or the login service, and retries while it is
-    /// throttled. A pooled connection may have been closed unnoticed, in which case the next
-    /// connection is tried.
+    /// throttled. A failed connection is retried at once, because the server may have closed a
+    /// pooled connection unnoticed.
     async fn send_with_retries(
         &self,
         url: &str,
@@ -393,8 +407,9 @@ impl Client<'_> {
                 .header("ocp-client-name", CLIENT_NAME)
                 .header("ocp-client-version", env!("CARGO_PKG_VERSION"));
 
-            let sent = self.entra.fetcher.send(url, request, body.clone(), MAX_RESPONSE_BYTES);
-            let response = match sent.await {
+            let result =
+                self.entra.fetcher.send(url, request, body.clone(), MAX_RESPONSE_BYTES).await;
+            let response = match result {
                 Ok(response) => GraphResponse::parse(url, &response)?,
                 Err(FetchError::Http(_)) if attempt < MAX_ATTEMPTS => continue,
                 Err(error) => return Err(response_error(url, &error.to_string())),
@@ -404,12 +419,20 @@ impl Client<'_> {
                 return Ok(response);
             }
 
-            let delay = response.retry_after.unwrap_or(backoff.next_delay());
+            let backoff_delay = backoff.next_delay();
+            let delay = response.retry_after.unwrap_or(backoff_delay);
             tokio::time::sleep(delay.min(MAX_RETRY_DELAY)).await;
         }
 
         Err(response_error(url, "the server is too busy: try again later"))
     }
+}
+
+/// Starts a request that posts a form.
+fn form_request() -> http::request::Builder {
+    Request::builder()
+        .method(Method::POST)
+        .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
 }
 
 fn response_error(url: &str, reason: &str) -> GraphError {

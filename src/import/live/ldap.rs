@@ -1,8 +1,8 @@
 //! Reads recovery keys and computers from Active Directory over LDAP, as [`Entry`]s.
 //!
 //! Nothing is sent without TLS (`ldap://` uses StartTLS). A directory hides what an account may not
-//! read and still reports success, so the names of all objects are counted too: an account that may
-//! not read a recovery key can still see that it exists.
+//! read and still reports success. The account can still see the name of a hidden recovery object,
+//! so the names of all objects are listed too and compared with the readable keys.
 
 mod computers;
 mod feed;
@@ -41,6 +41,10 @@ const WRONG_PASSWORD: &str =
 /// The only filter that matches an object whose attributes the account may not read.
 const ANY_OBJECT: &str = "(objectClass=*)";
 const SEARCH_FILTER: &str = "(|(objectClass=msFVE-RecoveryInformation)(objectClass=computer))";
+/// The LDAP result code `noSuchObject`.
+const NO_SUCH_OBJECT: u32 = 32;
+/// The LDAP result code `invalidCredentials`.
+const INVALID_CREDENTIALS: u32 = 49;
 const ATTRIBUTES: &[&str] = &[
     "objectClass",
     "name",
@@ -142,15 +146,19 @@ pub async fn read(
     mut on_entry: impl FnMut(&mut ImportResult, Entry),
 ) -> Result<(), DirectoryError> {
     let mut session = Session::open(directory).await?;
-    let base = session.base().await?;
+    let base = session.read_base_dn().await?;
 
     let mut names = SpillList::of_texts();
     let mut readable = SpillList::of_texts();
     let mut other_domains = Vec::new();
+
+    // First list the names of all objects, including those that the account may not read.
     session
         .search(&base, ANY_OBJECT, NO_ATTRIBUTES, results, |_, item| match item {
             SearchItem::Entry(entry) => {
-                names.extend(Some(entry.dn).filter(|dn| is_recovery_key(dn)))
+                if is_recovery_key(&entry.dn) {
+                    names.push(&entry.dn);
+                }
             }
             SearchItem::Referral(url) => other_domains.extend(other_domain(&url)),
         })
@@ -167,12 +175,13 @@ pub async fn read(
         })
         .await?;
 
-    let (named, hidden) = list_hidden(&session.server, &names, &readable, results)?;
+    let RecoveryObjectCounts { total, hidden } =
+        list_hidden(&session.server, &names, &readable, results)?;
     if hidden > 0 {
         results.incomplete.push(IncompleteSource {
             source: Arc::clone(&session.server),
             symptom: format!(
-                "{hidden} of {named} recovery keys are hidden from {}",
+                "{hidden} of {total} recovery keys are hidden from {}",
                 directory.user
             ),
             remedy: "an account that may read msFVE-RecoveryInformation objects (read all \
@@ -191,23 +200,31 @@ pub async fn read(
     Ok(())
 }
 
-/// Records the recovery objects that are among `names` but not `readable` as listed keys. Returns
-/// the numbers of all objects and of the hidden ones.
+/// The numbers of recovery objects in a domain.
+struct RecoveryObjectCounts {
+    total: u64,
+    /// The objects that the account may not read.
+    hidden: u64,
+}
+
+/// Finds the recovery objects that are in `names` but not in `readable`, and records each as a key
+/// that is listed without its secret. Both lists are sorted.
 fn list_hidden(
     server: &Arc<str>,
     names: &SpillList<String>,
     readable: &SpillList<String>,
     results: &mut ImportResult,
-) -> Result<(u64, u64), SpillError> {
+) -> Result<RecoveryObjectCounts, SpillError> {
     let mut names = names.iter();
     let mut readable = readable.iter();
-    let mut named = 0;
+    let mut total = 0;
     let mut hidden = 0;
 
     while let Some(dn) = names.next().transpose()? {
-        // A paged search may return an object again if it changes in the meantime.
+        // Skip duplicates, because a paged search may return an object again if it changes in the
+        // meantime.
         while names.next_if(|next| *next == dn)?.is_some() {}
-        named += 1;
+        total += 1;
         if readable.skip_to(&dn)? {
             continue;
         }
@@ -218,14 +235,16 @@ fn list_hidden(
         KeyMetadata::new(location, computer, Some(id)).record_listed(id, REQUIRED_RIGHTS, results);
     }
 
-    Ok((named, hidden))
+    Ok(RecoveryObjectCounts { total, hidden })
 }
 
 /// Returns true if `dn` names a recovery key: a timestamp followed by the key id in braces. The
 /// names of deleted objects have a further suffix.
 fn is_recovery_key(dn: &str) -> bool {
+    // Skip `CN=`. The timestamp starts like `2026-09-03T`, with a dash at index 4 and `T` at index
+    // 10.
     let name = dn.get(3..).unwrap_or_default();
-    let has_byte = |at: usize, c: u8| name.as_bytes().get(at) == Some(&c);
+    let has_byte = |index: usize, c: u8| name.as_bytes().get(index) == Some(&c);
     let id = name.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
     has_byte(4, b'-')
         && has_byte(10, b'T')
@@ -253,8 +272,8 @@ impl SearchItem {
         let mut attributes = Vec::new();
         for attribute in parts.next()?.expect_constructed()? {
             let mut attribute = attribute.expect_constructed()?.into_iter();
-            let name = String::from_utf8(attribute.next()?.expect_primitive()?).ok()?;
-            let name = name.split(';').next()?.to_ascii_lowercase();
+            let description = String::from_utf8(attribute.next()?.expect_primitive()?).ok()?;
+            let name = description.split(';').next()?.to_ascii_lowercase();
             for value in attribute.next()?.expect_constructed()? {
                 attributes.push((name.clone(), Zeroizing::new(value.expect_primitive()?)));
             }
@@ -285,16 +304,15 @@ impl Session {
         }
 
         let server: Arc<str> = address.as_str().into();
+        let tls_config = tls::config(&directory.trust)
+            .ok_or_else(|| DirectoryError::NoCa(Arc::clone(&server)))?;
         let settings = LdapConnSettings::new()
-            .set_config(
-                tls::config(&directory.trust)
-                    .ok_or_else(|| DirectoryError::NoCa(Arc::clone(&server)))?,
-            )
+            .set_config(tls_config)
             .set_starttls(true)
             .set_conn_timeout(CONNECT_TIMEOUT.min(*timeout));
 
-        let tcp = connect(address).await;
-        let tcp = tcp
+        let tcp = connect(address)
+            .await
             .map_err(|error| DirectoryError::Connection(Arc::clone(&server), error.to_string()))?;
         let settings = settings.set_std_stream(StdStream::Tcp(tcp));
         let (connection, ldap) = LdapConnAsync::with_settings(settings, address)
@@ -306,38 +324,50 @@ impl Session {
         let mut session =
             Self { server, ldap, deleted: directory.deleted, timeout: *timeout, _driver: driver };
 
-        let bound = session.ldap.with_timeout(*timeout).simple_bind(user, password).await;
-        match bound.and_then(ldap3::LdapResult::success) {
+        let bind_result = session
+            .ldap
+            .with_timeout(*timeout)
+            .simple_bind(user, password)
+            .await
+            .and_then(ldap3::LdapResult::success);
+        match bind_result {
             Ok(_) => Ok(session),
-            Err(LdapError::LdapResult { result }) if result.rc == 49 => Err(DirectoryError::Login(
-                session.server,
-                user.clone(),
-                bind_failure_reason(&result.text),
-            )),
+            Err(LdapError::LdapResult { result }) if result.rc == INVALID_CREDENTIALS => {
+                Err(DirectoryError::Login(
+                    session.server,
+                    user.clone(),
+                    bind_failure_reason(&result.text),
+                ))
+            }
             Err(error) => Err(directory_error(&session.server, "login", error)),
         }
     }
 
     /// Returns the distinguished name of the domain (`defaultNamingContext`).
-    async fn base(&mut self) -> Result<String, DirectoryError> {
-        let root = self.entry("", ANY_OBJECT, &["defaultNamingContext"]).await?;
-        let base = root.and_then(|root| root.text("defaultnamingcontext").map(str::to_owned));
-        base.ok_or_else(|| DirectoryError::NotActiveDirectory(Arc::clone(&self.server)))
+    async fn read_base_dn(&mut self) -> Result<String, DirectoryError> {
+        let root = self.read_entry("", ANY_OBJECT, &["defaultNamingContext"]).await?;
+        root.and_then(|root| root.text("defaultnamingcontext").map(str::to_owned))
+            .ok_or_else(|| DirectoryError::NotActiveDirectory(Arc::clone(&self.server)))
     }
 
     /// Reads one object. Returns `None` if it does not exist, is hidden or does not match `filter`.
-    async fn entry(
+    async fn read_entry(
         &mut self,
         dn: &str,
         filter: &str,
         attributes: &[&str],
     ) -> Result<Option<Entry>, DirectoryError> {
-        let search =
-            self.ldap.with_timeout(self.timeout).search(dn, Scope::Base, filter, attributes);
-        let entries = match search.await.and_then(ldap3::SearchResult::success) {
+        let result = self
+            .ldap
+            .with_timeout(self.timeout)
+            .search(dn, Scope::Base, filter, attributes)
+            .await
+            .and_then(ldap3::SearchResult::success);
+        let entries = match result {
             Ok((entries, _)) => entries,
-            // noSuchObject.
-            Err(LdapError::LdapResult { result }) if result.rc == 32 => return Ok(None),
+            Err(LdapError::LdapResult { result }) if result.rc == NO_SUCH_OBJECT => {
+                return Ok(None);
+            }
             Err(error) => return Err(directory_error(&self.server, "search", error)),
         };
 
@@ -359,22 +389,25 @@ impl Session {
         mut on_item: impl FnMut(&mut ImportResult, SearchItem),
     ) -> Result<(), DirectoryError> {
         const STEP: &str = "search";
-        let fail = |error| directory_error(&self.server, STEP, error);
+        let search_error = |error| directory_error(&self.server, STEP, error);
 
         let control = RawControl { ctype: SHOW_DELETED.to_owned(), crit: true, val: None };
         self.ldap.with_timeout(self.timeout);
         self.ldap.with_controls(if self.deleted { vec![control] } else { Vec::new() });
         let pages = PagedResults::new(PAGE_SIZE);
-        let search =
-            self.ldap.streaming_search_with(pages, base, Scope::Subtree, filter, attributes);
-        let mut search = search.await.map_err(fail)?;
+        let mut search = self
+            .ldap
+            .streaming_search_with(pages, base, Scope::Subtree, filter, attributes)
+            .await
+            .map_err(search_error)?;
 
         let mut line = 0;
-        while let Some(raw) = search.next().await.map_err(fail)? {
+        while let Some(raw) = search.next().await.map_err(search_error)? {
             line += 1;
             let location = SourceLocation::of_record(&self.server, line);
-            let broken = || DirectoryError::Broken(Arc::clone(&self.server), STEP);
-            on_item(results, SearchItem::read(raw, location).ok_or_else(broken)?);
+            let item = SearchItem::read(raw, location)
+                .ok_or_else(|| DirectoryError::Broken(Arc::clone(&self.server), STEP))?;
+            on_item(results, item);
         }
 
         let result = search.finish().await;
@@ -394,7 +427,7 @@ impl Session {
                 });
                 Ok(())
             }
-            _ => Err(fail(result.into())),
+            _ => Err(search_error(result.into())),
         }
     }
 }
@@ -443,16 +476,12 @@ fn directory_error(server: &Arc<str>, step: &'static str, error: LdapError) -> D
     match error {
         LdapError::Timeout { .. } => DirectoryError::Timeout(server, step),
         LdapError::LdapResult { result } => {
-            let hint = match result.rc {
-                // StartTLS is the only request sent at this stage.
-                _ if step == "connection" => {
-                    "it cannot start TLS, perhaps for lack of a certificate"
-                }
-                1 => "perhaps the connection is not authenticated",
-                8 | 13 => "it requires a more secure connection",
-                50 => "the account has insufficient access rights",
-                51 | 52 => "it is busy, try again later",
-                _ => "see RFC 4511",
+            let hint = if step == "connection" {
+                // StartTLS is the only request sent while connecting, so it is the request that was
+                // refused.
+                "it cannot start TLS, perhaps for lack of a certificate"
+            } else {
+                result_code_hint(result.rc)
             };
             let message = result.text.trim_end_matches('\0');
             DirectoryError::Refused(
@@ -469,6 +498,17 @@ fn directory_error(server: &Arc<str>, step: &'static str, error: LdapError) -> D
             DirectoryError::Broken(server, step)
         }
         error => DirectoryError::Connection(server, error.to_string()),
+    }
+}
+
+/// Explains an LDAP result code.
+fn result_code_hint(code: u32) -> &'static str {
+    match code {
+        1 => "perhaps the connection is not authenticated",
+        8 | 13 => "it requires a more secure connection",
+        50 => "the account has insufficient access rights",
+        51 | 52 => "it is busy, try again later",
+        _ => "see RFC 4511",
     }
 }
 

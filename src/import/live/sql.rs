@@ -57,17 +57,23 @@ pub enum SqlError {
     Tables(Arc<str>, String),
 }
 
+/// A login of SQL Server.
+pub struct SqlLogin<'a> {
+    pub user: &'a str,
+    pub password: Zeroizing<String>,
+}
+
 /// Reads all recovery keys of a database and passes each row, with the cells of [`COLUMNS`], to
 /// `on_row`. Logs in with `login` if given, and otherwise as the connection string specifies. The
 /// database's computers are added to `results`.
 pub async fn read(
     connection: &str,
-    login: Option<(&str, Zeroizing<String>)>,
+    login: Option<SqlLogin<'_>>,
     results: &mut ImportResult,
     mut on_row: impl FnMut(&mut ImportResult, Row),
 ) -> Result<(), SqlError> {
     let mut config = config(connection)?;
-    if let Some((user, password)) = login {
+    if let Some(SqlLogin { user, password }) = login {
         config.authentication(AuthMethod::sql_server(user, password.as_str()));
     }
     let mut database = Database::open(config).await?;
@@ -75,8 +81,7 @@ pub async fn read(
     let mut tables = Tables::default();
     database.query(&Tables::schema_query(), |_, cells| tables.add(cells)).await?;
     let server = Arc::clone(&database.server);
-    let missing = |table| SqlError::Tables(Arc::clone(&server), table);
-    let keys = tables.keys_query().map_err(missing)?;
+    let keys = tables.keys_query().map_err(|table| SqlError::Tables(Arc::clone(&server), table))?;
 
     let computers = tables.computers_query();
     database
@@ -84,6 +89,8 @@ pub async fn read(
             let mut cells = cells
                 .into_iter()
                 .map(|cell| cell.map_or_else(String::new, |cell| cell.to_string()));
+
+            // The fallbacks are unreachable, because the query selects two columns.
             let name = cells.next().unwrap_or_default();
             let domain = cells.next().unwrap_or_default();
             results.computers.push(Computer { domain, name, ..Computer::default() });
@@ -101,19 +108,19 @@ pub async fn read(
 /// specifies. A read-only replica is not requested, because ConfigMgr's master key may be closed
 /// there.
 fn config(connection: &str) -> Result<Config, SqlError> {
-    let wrong = |reason: &str| Err(SqlError::Connection(reason.to_owned()));
+    let reject_connection_string = |reason: &str| Err(SqlError::Connection(reason.to_owned()));
     let plain = connection.to_ascii_lowercase().replace(' ', "");
     if plain.contains("integratedsecurity=") || plain.contains("trusted_connection=") {
-        return wrong(
+        return reject_connection_string(
             "a Windows account can't log in from here: give a login of SQL Server, or export the \
              table as CSV",
         );
     }
 
-    // The error message never repeats the connection string.
+    // Build the error from the reason alone, because the connection string may contain a password.
     let mut config = Config::from_ado_string(connection).or_else(|error| match error {
-        tiberius::error::Error::Conversion(reason) => wrong(&reason),
-        _ => wrong("the port is not a number"),
+        tiberius::error::Error::Conversion(reason) => reject_connection_string(&reason),
+        _ => reject_connection_string("the port is not a number"),
     })?;
 
     config.encryption(EncryptionLevel::Required);
@@ -132,13 +139,15 @@ struct Database {
 impl Database {
     async fn open(config: Config) -> Result<Self, SqlError> {
         let server: Arc<str> = config.get_addr().into();
-        let failed = |error| failed(&server, error);
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect_named(&config)).await;
-        let late =
-            |_| SqlError::Server(Arc::clone(&server), "the connection timed out".to_owned(), "");
-        let stream = stream.map_err(late)?.map_err(failed)?;
+        let connect_error = |error| server_error(&server, error);
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect_named(&config))
+            .await
+            .map_err(|_| {
+                SqlError::Server(Arc::clone(&server), "the connection timed out".to_owned(), "")
+            })?
+            .map_err(connect_error)?;
 
-        let client = Client::connect(config, stream.compat_write()).await.map_err(failed)?;
+        let client = Client::connect(config, stream.compat_write()).await.map_err(connect_error)?;
         Ok(Self { server, client })
     }
 
@@ -149,15 +158,17 @@ impl Database {
         sql: &str,
         mut on_row: impl FnMut(u64, Cells),
     ) -> Result<(), SqlError> {
-        let failed = |error| failed(&self.server, error);
-        let mut rows = self.client.simple_query(sql).await.map_err(failed)?.into_row_stream();
+        let query_error = |error| server_error(&self.server, error);
+        let mut rows = self.client.simple_query(sql).await.map_err(query_error)?.into_row_stream();
 
         let mut line = 0;
-        while let Some(row) = rows.try_next().await.map_err(failed)? {
+        while let Some(row) = rows.try_next().await.map_err(query_error)? {
             line += 1;
-            let text =
-                |at| Ok(row.try_get::<&str, _>(at)?.map(|text| Zeroizing::new(text.to_owned())));
-            let cells = (0..row.len()).map(text).collect::<Result<_, _>>().map_err(failed)?;
+            let mut cells = Cells::new();
+            for index in 0..row.len() {
+                let text = row.try_get::<&str, _>(index).map_err(query_error)?;
+                cells.push(text.map(|text| Zeroizing::new(text.to_owned())));
+            }
             on_row(line, cells);
         }
 
@@ -165,17 +176,17 @@ impl Database {
     }
 }
 
-fn failed(server: &Arc<str>, error: tiberius::error::Error) -> SqlError {
+fn server_error(server: &Arc<str>, error: tiberius::error::Error) -> SqlError {
     let hint = error.code().map_or("", hint);
     let reason = match error {
-        // The library's own message gives advice that only a programmer can follow.
+        // Replace the library's message, because only a programmer could follow its advice.
         tiberius::error::Error::Tls(_) => {
             "its certificate is not trusted: add TrustServerCertificateCA=FILE, or \
              HostNameInCertificate=NAME if it has another name"
                 .to_owned()
         }
-        tiberius::error::Error::Server(server_error) => {
-            format!("{} (error {})", server_error.message(), server_error.code())
+        tiberius::error::Error::Server(token) => {
+            format!("{} (error {})", token.message(), token.code())
         }
         error => error.to_string(),
     };
@@ -196,6 +207,18 @@ const fn hint(code: u32) -> &'static str {
         }
         _ => "",
     }
+}
+
+/// An SQL expression for a column of another table.
+struct JoinedColumn {
+    expression: &'static str,
+    /// The joins that the expression needs, with a leading space.
+    join: String,
+}
+
+impl JoinedColumn {
+    /// The replacement for a column that the database does not have.
+    const NULL: Self = Self { expression: "CAST(NULL AS nvarchar(1))", join: String::new() };
 }
 
 /// The MBAM or ConfigMgr tables that the SQL login can see, without their prefix, and their
@@ -224,6 +247,7 @@ impl Tables {
             return;
         };
 
+        // Only ConfigMgr prefixes its table names, so a prefix identifies the product.
         let short = table.strip_prefix(&format!("{}_", SCHEMA.to_lowercase())).map(str::to_owned);
         self.configmgr |= short.is_some();
         self.columns.entry(short.unwrap_or(table)).or_default().insert(column);
@@ -236,7 +260,20 @@ impl Tables {
         })
     }
 
-    fn name(&self, table: &str) -> String {
+    /// Fails with a description of the table unless it has all of `columns`.
+    fn require(&self, table: &str, columns: &[&str]) -> Result<(), String> {
+        if !self.has(table, columns) {
+            return Err(format!(
+                "table {} with {}",
+                self.qualified_name(table),
+                columns.join(", ")
+            ));
+        }
+
+        Ok(())
+    }
+
+    fn qualified_name(&self, table: &str) -> String {
         if self.configmgr {
             format!("[dbo].[{SCHEMA}_{table}]")
         } else {
@@ -246,18 +283,36 @@ impl Tables {
 
     /// Returns the SQL expression for a computer's domain name and the join that it needs; NULL and
     /// no join if the database stores no domains.
-    fn domain(&self) -> (&'static str, String) {
-        if self.has("Machines", &["DomainId"]) && self.has("Domains", &["Id", "DomainName"]) {
-            ("d.DomainName", format!(" LEFT JOIN {} d ON d.Id = m.DomainId", self.name("Domains")))
-        } else {
-            ("CAST(NULL AS nvarchar(1))", String::new())
+    fn domain(&self) -> JoinedColumn {
+        if !self.has("Machines", &["DomainId"]) || !self.has("Domains", &["Id", "DomainName"]) {
+            return JoinedColumn::NULL;
         }
+
+        let join = format!(" LEFT JOIN {} d ON d.Id = m.DomainId", self.qualified_name("Domains"));
+        JoinedColumn { expression: "d.DomainName", join }
+    }
+
+    /// Returns the column for the type of a key's volume; NULL if the database stores no types.
+    fn volume_type(&self) -> JoinedColumn {
+        if !self.has("Volumes", &["Id", "VolumeTypeId"])
+            || !self.has("VolumeTypes", &["Id", "TypeName"])
+        {
+            return JoinedColumn::NULL;
+        }
+
+        let volumes = self.qualified_name("Volumes");
+        let types = self.qualified_name("VolumeTypes");
+        let join = format!(
+            " LEFT JOIN {volumes} v ON v.Id = k.VolumeId LEFT JOIN {types} t ON t.Id = \
+                 v.VolumeTypeId"
+        );
+        JoinedColumn { expression: "t.TypeName", join }
     }
 
     /// Returns the SQL query for the name and domain of all computers, with or without a key.
     fn computers_query(&self) -> String {
-        let (domain, join) = self.domain();
-        format!("SELECT m.Name, {domain} FROM {} m{join}", self.name("Machines"))
+        let JoinedColumn { expression: domain, join } = self.domain();
+        format!("SELECT m.Name, {domain} FROM {} m{join}", self.qualified_name("Machines"))
     }
 
     /// Returns the SQL query that selects all recovery keys with the [`COLUMNS`]. Dates are in SQL
@@ -266,44 +321,24 @@ impl Tables {
     /// # Errors
     /// Returns a description of a required table that is missing or lacks a column.
     fn keys_query(&self) -> Result<String, String> {
-        let needed: [(&str, &[&str]); 3] = [
-            ("Keys", &["VolumeId", "RecoveryKeyId", "RecoveryKey"]),
-            ("Machines", &["Id", "Name"]),
-            ("Machines_Volumes", &["MachineId", "VolumeId"]),
-        ];
-        if let Some((table, columns)) =
-            needed.iter().find(|(table, columns)| !self.has(table, columns))
-        {
-            return Err(format!("table {} with {}", self.name(table), columns.join(", ")));
-        }
+        self.require("Keys", &["VolumeId", "RecoveryKeyId", "RecoveryKey"])?;
+        self.require("Machines", &["Id", "Name"])?;
+        self.require("Machines_Volumes", &["MachineId", "VolumeId"])?;
 
-        let (domain, join) = self.domain();
-        let typed = self.has("Volumes", &["Id", "VolumeTypeId"])
-            && self.has("VolumeTypes", &["Id", "TypeName"]);
-        let (kind, types) = if typed {
-            let volumes = self.name("Volumes");
-            let types = self.name("VolumeTypes");
-            (
-                "t.TypeName",
-                format!(
-                    " LEFT JOIN {volumes} v ON v.Id = k.VolumeId LEFT JOIN {types} t ON t.Id = \
-                     v.VolumeTypeId"
-                ),
-            )
-        } else {
-            ("CAST(NULL AS nvarchar(1))", String::new())
-        };
+        let JoinedColumn { expression: domain, join } = self.domain();
+        let JoinedColumn { expression: kind, join: types } = self.volume_type();
 
         let key = if self.configmgr {
             format!("{SCHEMA}.DecryptString(k.RecoveryKey, DEFAULT)")
         } else {
             "k.RecoveryKey".to_owned()
         };
-        let optional = |column: &str, text: &'static str| {
+        let expression_or_null = |column: &str, text: &'static str| {
             if self.has("Keys", &[column]) { text } else { "CAST(NULL AS nvarchar(1))" }
         };
-        let time = optional("LastUpdateTime", "CONVERT(nvarchar(33), k.LastUpdateTime, 126)");
-        let disclosed = optional("Disclosed", "CONVERT(nvarchar(5), k.Disclosed)");
+        let time =
+            expression_or_null("LastUpdateTime", "CONVERT(nvarchar(33), k.LastUpdateTime, 126)");
+        let disclosed = expression_or_null("Disclosed", "CONVERT(nvarchar(5), k.Disclosed)");
 
         Ok(format!(
             "SELECT m.Name, {domain}, {kind}, CONVERT(nvarchar(36), k.RecoveryKeyId), \
@@ -311,9 +346,9 @@ impl Tables {
              CONVERT(nvarchar(36), k.VolumeId) \
              FROM {} k LEFT JOIN {} mv ON mv.VolumeId = k.VolumeId \
              LEFT JOIN {} m ON m.Id = mv.MachineId{join}{types}",
-            self.name("Keys"),
-            self.name("Machines_Volumes"),
-            self.name("Machines")
+            self.qualified_name("Keys"),
+            self.qualified_name("Machines_Volumes"),
+            self.qualified_name("Machines")
         ))
     }
 }

@@ -19,7 +19,10 @@ pub(super) fn apply_aliases<T: Serialize + DeserializeOwned>(
         return Ok(records);
     }
 
-    let mut wanted = SpillList::<(Computer, u64)>::sorted(|(computer, _), key| computer.order(key));
+    // To look up the aliases in one pass, sort the records' computers like the aliases. Then sort
+    // the replacements back into the order of the records, and apply them.
+    let mut wanted =
+        SpillList::<(Computer, u64)>::sorted(|(computer, _), key| computer.add_to_sort_key(key));
     for (position, record) in (0..).zip(records.iter()) {
         wanted.push((computer_of(&record?), position));
     }
@@ -27,15 +30,15 @@ pub(super) fn apply_aliases<T: Serialize + DeserializeOwned>(
     let mut replacements =
         SpillList::<(u64, Computer)>::sorted(|(position, _), key| _ = key.number(*position));
     let mut aliases = aliases.iter();
-    let mut last = None;
+    let mut last_alias = None;
     for wanted in wanted.iter() {
         let (computer, position) = wanted?;
         // If an alias is defined several times, the last definition applies.
         while let Some(alias) = aliases.next_if(|(alias, _)| *alias <= computer)? {
-            last = Some(alias);
+            last_alias = Some(alias);
         }
-        if let Some((_, known)) = last.as_ref().filter(|(alias, _)| *alias == computer) {
-            replacements.push((position, known.clone()));
+        if let Some((_, target)) = last_alias.as_ref().filter(|(alias, _)| *alias == computer) {
+            replacements.push((position, target.clone()));
         }
     }
     drop(wanted);
@@ -44,8 +47,10 @@ pub(super) fn apply_aliases<T: Serialize + DeserializeOwned>(
     let mut renamed = records.empty_like();
     for (position, record) in (0..).zip(records.iter()) {
         let mut record = record?;
-        if let Some((_, known)) = replacements.next_if(|(at, _)| *at == position)? {
-            rename(&mut record, known);
+        if let Some((_, target)) =
+            replacements.next_if(|(replaced_position, _)| *replaced_position == position)?
+        {
+            rename(&mut record, target);
         }
         renamed.push(record);
     }
@@ -66,7 +71,8 @@ pub(super) struct SameName {
     pub(super) computers: BTreeSet<Computer>,
     /// The DNS domains of the computers, by their first label in lower case.
     domains: BTreeMap<String, String>,
-    /// A computer that has a domain, unless the name occurs in several domains.
+    /// A computer with this name that has a domain; `None` if there is none, or if the name occurs
+    /// in several domains.
     only: Option<Computer>,
     /// The [`Computer::identifiers`] of the only machine in each domain, by the domain in lower
     /// case; `None` if the domain has several machines with this name.
@@ -74,7 +80,8 @@ pub(super) struct SameName {
 }
 
 impl SameName {
-    /// Reads the computers with the next name from a list in the order of [`Computer::by_name`].
+    /// Reads the computers with the next name from a list that is sorted by
+    /// [`Computer::add_name_to_sort_key`].
     pub(super) fn read(list: &mut Records<'_, Computer>) -> Result<Option<Self>, SpillError> {
         let Some(first) = list.next().transpose()? else { return Ok(None) };
         let mut group = Self { name: first.name.to_lowercase(), ..Self::default() };
@@ -83,45 +90,61 @@ impl SameName {
             group.computers.insert(next);
         }
 
-        // A single computer has nothing to be matched with.
+        // Normalise in three stages, each of which needs the result of the one before: expand short
+        // domains, fill in missing domains, and fill in missing identifiers. A single computer has
+        // no other record to be completed from.
         if group.computers.len() > 1 {
-            let long = group.computers.iter().filter(|computer| computer.domain.contains('.'));
-            group.domains = long
+            group.domains = group
+                .computers
+                .iter()
+                .filter(|computer| computer.domain.contains('.'))
                 .map(|computer| (first_label(&computer.domain), computer.domain.clone()))
                 .collect();
             group.normalise_all();
 
-            let mut named = group.computers.iter().filter(|computer| !computer.domain.is_empty());
-            group.only = named
-                .next()
-                .filter(|first| {
-                    named.all(|computer| computer.domain.eq_ignore_ascii_case(&first.domain))
-                })
-                .cloned();
+            group.only = group.computer_of_only_domain().cloned();
             group.normalise_all();
 
-            for computer in &group.computers {
-                let known = group.identifiers.entry(computer.domain.to_lowercase());
-                let known = known.or_insert_with(|| Some(Default::default()));
-                known.take_if(|known| identifiers_differ(known.each_ref(), computer.identifiers()));
-                for (known, value) in known.iter_mut().flatten().zip(computer.identifiers()) {
-                    if known.is_empty() {
-                        known.clone_from(value);
-                    }
-                }
-            }
+            group.collect_identifiers();
             group.normalise_all();
         }
 
         Ok(Some(group))
     }
 
+    /// Returns the first computer that has a domain, unless another one has a different domain.
+    fn computer_of_only_domain(&self) -> Option<&Computer> {
+        let mut with_domain = self.computers.iter().filter(|computer| !computer.domain.is_empty());
+        let first = with_domain.next()?;
+        let is_only_domain =
+            with_domain.all(|computer| computer.domain.eq_ignore_ascii_case(&first.domain));
+        is_only_domain.then_some(first)
+    }
+
+    /// Combines the identifiers of each domain's computers, unless they contradict each other.
+    fn collect_identifiers(&mut self) {
+        for computer in &self.computers {
+            let machine = self
+                .identifiers
+                .entry(computer.domain.to_lowercase())
+                .or_insert_with(|| Some(Default::default()));
+
+            // A contradiction shows that the domain has several machines with this name. The entry
+            // then becomes `None`, and stays so.
+            machine.take_if(|values| identifiers_differ(values.each_ref(), computer.identifiers()));
+            for (slot, value) in machine.iter_mut().flatten().zip(computer.identifiers()) {
+                if slot.is_empty() {
+                    slot.clone_from(value);
+                }
+            }
+        }
+    }
+
     fn normalise_all(&mut self) {
-        let computers = std::mem::take(&mut self.computers).into_iter().map(|mut computer| {
+        for mut computer in std::mem::take(&mut self.computers) {
             self.normalise(&mut computer);
-            computer
-        });
-        self.computers = computers.collect();
+            self.computers.insert(computer);
+        }
     }
 
     /// Returns true if the sources have several machines with this name in one domain.
@@ -137,9 +160,11 @@ impl SameName {
             computer.domain.clone_from(domain);
         }
 
-        if let Some(known) = self.only.as_ref().filter(|_| computer.domain.is_empty()) {
-            computer.name.clone_from(&known.name);
-            computer.domain.clone_from(&known.domain);
+        if computer.domain.is_empty()
+            && let Some(only) = &self.only
+        {
+            computer.name.clone_from(&only.name);
+            computer.domain.clone_from(&only.domain);
         }
 
         if let Some(Some(only)) = self.identifiers.get(&computer.domain.to_lowercase()) {
@@ -162,5 +187,6 @@ pub(super) fn identifiers_differ(first: [&String; 3], second: [&String; 3]) -> b
 }
 
 fn first_label(domain: &str) -> String {
+    // The fallback is unreachable, because `split` always yields a first part.
     domain.split('.').next().unwrap_or_default().to_lowercase()
 }

@@ -1,5 +1,5 @@
-//! Encoded records in memory. Each is a frame: the lengths of its sort key and its value, followed
-//! by both.
+//! Encoded records in memory. Each record is a frame: a header with the lengths of the sort key and
+//! the value, then the sort key, then the value.
 
 use std::io;
 use std::iter::successors;
@@ -33,7 +33,8 @@ impl DerefMut for Buffer {
 impl Buffer {
     fn reserve(&mut self, len: usize) {
         if len > self.0.capacity() {
-            // The vector's own growth would leave a copy in freed memory.
+            // Grow by hand, so that the old allocation is wiped when it is dropped. The vector's
+            // own growth would leave a copy of the keys in freed memory.
             let mut larger = Vec::with_capacity(len + len / 2);
             larger.extend_from_slice(self);
             self.0 = Zeroizing::new(larger);
@@ -61,13 +62,19 @@ impl Buffer {
         record: &impl Serialize,
     ) -> io::Result<()> {
         let start = self.len();
+
+        // Reserve the header, and fill it in below when both lengths are known.
         self.append(&[0; HEADER_BYTES]);
         write_key(self);
-        let value = self.len();
+        let value_start = self.len();
         postcard::serialize_with_flavor(record, &mut *self).map_err(io::Error::other)?;
 
-        let length = |bytes| u32::try_from(bytes).map(u32::to_le_bytes).map_err(io::Error::other);
-        let header = [length(value - start - HEADER_BYTES)?, length(self.len() - value)?];
+        let encode_length =
+            |bytes| u32::try_from(bytes).map(u32::to_le_bytes).map_err(io::Error::other);
+        let header = [
+            encode_length(value_start - start - HEADER_BYTES)?,
+            encode_length(self.len() - value_start)?,
+        ];
         let slot = self.get_mut(start..start + HEADER_BYTES).ok_or(io::ErrorKind::InvalidData)?;
         slot.copy_from_slice(header.as_flattened());
         Ok(())
@@ -75,15 +82,23 @@ impl Buffer {
 
     /// Returns the frame that begins at `start`; `None` at the end of the buffer.
     pub(super) fn frame(&self, start: usize) -> Option<Frame> {
-        let length = |at| usize::try_from(u32::from_le_bytes(*self.get(at..)?.first_chunk()?)).ok();
-        let key = start + HEADER_BYTES..start + HEADER_BYTES + length(start)?;
-        Some(Frame { end: key.end + length(start + size_of::<u32>())?, key })
+        let key_start = start + HEADER_BYTES;
+        let key_end = key_start + self.length_at(start)?;
+        let end = key_end + self.length_at(start + size_of::<u32>())?;
+        Some(Frame { key: key_start..key_end, end })
+    }
+
+    /// Returns the length that a frame's header stores at `offset`.
+    fn length_at(&self, offset: usize) -> Option<usize> {
+        let bytes = self.get(offset..)?.first_chunk()?;
+        usize::try_from(u32::from_le_bytes(*bytes)).ok()
     }
 
     /// Returns the bytes of all frames in the order of their sort keys. The sort is stable.
     pub(super) fn sorted_frames(&self) -> impl Iterator<Item = &[u8]> {
-        let frames = successors(self.frame(0), |frame| self.frame(frame.end));
-        let mut frames: Vec<_> = frames.map(|frame| (frame.key(self), frame.bytes(self))).collect();
+        let mut frames: Vec<_> = successors(self.frame(0), |frame| self.frame(frame.end))
+            .map(|frame| (frame.key(self), frame.bytes(self)))
+            .collect();
         frames.sort_by_key(|(key, _)| *key);
         frames.into_iter().map(|(_, bytes)| bytes)
     }
@@ -107,6 +122,9 @@ impl Flavor for &mut Buffer {
 }
 
 /// The position of a record in a [`Buffer`].
+///
+/// The methods expect the buffer that the frame came from. Their slices are then never too short,
+/// because `push_frame` writes the actual lengths into the header.
 #[derive(Default)]
 pub(super) struct Frame {
     key: Range<usize>,
@@ -123,7 +141,7 @@ impl Frame {
         buffer.get(self.key.start - HEADER_BYTES..self.end).unwrap_or_default()
     }
 
-    pub(super) fn record<T: DeserializeOwned>(&self, buffer: &[u8]) -> io::Result<T> {
+    pub(super) fn decode_record<T: DeserializeOwned>(&self, buffer: &[u8]) -> io::Result<T> {
         let value = buffer.get(self.key.end..self.end).unwrap_or_default();
         postcard::from_bytes(value).map_err(io::Error::other)
     }

@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use super::buffer::{Buffer, Frame};
 
-/// Number of bytes after which a block ends with the current frame.
+/// A block ends after the frame with which it reaches this number of bytes.
 const BLOCK_BYTES: usize = if cfg!(test) { 256 } else { 16 << 10 };
 /// Number of runs at which a level is merged.
 const MAX_RUNS_PER_LEVEL: usize = if cfg!(test) { 8 } else { 128 };
@@ -31,33 +31,39 @@ impl Runs {
     /// Sorts the frames of `buffer`, and writes them as a new run.
     pub(super) fn add(&mut self, buffer: &Buffer) -> io::Result<()> {
         let first = self.level(0)?;
-        buffer.sorted_frames().try_for_each(|frame| first.write(frame))?;
+        for frame in buffer.sorted_frames() {
+            first.write(frame)?;
+        }
         first.end_run()?;
 
-        let mut at = 0;
-        while self.level(at)?.runs.len() >= MAX_RUNS_PER_LEVEL {
-            let full = std::mem::replace(self.level(at)?, Level::new()?);
-            at += 1;
-            full.merge_into(self.level(at)?)?;
+        let mut index = 0;
+        while self.level(index)?.runs.len() >= MAX_RUNS_PER_LEVEL {
+            let full_level = std::mem::replace(self.level(index)?, Level::new()?);
+            index += 1;
+            full_level.merge_into(self.level(index)?)?;
         }
 
         Ok(())
     }
 
     /// Returns a level, which is created if it is the first one above the existing levels.
-    pub(super) fn level(&mut self, at: usize) -> io::Result<&mut Level> {
-        if at == self.0.len() {
+    pub(super) fn level(&mut self, index: usize) -> io::Result<&mut Level> {
+        if index == self.0.len() {
             self.0.push(Level::new()?);
         }
-        Ok(self.0.get_mut(at).ok_or(io::ErrorKind::NotFound)?)
+        Ok(self.0.get_mut(index).ok_or(io::ErrorKind::NotFound)?)
     }
 
     /// Returns a reader of all runs and of the newest frames, which are still in `buffer`.
     pub(super) fn merge_with(&self, buffer: &Buffer) -> io::Result<Merge<'_>> {
         let mut block = Buffer::default();
+
+        // Resizing and clearing reserves the capacity for all frames at once.
         block.resize(buffer.len());
         block.clear();
-        buffer.sorted_frames().for_each(|frame| block.append(frame));
+        for frame in buffer.sorted_frames() {
+            block.append(frame);
+        }
 
         let newest = Cursor { block, ..Cursor::default() };
         Merge::new(self.0.iter().rev().flat_map(Level::cursors).chain([newest]))
@@ -97,14 +103,17 @@ impl Level {
     /// Ends a run, to which at least one frame was written.
     fn end_run(&mut self) -> io::Result<()> {
         self.write_block()?;
-        self.runs.push(self.runs.last().map_or(0, |run| run.end)..self.end);
+        let start = self.runs.last().map_or(0, |run| run.end);
+        self.runs.push(start..self.end);
         Ok(())
     }
 
     fn write_block(&mut self) -> io::Result<()> {
-        let tag =
-            self.key.seal_in_place_separate_tag(nonce(self.end), Aad::empty(), &mut self.block);
-        self.block.append(tag.map_err(io::Error::other)?.as_ref());
+        let tag = self
+            .key
+            .seal_in_place_separate_tag(nonce(self.end), Aad::empty(), &mut self.block)
+            .map_err(io::Error::other)?;
+        self.block.append(tag.as_ref());
 
         let length = self.block.len() as u64;
         self.file.write_all_at(&length.to_le_bytes(), self.end)?;
@@ -117,18 +126,25 @@ impl Level {
 
     /// Decrypts the first block of `rest` into `block`, and removes it from `rest`.
     fn read_block(&self, rest: &mut Range<u64>, block: &mut Buffer) -> io::Result<()> {
-        let damaged = || io::Error::new(io::ErrorKind::InvalidData, "the file is damaged");
+        let damaged_file_error =
+            || io::Error::new(io::ErrorKind::InvalidData, "the file is damaged");
         let mut length = [0; size_of::<u64>()];
         self.file.read_exact_at(&mut length, rest.start)?;
         let start = rest.start + LENGTH_BYTES;
         let length = u64::from_le_bytes(length);
-        let end = start.checked_add(length).filter(|end| *end <= rest.end).ok_or_else(damaged)?;
+        let end = start
+            .checked_add(length)
+            .filter(|end| *end <= rest.end)
+            .ok_or_else(damaged_file_error)?;
 
-        block.resize(usize::try_from(length).map_err(|_| damaged())?);
+        block.resize(usize::try_from(length).map_err(|_| damaged_file_error())?);
         self.file.read_exact_at(block, start)?;
 
-        let plain = self.key.open_in_place(nonce(rest.start), Aad::empty(), block);
-        let length = plain.map_err(|_| damaged())?.len();
+        let length = self
+            .key
+            .open_in_place(nonce(rest.start), Aad::empty(), block)
+            .map_err(|_| damaged_file_error())?
+            .len();
         block.resize(length);
 
         rest.start = end;
@@ -136,7 +152,10 @@ impl Level {
     }
 
     fn cursors(&self) -> impl Iterator<Item = Cursor<'_>> {
-        self.runs.iter().map(|run| Cursor { rest: Some((self, run.clone())), ..Cursor::default() })
+        self.runs.iter().map(|run| Cursor {
+            rest: Some(UnreadBlocks { level: self, range: run.clone() }),
+            ..Cursor::default()
+        })
     }
 
     fn merge_into(self, next: &mut Self) -> io::Result<()> {
@@ -148,8 +167,16 @@ impl Level {
 
 fn nonce(offset: u64) -> Nonce {
     let mut bytes = [0; NONCE_LEN];
-    bytes.iter_mut().zip(offset.to_le_bytes()).for_each(|(byte, offset_byte)| *byte = offset_byte);
+    for (byte, offset_byte) in bytes.iter_mut().zip(offset.to_le_bytes()) {
+        *byte = offset_byte;
+    }
     Nonce::assume_unique_for_key(bytes)
+}
+
+/// The file and the position of the blocks of a run that are not read yet.
+struct UnreadBlocks<'a> {
+    level: &'a Level,
+    range: Range<u64>,
 }
 
 /// A position in one run.
@@ -157,8 +184,8 @@ fn nonce(offset: u64) -> Nonce {
 struct Cursor<'a> {
     block: Buffer,
     frame: Frame,
-    /// The file and the position of the run's further blocks; `None` for a run in memory.
-    rest: Option<(&'a Level, Range<u64>)>,
+    /// The run's further blocks; `None` for a run in memory.
+    rest: Option<UnreadBlocks<'a>>,
     /// The position of the run among all runs, oldest first.
     rank: usize,
 }
@@ -167,10 +194,11 @@ impl Cursor<'_> {
     /// Moves to the next frame, and returns false at the end of the run.
     fn advance(&mut self) -> io::Result<bool> {
         let mut next = self.block.frame(self.frame.end);
-        if let (None, Some((level, rest))) = (&next, &mut self.rest)
-            && !rest.is_empty()
+        if next.is_none()
+            && let Some(rest) = &mut self.rest
+            && !rest.range.is_empty()
         {
-            level.read_block(rest, &mut self.block)?;
+            rest.level.read_block(&mut rest.range, &mut self.block)?;
             next = self.block.frame(0);
         }
 
@@ -181,7 +209,8 @@ impl Cursor<'_> {
 }
 
 impl Ord for Cursor<'_> {
-    /// Orders the cursors so that the greatest has the first record.
+    /// Orders the cursors in reverse, because `BinaryHeap` returns its greatest element first.
+    /// Among equal sort keys the older run comes first, which keeps the sort stable.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.frame.key(&other.block), other.rank).cmp(&(self.frame.key(&self.block), self.rank))
     }
@@ -210,7 +239,8 @@ impl<'a> Merge<'a> {
         let mut heap = BinaryHeap::new();
         for (rank, mut cursor) in oldest_first.enumerate() {
             cursor.rank = rank;
-            if cursor.advance()? {
+            let has_frame = cursor.advance()?;
+            if has_frame {
                 heap.push(cursor);
             }
         }
@@ -224,11 +254,12 @@ impl<'a> Merge<'a> {
         take: impl FnOnce(&[u8], &Frame) -> io::Result<R>,
     ) -> io::Result<Option<R>> {
         let Some(mut first) = self.0.peek_mut() else { return Ok(None) };
-        let taken = take(&first.block, &first.frame)?;
+        let value = take(&first.block, &first.frame)?;
 
-        if !first.advance()? {
+        let has_frame = first.advance()?;
+        if !has_frame {
             PeekMut::pop(first);
         }
-        Ok(Some(taken))
+        Ok(Some(value))
     }
 }

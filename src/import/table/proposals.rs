@@ -1,13 +1,13 @@
-//! Proposes columns for the fields that no column name has identified, by the content and the
-//! position of their values. Parts of names only rank the candidates. A proposal is used once
-//! `--column` confirms it.
+//! Proposes columns for the fields that no column name has identified. Candidates are chosen by the
+//! content and the position of their values, and words in their names only rank them. A proposal is
+//! not used until `--column` confirms it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use super::TableImporter;
-use crate::fields::{self, GENERIC_COMPUTER_NAMES, cell, is_guid, is_host_name, plain, split};
+use crate::fields::{self, GENERIC_COMPUTER_NAMES, cell, is_guid, is_host_name, plain, split_list};
 use crate::key::is_key;
 use crate::unread::holds_key;
 use crate::{ImportResult, Proposal, Row, names};
@@ -27,7 +27,8 @@ const USER_WORDS: &str =
 const SERIAL_WORDS: &str = "seri séri servicetag";
 const OTHER_WORDS: &str = "model version method type status label volume site group tag domain";
 const OTHER_TIME_WORDS: &str = "last seen boot install warrant purchase expir bios sync enrol";
-/// The values of such columns are never shown as examples.
+/// Words in the names of columns that may hold secrets. The values of these columns are never shown
+/// as examples.
 const SECRET_WORDS: &str = "passw pwd kennwort secret token laps";
 
 /// The values that one column has in the sampled rows.
@@ -56,7 +57,8 @@ enum Shape {
     /// A value with a digit.
     Numbered,
     Hyphenated,
-    /// A value that begins like the first of its column, as a naming scheme makes host names do.
+    /// A value that begins with the same two characters as the column's first value, as host names
+    /// from one naming scheme do.
     SamePrefix,
     Account,
     Time,
@@ -68,7 +70,8 @@ enum Shape {
 pub(super) struct Sample {
     keys: BTreeSet<u64>,
     columns: BTreeMap<String, Column>,
-    /// The numbers of rows that have an id, and that have a computer.
+    /// The number of sampled rows that have an id. The next field counts those that have a
+    /// computer.
     with_id: usize,
     with_computer: usize,
 }
@@ -77,6 +80,16 @@ fn hash(text: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     text.hash(&mut hasher);
     hasher.finish()
+}
+
+/// Returns what a criterion adds to a column's score.
+fn points(applies: bool, weight: usize) -> usize {
+    if applies { weight } else { 0 }
+}
+
+/// Returns true if a cell, or one item of the list in it, is a key id.
+fn holds_id(text: &str) -> bool {
+    split_list(text).into_iter().chain([text]).any(|id| names::id(id).is_some())
 }
 
 impl Column {
@@ -89,9 +102,9 @@ impl Column {
         self.distinct.insert(hash(text));
 
         let is_time = names::cell_time(text).is_some();
-        let ids = split(text);
+        let ids = split_list(text);
         let is_drive = fields::kind_of_drive(text).is_some();
-        let is_name = is_host_name(text) && !is_time && !is_drive || text.contains(",DC=");
+        let is_name = (is_host_name(text) && !is_time && !is_drive) || text.contains(",DC=");
         let is_account = text.contains(['@', '\\']) && !text.contains([':', '?', '$']);
         for (shape, applies) in [
             (Shape::Key, is_key(text) || holds_key(text)),
@@ -109,15 +122,17 @@ impl Column {
     }
 
     /// Returns true if most of the values have this shape.
-    fn is(&self, shape: Shape) -> bool {
+    fn mostly_has(&self, shape: Shape) -> bool {
         self.shapes.get(&shape).is_some_and(|count| count * 2 > self.filled)
     }
 
     fn last_name(&self) -> String {
+        // The fallback is unreachable, because `rsplit` always yields a first part.
         plain(self.name.rsplit('.').next().unwrap_or_default())
     }
 
-    /// Returns true if the column's name has one of the words. `name` takes its parent's meaning.
+    /// Returns true if the column's name contains one of the space-separated words. For a column
+    /// that is only called `name`, its parent in the path counts too, as in `device.name`.
     fn mentions(&self, words: &str) -> bool {
         let parts = if self.last_name() == "name" { 2 } else { 1 };
         let name: String = self.name.rsplit('.').take(parts).map(plain).collect();
@@ -126,73 +141,95 @@ impl Column {
 
     /// Returns how well the column fits a field, given the number of rows; `None` if it does not.
     fn score(&self, field: &str, rows: usize) -> Option<usize> {
-        let points = |applies: bool, points: usize| usize::from(applies) * points;
+        // Up to 40 points for the share of distinct values.
         let variety = 40 * self.distinct.len() / rows;
         let is_text =
-            ![Shape::Guid, Shape::Key, Shape::Time].into_iter().any(|shape| self.is(shape))
+            ![Shape::Guid, Shape::Key, Shape::Time].into_iter().any(|shape| self.mostly_has(shape))
                 && !self.mentions(SECRET_WORDS)
                 && self.example.contains(char::is_alphabetic)
                 && names::flag(&self.example).is_none();
 
         match field {
-            "key" => self.is(Shape::Key).then_some(variety),
+            "key" => self.mostly_has(Shape::Key).then_some(variety),
             "id" => {
-                let is_other = fields::names_other_id(&self.last_name())
-                    || !self.is_beside_key && !self.mentions("key recovery protector bitlocker");
-                (self.is(Shape::Guid) && self.distinct.len() == self.filled && !is_other)
-                    .then(|| variety + points(self.last_name() != "id", 10))
+                let may_be_of_key =
+                    self.is_beside_key || self.mentions("key recovery protector bitlocker");
+                let is_other = fields::names_other_id(&self.last_name()) || !may_be_of_key;
+                let fits =
+                    self.mostly_has(Shape::Guid) && self.distinct.len() == self.filled && !is_other;
+                fits.then_some(variety + points(self.last_name() != "id", 10))
             }
-            "computer" => {
-                let is_other = [USER_WORDS, SERIAL_WORDS, OTHER_WORDS]
-                    .iter()
-                    .any(|words| self.mentions(words));
-                let is_named = self.mentions(COMPUTER_WORDS) && !self.last_name().ends_with("id");
-                let has_name = self.mentions(NAME_WORDS);
-                let varies = self.distinct.len() > 1 || rows == 1 || is_named;
-                let fits = self.is(Shape::HostName) || is_named && has_name;
-                let is_rare = self.filled <= MAX_KEYS_PER_NAME * self.distinct.len();
-                (is_text && fits && varies && is_rare && !is_other).then(|| {
-                    variety
-                        + points(is_named, 20)
-                        + points(has_name, 15)
-                        + points(self.is(Shape::HostName) && !self.is(Shape::Account), 30)
-                        + points(self.is(Shape::Numbered), 10)
-                        + points(self.is(Shape::Hyphenated), 10)
-                        + points(self.is(Shape::SamePrefix), 10)
-                })
-            }
-            "user" => (is_text && (self.is(Shape::Account) || self.mentions(USER_WORDS)))
-                .then(|| variety + points(self.is(Shape::Account), 40)),
-            "serial" => (is_text && self.mentions(SERIAL_WORDS)).then_some(variety),
+            "computer" if is_text => Some(variety + self.computer_points(rows)?),
+            "user" if is_text && self.mostly_has(Shape::Account) => Some(variety + 40),
+            "user" if is_text => self.mentions(USER_WORDS).then_some(variety),
+            "serial" if is_text => self.mentions(SERIAL_WORDS).then_some(variety),
+            "computer" | "user" | "serial" => None,
             "time" => {
                 let is_own = self.is_beside_key && !self.mentions(OTHER_TIME_WORDS);
-                (self.is(Shape::Time) && is_own).then_some(variety)
+                let fits = self.mostly_has(Shape::Time) && is_own;
+                fits.then_some(variety)
             }
-            _ => (self.is(Shape::Drive) && self.is_beside_key).then_some(self.filled),
+            _ => {
+                let fits = self.mostly_has(Shape::Drive) && self.is_beside_key;
+                fits.then_some(self.filled)
+            }
         }
+    }
+
+    /// Returns how much a column of text looks like the names of computers; `None` if it does not.
+    fn computer_points(&self, rows: usize) -> Option<usize> {
+        let is_other =
+            [USER_WORDS, SERIAL_WORDS, OTHER_WORDS].iter().any(|words| self.mentions(words));
+        let is_named = self.mentions(COMPUTER_WORDS) && !self.last_name().ends_with("id");
+        let has_name = self.mentions(NAME_WORDS);
+        let varies = self.distinct.len() > 1 || rows == 1 || is_named;
+        let fits = self.mostly_has(Shape::HostName) || (is_named && has_name);
+        let is_rare = self.filled <= MAX_KEYS_PER_NAME * self.distinct.len();
+        if is_other || !fits || !varies || !is_rare {
+            return None;
+        }
+
+        Some(
+            points(is_named, 20)
+                + points(has_name, 15)
+                + points(self.mostly_has(Shape::HostName) && !self.mostly_has(Shape::Account), 30)
+                + points(self.mostly_has(Shape::Numbered), 10)
+                + points(self.mostly_has(Shape::Hyphenated), 10)
+                + points(self.mostly_has(Shape::SamePrefix), 10),
+        )
+    }
+
+    /// Returns true if so many keys share each value that the column is unlikely to name their
+    /// computers.
+    fn is_shared(&self) -> bool {
+        let is_generic = GENERIC_COMPUTER_NAMES.contains(&self.last_name().as_str());
+        let limit = if is_generic { 2 } else { MAX_KEYS_PER_NAME };
+        self.filled > limit * self.distinct.len()
     }
 }
 
 impl TableImporter<'_> {
-    /// Adds a row with keys to the sample. The flags are set if a value outside the columns for the
-    /// id and the computer provides these.
+    /// Adds a row with keys to the sample. `has_id` is true if the row has an id outside the id
+    /// column, and `has_computer` if it has a computer outside the computer column.
     pub(super) fn sample_row(&mut self, row: &Row, has_id: bool, has_computer: bool) {
-        let has = |field| cell(&self.columns, row, field);
-        let (Some(key), true) = (has("key"), self.sample.keys.len() < MAX_SAMPLED_ROWS) else {
-            return;
-        };
-        if !self.sample.keys.insert(hash(key)) {
+        let cell_of = |field| cell(&self.columns, row, field);
+        let Some(key) = cell_of("key") else { return };
+        if self.sample.keys.len() >= MAX_SAMPLED_ROWS {
             return;
         }
 
-        let is_id = |text| split(text).into_iter().chain([text]).any(|id| names::id(id).is_some());
-        let is_name = |text| names::id_in_name(text).is_none();
-        self.sample.with_id += usize::from(has_id || has("id").is_some_and(is_id));
-        self.sample.with_computer +=
-            usize::from(has_computer || has("computer").is_some_and(is_name));
+        let is_new = self.sample.keys.insert(hash(key));
+        if !is_new {
+            return;
+        }
 
-        let parent = |path: &str| path.rsplit_once('.').unwrap_or_default().0.to_owned();
-        let key_parent = parent(self.name_of("key"));
+        let is_name = |text| names::id_in_name(text).is_none();
+        self.sample.with_id += usize::from(has_id || cell_of("id").is_some_and(holds_id));
+        self.sample.with_computer +=
+            usize::from(has_computer || cell_of("computer").is_some_and(is_name));
+
+        let parent_path_of = |path: &str| path.rsplit_once('.').unwrap_or_default().0.to_owned();
+        let key_parent = parent_path_of(self.name_of("key"));
         for (position, (name, text)) in self.names.iter().zip(&row.cells).enumerate() {
             let text = text.as_ref().map_or("", |text| text.trim());
             let columns = &mut self.sample.columns;
@@ -201,29 +238,36 @@ impl TableImporter<'_> {
                 continue;
             }
 
-            let field = self.columns.iter().find(|(_, at)| **at == position);
+            let field = self.columns.iter().find(|(_, index)| **index == position);
             let column = columns.entry(name.clone()).or_insert_with(|| Column {
                 name: match names::displayable(name.trim()) {
                     "" => (position + 1).to_string(),
                     name => name.to_owned(),
                 },
                 position,
+
+                // The key column always exists here, because the row has a key.
                 distance: self.columns.get("key").map_or(0, |key| key.abs_diff(position)),
                 field: field.map(|(field, _)| *field),
-                is_beside_key: parent(name) == key_parent || *name == key_parent,
+                is_beside_key: parent_path_of(name) == key_parent || *name == key_parent,
                 ..Column::default()
             });
             column.add(text);
         }
     }
 
-    /// Returns true if a field has no column, or one that its content may refute.
+    /// Returns true if a column may be proposed for a field: the field has no column, or its
+    /// column's content may not fit.
     fn is_open(&self, field: &str, current: Option<&Column>, has_new_computer: bool) -> bool {
+        if self.overrides.contains_key(field) {
+            return false;
+        }
+
         let Sample { keys, with_id, with_computer, .. } = &self.sample;
         match (field, current) {
-            _ if self.overrides.contains_key(field) => false,
-            ("key", Some(column)) => !column.is(Shape::Key),
-            // Beside a computer, a column that is only called "id" needs a confirmation.
+            ("key", Some(column)) => !column.mostly_has(Shape::Key),
+            // If a computer column is being proposed, a column that is only called "id" may
+            // identify that computer, so it needs a confirmation too.
             ("id", Some(column)) if has_new_computer && column.last_name() == "id" => true,
             ("id", _) => with_id * 2 <= keys.len(),
             ("computer", Some(column)) => {
@@ -238,52 +282,52 @@ impl TableImporter<'_> {
     /// Adds the proposals for this table to the import result.
     pub(super) fn propose(&self, results: &mut ImportResult) {
         let rows = self.sample.keys.len();
-        let columns = || self.sample.columns.values();
-        let mut chosen = Vec::<(&str, &Column)>::new();
+        let sampled_columns = || self.sample.columns.values();
+        let mut chosen = BTreeMap::<&str, &Column>::new();
 
         for field in ["key", "computer", "id", "user", "serial", "time", "drive"] {
-            let current = columns().find(|column| column.field == Some(field));
-            let has_new_computer = chosen.iter().any(|(field, _)| *field == "computer");
+            let current = sampled_columns().find(|column| column.field == Some(field));
+            let has_new_computer = chosen.contains_key("computer");
             if !self.is_open(field, current, has_new_computer) {
                 continue;
             }
 
-            let mut ranked: Vec<_> = columns()
+            let mut ranked: Vec<_> = sampled_columns()
                 .filter(|column| {
                     column.field.is_none_or(|assigned| {
                         assigned == field || (assigned, field) == ("user", "id")
                     })
                 })
-                .filter(|column| chosen.iter().all(|(_, other)| other.name != column.name))
+                .filter(|column| chosen.values().all(|other| other.name != column.name))
                 .filter_map(|column| Some((column.score(field, rows)?, column)))
                 .collect();
 
-            // The column in use needs no confirmation unless another is clearly better.
+            // Give the column in use a bonus, so that another column is proposed only if it is
+            // clearly better. Among equal scores, prefer the id closest to the key, or else the
+            // leftmost column.
             ranked.sort_by_key(|(score, column)| {
                 let place = if field == "id" { column.distance } else { column.position };
                 (Reverse(score + 15 * usize::from(column.field.is_some())), place)
             });
 
-            // Keys without ids under one name, such as "Windows", cannot be told apart.
-            let is_shared = |column: &&Column| {
-                let is_generic = GENERIC_COMPUTER_NAMES.contains(&column.last_name().as_str());
-                let limit = if is_generic { 2 } else { MAX_KEYS_PER_NAME };
-                field == "computer"
-                    && self.sample.with_id == 0
-                    && column.filled > limit * column.distinct.len()
-            };
-            let (best, is_doubtful) = match (ranked.first(), current.filter(is_shared)) {
-                (Some((_, best)), _)
-                    if best.field.is_none() || field == "id" && has_new_computer =>
-                {
-                    // Content cannot tell a key's GUID from any other GUID.
+            // Without ids, the computer name is all that identifies a key. A name that many keys
+            // share, such as "Windows", then needs a confirmation, because these keys could not be
+            // told apart.
+            let is_only_identifier = field == "computer" && self.sample.with_id == 0;
+            let needs_confirmation = field == "id" && has_new_computer;
+            let (best, is_doubtful) = match (ranked.first(), current) {
+                (Some((_, best)), _) if best.field.is_none() || needs_confirmation => {
+                    // A proposed id is always doubtful, because content cannot tell a key's GUID
+                    // from any other GUID.
                     (*best, field == "id")
                 }
-                (None, Some(column)) => (column, true),
+                (None, Some(column)) if is_only_identifier && column.is_shared() => (column, true),
                 _ => continue,
             };
 
-            chosen.push((field, best));
+            chosen.insert(field, best);
+            let alternatives =
+                ranked.iter().skip(1).take(3).map(|(_, column)| column.name.clone()).collect();
             results.propose(Proposal {
                 source: self.source.to_string(),
                 field,
@@ -291,12 +335,7 @@ impl TableImporter<'_> {
                 example: if field == "key" { String::new() } else { best.example.clone() },
                 distinct: best.distinct.len(),
                 rows,
-                alternatives: ranked
-                    .iter()
-                    .skip(1)
-                    .take(3)
-                    .map(|(_, column)| column.name.clone())
-                    .collect(),
+                alternatives,
                 is_doubtful,
                 is_required: matches!(field, "key" | "computer" | "id"),
             });

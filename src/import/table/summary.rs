@@ -13,7 +13,8 @@ const TRUNCATION_LIMITS: [u64; 2] = [1000, 10_000];
 
 /// Returns the number in a line such as `(3 rows affected)`, in any language.
 pub(crate) fn row_count(line: &str) -> Option<u64> {
-    line.trim_end().strip_prefix('(')?.strip_suffix(')')?.split_once(' ')?.0.parse().ok()
+    let (number, _) = line.trim_end().strip_prefix('(')?.strip_suffix(')')?.split_once(' ')?;
+    number.parse().ok()
 }
 
 impl TableImporter<'_> {
@@ -34,30 +35,24 @@ impl TableImporter<'_> {
     }
 
     fn report_incomplete(&self, results: &mut ImportResult) {
-        let mut report = |symptom: String, remedy: &str| {
-            let source = Arc::clone(&self.source);
-            results.incomplete.push(IncompleteSource {
-                source,
-                symptom,
-                remedy: remedy.to_owned(),
-            });
-        };
-
         if self.rows == 0 {
-            report("it has no rows".to_owned(), "an account that may read keys");
+            self.add_incomplete(
+                "it has no rows".to_owned(),
+                "an account that may read keys",
+                results,
+            );
         } else if self.columns.contains_key("key") && self.with_key == 0 {
-            let right =
+            let remedy =
                 if self.columns.contains_key("dn") { REQUIRED_RIGHTS } else { MASTER_KEY_REMEDY };
-            report(format!("all {} rows lack the key", self.rows), right);
+            self.add_incomplete(format!("all {} rows lack the key", self.rows), remedy, results);
         }
 
         if let Some(RowCount { read, printed }) = self.counted
             && read < printed
         {
-            report(
-                format!("the query returned {printed} rows, but the file has only {read}"),
-                "the whole output of the query",
-            );
+            let symptom =
+                format!("the query returned {printed} rows, but the file has only {read}");
+            self.add_incomplete(symptom, "the whole output of the query", results);
         }
 
         if TRUNCATION_LIMITS.contains(&self.rows) {
@@ -65,18 +60,30 @@ impl TableImporter<'_> {
                 "it has exactly {} rows, a limit at which scripts and servers truncate a table",
                 self.rows
             );
-            report(symptom, "a query without a limit, such as TOP (1000)");
+            self.add_incomplete(symptom, "a query without a limit, such as TOP (1000)", results);
         }
+    }
+
+    fn add_incomplete(&self, symptom: String, remedy: &str, results: &mut ImportResult) {
+        results.incomplete.push(IncompleteSource {
+            source: Arc::clone(&self.source),
+            symptom,
+            remedy: remedy.to_owned(),
+        });
     }
 
     /// Notes which column became which field, and how ambiguous dates are read.
     fn report_guesses(&self, results: &mut ImportResult) {
         let source = &self.source;
         if !self.used.is_empty() {
-            let used =
-                self.used.iter().map(|(field, name)| format!("{field}={:?}", displayable(name)));
-            let used = used.collect::<Vec<_>>().join(", ");
-            // Fleet and Entra are exported as one file for each key.
+            let used = self
+                .used
+                .iter()
+                .map(|column| format!("{}={:?}", column.field, displayable(&column.name)))
+                .collect::<Vec<_>>()
+                .join(", ");
+            // Note each set of columns only once, because Fleet and Entra are exported as one file
+            // for each key.
             results.note_once(
                 &used,
                 &format!(
@@ -106,8 +113,9 @@ impl TableImporter<'_> {
             ));
         }
 
-        let names = |fields: &[&str]| self.used.iter().any(|(field, _)| fields.contains(field));
-        if self.with_key > 0 && self.group.is_none() && !names(&["computer", "dn", "device"]) {
+        let uses_any =
+            |fields: &[&str]| self.used.iter().any(|column| fields.contains(&column.field));
+        if self.with_key > 0 && self.group.is_none() && !uses_any(&["computer", "dn", "device"]) {
             results.notes.push(format!(
                 "{}: no computer column was recognised. If there is one, name it with --column \
                  computer=NAME.",
@@ -115,7 +123,7 @@ impl TableImporter<'_> {
             ));
         }
 
-        if self.with_key > 0 && !self.has_named_id && !names(&["id", "dn"]) {
+        if self.with_key > 0 && !self.has_named_id && !uses_any(&["id", "dn"]) {
             results.notes.push(format!(
                 "{}: no column has the key ids, by which users request their keys. If there is \
                  one, name it with --column id=NAME.",
@@ -124,9 +132,9 @@ impl TableImporter<'_> {
         }
 
         if !self.unused.is_empty() {
-            let unused: Vec<_> = self.unused.iter().map(|name| format!("{name:?}")).collect();
             let source = &self.source;
-            let unused = unused.join(", ");
+            let unused =
+                self.unused.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ");
             results.notes.push(format!("{source}: columns that are not imported: {unused}."));
         }
 

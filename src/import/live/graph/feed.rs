@@ -1,5 +1,6 @@
-//! Follows the recovery keys of an Entra tenant. Graph cannot list changes, so each pass lists all
-//! ids, which is not audited. Only the keys that the caller asks for are read.
+//! Continuously imports the recovery keys of an Entra tenant. Graph cannot list changes, so each
+//! pass lists all key ids. Listing leaves no audit record. The secrets are read only for the keys
+//! that the caller asks for.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use super::{Client, DEVICES_PATH, EntraConfig, GraphError, KEYS_PATH, response_e
 use crate::live::Listing;
 use crate::{ColumnOverrides, ImportResult, MergedImport};
 
-/// The state of a continuous import from an Entra tenant, with an application's secret.
+/// The state of a continuous import from an Entra tenant. It logs in with an application's secret.
 pub struct EntraFeed {
     config: EntraConfig,
     /// The entries of the current pass, which have no secrets.
@@ -36,9 +37,13 @@ impl EntraFeed {
     /// Begins a pass, and lists all keys.
     pub async fn list(&mut self) -> Result<Listing, GraphError> {
         self.finish();
-        for entry in Client::of_application(&self.config).await?.list(KEYS_PATH).await? {
-            let id = entry.get("id").and_then(Value::as_str).and_then(|id| id.parse().ok());
-            let id = id.ok_or_else(|| response_error(KEYS_PATH, "an entry has no id"))?;
+        let client = Client::log_in_as_application(&self.config).await?;
+        for entry in client.list(KEYS_PATH).await? {
+            let id = entry
+                .get("id")
+                .and_then(Value::as_str)
+                .and_then(|id| id.parse().ok())
+                .ok_or_else(|| response_error(KEYS_PATH, "an entry has no id"))?;
             self.keys.insert(id, entry);
         }
 
@@ -52,21 +57,27 @@ impl EntraFeed {
 
     /// Reads listed keys of the current pass. Each leaves a record in the tenant's audit log.
     pub async fn read(&mut self, ids: &[ProtectorId]) -> Result<MergedImport, GraphError> {
-        let client = Client::of_application(&self.config).await?;
-        let device_id = |entry: &Value| Some(entry.get("deviceId")?.as_str()?.to_lowercase());
+        let client = Client::log_in_as_application(&self.config).await?;
         if self.devices.is_none() {
-            let devices = client.list(DEVICES_PATH).await?.into_iter();
-            self.devices =
-                Some(devices.filter_map(|device| Some((device_id(&device)?, device))).collect());
+            let devices = client
+                .list(DEVICES_PATH)
+                .await?
+                .into_iter()
+                .filter_map(|device| Some((device_id(&device)?, device)))
+                .collect();
+            self.devices = Some(devices);
         }
 
         let entries: Vec<_> = ids.iter().filter_map(|id| self.keys.get(id)).collect();
-        let devices = entries.iter().filter_map(|key| self.devices.as_ref()?.get(&device_id(key)?));
-        let devices = json!({ "value": devices.collect::<Vec<_>>() });
+        let devices: Vec<_> =
+            entries.iter().filter_map(|key| self.devices.as_ref()?.get(&device_id(key)?)).collect();
+        let devices = json!({ "value": devices });
         let mut keys = json!({ "value": entries });
 
         let mut results = ImportResult::default();
         client.add_keys(&mut keys, &mut results, &mut 0).await?;
+
+        // Graph's pages have the same shape as exported files, so the file importer reads them.
         for page in [devices, keys] {
             let page = Zeroizing::new(page.to_string());
             crate::read(
@@ -97,8 +108,13 @@ impl EntraFeed {
     }
 }
 
+/// Returns the device id of a key or device entry, in lower case.
+fn device_id(entry: &Value) -> Option<String> {
+    Some(entry.get("deviceId")?.as_str()?.to_lowercase())
+}
+
 impl<'a> Client<'a> {
-    async fn of_application(entra: &'a EntraConfig) -> Result<Self, GraphError> {
+    async fn log_in_as_application(entra: &'a EntraConfig) -> Result<Self, GraphError> {
         let client = Self { entra, token: tokio::sync::Mutex::default() };
         client.renew("").await?;
         Ok(client)

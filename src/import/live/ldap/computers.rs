@@ -22,8 +22,8 @@ const TIME_FORMAT: &str = "%Y%m%d%H%M%S";
 /// Returns the LDAP filter for the Windows computers that are neither disabled nor stale at the
 /// controller's `currentTime`; `None` if that time is invalid.
 ///
-/// `objectCategory` leaves out managed service accounts. A computer that states no operating system
-/// matches, so that a missing attribute cannot hide a missing key.
+/// The filter uses `objectCategory` to leave out managed service accounts. A computer without the
+/// operating system attribute matches too, so that it is still reported if it has no key.
 pub(super) fn filter(current_time: &str) -> Option<String> {
     let now = DateTime::strptime(TIME_FORMAT, current_time.get(..14)?).ok()?;
     let since = now.checked_sub(STALE_AFTER).ok()?;
@@ -39,14 +39,14 @@ pub(super) fn filter(current_time: &str) -> Option<String> {
 
 /// Converts an entry that matches [`filter`]. `keys` are the ids of the keys below it.
 pub(super) fn listed_computer(entry: &Entry, keys: Vec<ProtectorId>) -> ListedComputer {
-    let text = |name| entry.text(name).unwrap_or_default();
-    let ticks: u64 = text("lastlogontimestamp").parse().unwrap_or_default();
+    let attribute_text = |name| entry.text(name).unwrap_or_default();
+    let ticks: u64 = attribute_text("lastlogontimestamp").parse().unwrap_or_default();
     let logon_ms = (ticks / u64::from(TICKS_PER_MS)).saturating_sub(UNIX_EPOCH_MS);
 
     ListedComputer {
         dn: entry.dn.clone(),
-        name: text("name").to_owned(),
-        operating_system: text("operatingsystem").to_owned(),
+        name: attribute_text("name").to_owned(),
+        operating_system: attribute_text("operatingsystem").to_owned(),
         last_logon: Timestamp::from_millis(logon_ms),
         keys,
     }

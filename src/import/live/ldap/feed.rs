@@ -1,8 +1,9 @@
 //! Follows the recovery keys of one domain controller.
 //!
-//! A pass lists the recovery objects whose `uSNChanged` is above a cursor. That search cannot show
-//! a loss of rights, because a hidden object matches no filter. Each pass therefore also checks
-//! that known keys are still readable, and a periodic full comparison checks all of them.
+//! A pass lists the recovery objects whose `uSNChanged` is above a cursor. If the account loses its
+//! rights, that search just finds nothing, because a hidden object matches no filter. Each pass
+//! therefore also checks that a sample of known keys is still readable, and a periodic full
+//! comparison checks all of them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,12 +27,13 @@ const READABLE_KEY: &str = "(&(objectClass=msFVE-RecoveryInformation)(msFVE-Reco
 const FULL_INTERVAL_FACTOR: u32 = 100;
 const MIN_FULL_INTERVAL: Duration = Duration::from_secs(120);
 const MAX_FULL_INTERVAL: Duration = Duration::from_secs(3600);
-/// The same multiple while keys are or may be withheld.
+/// Replaces [`FULL_INTERVAL_FACTOR`] while keys are or may be withheld, so that full comparisons
+/// are more frequent.
 const RECHECK_INTERVAL_FACTOR: u32 = 10;
 /// Number of containers per pass in which one key is checked for readability.
 const SAMPLES_PER_PASS: usize = 8;
-/// Number of unreadable keys up to which each is checked again, because it may have been deleted or
-/// moved between two searches.
+/// If at most this many keys seem unreadable, each is checked again. A key may only seem unreadable
+/// because it was deleted or moved between the two searches of a full comparison.
 const MAX_RECHECKED_KEYS: usize = 100;
 const REMEDY: &str =
     "grant it \"read all properties\" and \"control access\" on msFVE-RecoveryInformation objects";
@@ -49,8 +51,8 @@ struct DatabaseId {
 /// When a full comparison ended, and how long its searches took.
 #[derive(Clone, Copy)]
 struct FullComparison {
-    ended: Instant,
-    took: Duration,
+    ended_at: Instant,
+    duration: Duration,
 }
 
 /// A position in the changes of one domain controller.
@@ -103,7 +105,7 @@ impl DirectoryFeed {
             listed_at: None,
             objects: BTreeMap::new(),
             samples: VecDeque::new(),
-            last_full: FullComparison { ended: Instant::now(), took: Duration::ZERO },
+            last_full: FullComparison { ended_at: Instant::now(), duration: Duration::ZERO },
             is_in_doubt: false,
             withheld: None,
         })
@@ -121,30 +123,27 @@ impl DirectoryFeed {
     pub async fn list(&mut self) -> Result<Listing, DirectoryError> {
         self.session = None;
         let mut session = Session::open(&self.config).await?;
-        let base = session.base().await?;
-        let now = session.position().await?;
+        let base = session.read_base_dn().await?;
+        let now = session.read_position().await?;
 
+        // Check a few samples in rotation. An unreadable sample brings the next full comparison
+        // forward.
         for _ in 0..SAMPLES_PER_PASS.min(self.samples.len()) {
             self.samples.rotate_left(1);
             if let Some(dn) = self.samples.back() {
-                self.is_in_doubt |= session.entry(dn, READABLE_KEY, NO_ATTRIBUTES).await?.is_none();
+                let sample = session.read_entry(dn, READABLE_KEY, NO_ATTRIBUTES).await?;
+                self.is_in_doubt |= sample.is_none();
             }
         }
 
-        let FullComparison { ended, took } = self.last_full;
-        let interval = match self.is_in_doubt || self.withheld.is_some() {
-            true => (took * RECHECK_INTERVAL_FACTOR).min(MAX_FULL_INTERVAL),
-            false => (took * FULL_INTERVAL_FACTOR).clamp(MIN_FULL_INTERVAL, MAX_FULL_INTERVAL),
-        };
-        let since = self.cursor.as_ref().filter(|cursor| cursor.precedes(&now));
-        let since = since.map(|cursor| cursor.usn).filter(|_| ended.elapsed() < interval);
+        let since = self.incremental_start(&now);
 
         let entries = match since {
             Some(usn) => {
                 let next = usn.saturating_add(1);
                 let filter =
                     format!("(&(uSNChanged>={next})(objectClass=msFVE-RecoveryInformation))");
-                session.all(&base, &filter, &["msFVE-RecoveryGuid"], |_| true).await?
+                session.search_all(&base, &filter, &["msFVE-RecoveryGuid"], |_| true).await?
             }
             None => self.compare_all(&mut session, &base).await?,
         };
@@ -155,47 +154,70 @@ impl DirectoryFeed {
         }
 
         let is_full = since.is_none();
-        let computers = match is_full {
-            true => Some(self.computers(&mut session, &base).await?),
-            false => None,
-        };
+        let computers =
+            if is_full { Some(self.list_computers(&mut session, &base).await?) } else { None };
 
         self.session = Some(session);
         self.listed_at = Some(now);
         Ok(Listing { ids: self.objects.keys().copied().collect(), is_full, computers })
     }
 
-    /// Returns the active Windows computers, each with the keys of this pass that are below it.
-    /// Names are not compared, because they are neither unique nor permanent.
-    async fn computers(
+    /// Returns the update sequence number after which this pass lists changes; `None` if it has to
+    /// be a full comparison.
+    fn incremental_start(&self, now: &Cursor) -> Option<u64> {
+        let FullComparison { ended_at, duration } = self.last_full;
+        let interval = if self.is_in_doubt || self.withheld.is_some() {
+            (duration * RECHECK_INTERVAL_FACTOR).min(MAX_FULL_INTERVAL)
+        } else {
+            (duration * FULL_INTERVAL_FACTOR).clamp(MIN_FULL_INTERVAL, MAX_FULL_INTERVAL)
+        };
+        if ended_at.elapsed() >= interval {
+            return None;
+        }
+
+        let cursor = self.cursor.as_ref()?;
+        cursor.precedes(now).then_some(cursor.usn)
+    }
+
+    /// Returns the active Windows computers, each with the keys of this pass that are below it in
+    /// the directory. Keys are not matched by computer name, because names are neither unique nor
+    /// permanent.
+    async fn list_computers(
         &self,
         session: &mut Session,
         base: &str,
     ) -> Result<Vec<ListedComputer>, DirectoryError> {
         let mut keys: BTreeMap<&str, Vec<ProtectorId>> = BTreeMap::new();
         for (id, objects) in &self.objects {
-            // Only one password is stored under an id, and any computer can copy another's id.
+            // Any computer can copy the key id of another, but only one password is stored under an
+            // id. So an id that occurs several times counts for its computers only if all copies
+            // have the same password.
             if objects.len() == 1 || session.have_one_password(objects).await? {
                 for dn in objects {
-                    keys.entry(parent(dn)).or_default().push(*id);
+                    keys.entry(parent_dn(dn)).or_default().push(*id);
                 }
             }
         }
 
-        let root = session.entry("", ANY_OBJECT, &["currentTime"]).await?;
+        let root = session.read_entry("", ANY_OBJECT, &["currentTime"]).await?;
         let filter = root
             .and_then(|root| computers::filter(root.text("currenttime")?))
             .ok_or_else(|| DirectoryError::NotActiveDirectory(Arc::clone(&session.server)))?;
-        let mut entries = session.all(base, &filter, computers::ATTRIBUTES, |_| true).await?;
+        let mut entries =
+            session.search_all(base, &filter, computers::ATTRIBUTES, |_| true).await?;
 
-        // A paged search may return an object again if it changes in the meantime.
+        // Remove duplicates, because a paged search may return an object again if it changes in the
+        // meantime.
         entries.sort_by(|left, right| left.dn.cmp(&right.dn));
         entries.dedup_by(|left, right| left.dn == right.dn);
 
-        let listed = entries.iter().map(|entry| {
-            computers::listed_computer(entry, keys.remove(entry.dn.as_str()).unwrap_or_default())
-        });
-        Ok(listed.collect())
+        let mut listed_computers = Vec::new();
+        for entry in &entries {
+            let ids = keys.remove(entry.dn.as_str()).unwrap_or_default();
+            listed_computers.push(computers::listed_computer(entry, ids));
+        }
+
+        Ok(listed_computers)
     }
 
     /// Returns all readable recovery objects, and records those of which only the name is visible.
@@ -204,16 +226,21 @@ impl DirectoryFeed {
         session: &mut Session,
         base: &str,
     ) -> Result<Vec<Entry>, DirectoryError> {
-        // If this pass fails, the next one has to be a full comparison again.
+        // Clear the cursor first, so that the next pass is a full comparison again if this one
+        // fails.
         self.cursor = None;
 
-        let began = Instant::now();
-        let named = session.all(base, ANY_OBJECT, NO_ATTRIBUTES, is_recovery_key).await?;
-        let readable = session.all(base, READABLE_KEY, &["msFVE-RecoveryGuid"], |_| true).await?;
+        let started_at = Instant::now();
+        let named = session.search_all(base, ANY_OBJECT, NO_ATTRIBUTES, is_recovery_key).await?;
+        let readable =
+            session.search_all(base, READABLE_KEY, &["msFVE-RecoveryGuid"], |_| true).await?;
 
-        let known: BTreeSet<&str> = readable.iter().map(|entry| entry.dn.as_str()).collect();
-        let mut hidden: Vec<&str> = named.iter().map(|entry| entry.dn.as_str()).collect();
-        hidden.retain(|dn| !known.contains(dn));
+        let readable_dns: BTreeSet<&str> = readable.iter().map(|entry| entry.dn.as_str()).collect();
+        let mut hidden: Vec<&str> = named
+            .iter()
+            .map(|entry| entry.dn.as_str())
+            .filter(|dn| !readable_dns.contains(dn))
+            .collect();
         if hidden.len() <= MAX_RECHECKED_KEYS {
             for dn in std::mem::take(&mut hidden) {
                 if session.is_listed(dn).await? {
@@ -228,16 +255,20 @@ impl DirectoryFeed {
                 "{user} may not read {} of {} recovery keys, such as that of {}: {REMEDY}",
                 hidden.len(),
                 named.len(),
-                names::displayable(parent(dn)),
+                names::displayable(parent_dn(dn)),
             )),
             None => readable.is_empty().then(|| {
                 format!("{user} sees no recovery key in {base}. If there are any, {REMEDY}")
             }),
         };
 
-        let containers: BTreeMap<_, _> = known.iter().map(|dn| (parent(parent(dn)), *dn)).collect();
+        // A key's parent is its computer, whose parent is the container. Keep one key per container
+        // as a sample.
+        let containers: BTreeMap<_, _> =
+            readable_dns.iter().map(|dn| (parent_dn(parent_dn(dn)), *dn)).collect();
         self.samples = containers.into_values().map(str::to_owned).collect();
-        self.last_full = FullComparison { ended: Instant::now(), took: began.elapsed() };
+        self.last_full =
+            FullComparison { ended_at: Instant::now(), duration: started_at.elapsed() };
         self.is_in_doubt = false;
 
         Ok(readable)
@@ -246,27 +277,30 @@ impl DirectoryFeed {
     /// Reads listed keys of the current pass, with their computers.
     pub async fn read(&mut self, ids: &[ProtectorId]) -> Result<MergedImport, DirectoryError> {
         let server: Arc<str> = self.config.address.as_str().into();
-        let session = self.session.as_mut();
-        let session =
-            session.ok_or_else(|| DirectoryError::Broken(Arc::clone(&server), "search"))?;
+        let session = self
+            .session
+            .as_mut()
+            .ok_or_else(|| DirectoryError::Broken(Arc::clone(&server), "search"))?;
 
         let mut results = ImportResult::default();
         let mut importer = DirectoryImporter::new(server);
         let keys = ids.iter().filter_map(|id| self.objects.get(id)).flatten().map(String::as_str);
-        let computers: BTreeSet<&str> = keys.clone().map(parent).collect();
+        let computers: BTreeSet<&str> = keys.clone().map(parent_dn).collect();
         for dn in keys.chain(computers) {
-            match session.entry(dn, ANY_OBJECT, ATTRIBUTES).await? {
+            match session.read_entry(dn, ANY_OBJECT, ATTRIBUTES).await? {
                 Some(entry) => importer.add_entry(entry, &mut results),
-                // Moving a computer does not change the numbers of its keys.
+                // The object is gone, or its computer was moved. A move does not change the
+                // `uSNChanged` of the computer's keys, so only a full comparison would find them
+                // again.
                 None => self.is_in_doubt = true,
             }
         }
 
         let results = crate::merge(results)?;
-        if let Some(listed) = results.listed.iter().next().transpose()? {
+        if let Some(listed_key) = results.listed.iter().next().transpose()? {
             let user = &self.config.user;
-            let id = listed.protector;
-            let computer = &listed.computer.name;
+            let id = listed_key.protector;
+            let computer = &listed_key.computer.name;
             let problem =
                 format!("{user} may not read the password of key {} of {computer}", id.prefix());
             self.withheld.get_or_insert(format!("{problem}: {REMEDY}"));
@@ -284,24 +318,26 @@ impl DirectoryFeed {
 }
 
 impl Session {
-    async fn position(&mut self) -> Result<Cursor, DirectoryError> {
-        let root = self.entry("", ANY_OBJECT, &["dsServiceName", "highestCommittedUSN"]).await?;
-        let read = |root: Entry| {
-            let usn = root.text("highestcommittedusn")?.parse().ok()?;
-            Some((root.text("dsservicename")?.to_owned(), usn))
+    async fn read_position(&mut self) -> Result<Cursor, DirectoryError> {
+        let root =
+            self.read_entry("", ANY_OBJECT, &["dsServiceName", "highestCommittedUSN"]).await?;
+        let read_root_attribute = |name: &str| root.as_ref()?.text(name).map(str::to_owned);
+        let usn =
+            read_root_attribute("highestcommittedusn").and_then(|usn| usn.parse::<u64>().ok());
+        let (Some(service), Some(usn)) = (read_root_attribute("dsservicename"), usn) else {
+            return Err(DirectoryError::NotActiveDirectory(Arc::clone(&self.server)));
         };
-        let (service, usn) = root
-            .and_then(read)
-            .ok_or_else(|| DirectoryError::NotActiveDirectory(Arc::clone(&self.server)))?;
 
-        let settings = self.entry(&service, ANY_OBJECT, &["invocationId"]).await?;
-        let invocation = settings.and_then(|entry| Some(entry.value("invocationid")?.to_vec()));
-        let database = DatabaseId { service, invocation: invocation.unwrap_or_default() };
+        let settings = self.read_entry(&service, ANY_OBJECT, &["invocationId"]).await?;
+        let invocation = settings
+            .and_then(|entry| Some(entry.value("invocationid")?.to_vec()))
+            .unwrap_or_default();
+        let database = DatabaseId { service, invocation };
         Ok(Cursor { database, usn })
     }
 
     /// Returns the entries of a search whose names are wanted. A truncated response is an error.
-    async fn all(
+    async fn search_all(
         &mut self,
         base: &str,
         filter: &str,
@@ -310,27 +346,36 @@ impl Session {
     ) -> Result<Vec<Entry>, DirectoryError> {
         let mut results = ImportResult::default();
         let mut entries = Vec::new();
-        let on_item = |_: &mut ImportResult, item| match item {
-            SearchItem::Entry(entry) if is_wanted(&entry.dn) => entries.push(entry),
-            SearchItem::Entry(_) | SearchItem::Referral(_) => {}
-        };
-        self.search(base, filter, attributes, &mut results, on_item).await?;
+        self.search(
+            base,
+            filter,
+            attributes,
+            &mut results,
+            |_: &mut ImportResult, item| match item {
+                SearchItem::Entry(entry) if is_wanted(&entry.dn) => entries.push(entry),
+                SearchItem::Entry(_) | SearchItem::Referral(_) => {}
+            },
+        )
+        .await?;
 
-        let cut = results.incomplete.iter().next().transpose()?;
-        match cut {
-            Some(cut) => {
-                let problem = format!("{}. Needed: {}", cut.symptom, cut.remedy);
+        let truncation = results.incomplete.iter().next().transpose()?;
+        match truncation {
+            Some(truncation) => {
+                let problem = format!("{}. Needed: {}", truncation.symptom, truncation.remedy);
                 Err(DirectoryError::Refused(Arc::clone(&self.server), "search", problem))
             }
             None => Ok(entries),
         }
     }
 
-    /// Returns true if those of the recovery objects that are still readable have one password.
+    /// Returns true if all of these recovery objects have the same password. Objects that are no
+    /// longer readable are ignored.
     async fn have_one_password(&mut self, objects: &[String]) -> Result<bool, DirectoryError> {
         let mut previous: Option<Entry> = None;
         for dn in objects {
-            let Some(entry) = self.entry(dn, READABLE_KEY, &[PASSWORD]).await? else { continue };
+            let Some(entry) = self.read_entry(dn, READABLE_KEY, &[PASSWORD]).await? else {
+                continue;
+            };
             if previous.is_some_and(|previous| previous.value(PASSWORD) != entry.value(PASSWORD)) {
                 return Ok(false);
             }
@@ -342,36 +387,51 @@ impl Session {
 
     /// Returns true if the object is among the children of its parent.
     async fn is_listed(&mut self, dn: &str) -> Result<bool, DirectoryError> {
-        let ldap = self.ldap.with_timeout(self.timeout);
-        let search = ldap.search(parent(dn), ldap3::Scope::OneLevel, ANY_OBJECT, NO_ATTRIBUTES);
-        let failed = |error| super::directory_error(&self.server, "search", error);
-        let ldap3::SearchResult(children, result) = search.await.map_err(failed)?;
+        let ldap3::SearchResult(children, result) = self
+            .ldap
+            .with_timeout(self.timeout)
+            .search(parent_dn(dn), ldap3::Scope::OneLevel, ANY_OBJECT, NO_ATTRIBUTES)
+            .await
+            .map_err(|error| super::directory_error(&self.server, "search", error))?;
 
-        let location = || crate::SourceLocation::of_record(&self.server, 1);
-        let mut children = children.into_iter().filter_map(|raw| SearchItem::read(raw, location()));
-        // Only a complete response, or a parent that is gone, proves that the object is gone.
-        Ok(!matches!(result.rc, 0 | 32)
-            || children.any(|child| matches!(child, SearchItem::Entry(child) if child.dn == dn)))
+        // Only a complete response (0) or a missing parent can prove that the object is gone. After
+        // any other result, assume that it still exists.
+        if !matches!(result.rc, 0 | super::NO_SUCH_OBJECT) {
+            return Ok(true);
+        }
+
+        let is_child = children
+            .into_iter()
+            .filter_map(|raw| {
+                SearchItem::read(raw, crate::SourceLocation::of_record(&self.server, 1))
+            })
+            .any(|child| matches!(child, SearchItem::Entry(child) if child.dn == dn));
+        Ok(is_child)
     }
 }
 
-/// Returns the id of a recovery object. An object without a valid id gets one that is never stored,
-/// so that it is read and then refused with its reason.
+/// Returns the id of a recovery object. An object without a valid id gets a substitute id that is
+/// derived from its name. No key is ever stored under that id, so the caller reads the object,
+/// which is then refused with the reason.
 fn key_id(entry: &Entry) -> ProtectorId {
-    let attribute = || names::id_of_attribute(entry.value("msfve-recoveryguid")?);
-    let id = ParsedDn::new(&entry.dn).id.or_else(attribute);
-    id.unwrap_or_else(|| ProtectorId::new(DeviceId::of_name(&entry.dn).uuid()))
+    ParsedDn::new(&entry.dn)
+        .id
+        .or_else(|| names::id_of_attribute(entry.value("msfve-recoveryguid")?))
+        .unwrap_or_else(|| ProtectorId::new(DeviceId::of_name(&entry.dn).uuid()))
 }
 
 /// Returns a distinguished name without its first component.
-fn parent(dn: &str) -> &str {
+fn parent_dn(dn: &str) -> &str {
     let mut is_escaped = false;
-    let is_separator = |c| {
-        let is_comma = c == ',' && !is_escaped;
+    for (index, c) in dn.char_indices() {
+        if c == ',' && !is_escaped {
+            // The fallback is unreachable, because the comma at `index` is one byte long.
+            return dn.get(index + 1..).unwrap_or_default();
+        }
         is_escaped = c == '\\' && !is_escaped;
-        is_comma
-    };
-    dn.split_once(is_separator).map_or("", |(_, parent)| parent)
+    }
+
+    ""
 }
 
 #[cfg(test)]
@@ -394,6 +454,6 @@ mod tests {
 
     #[test]
     fn parent_skips_escaped_commas() {
-        assert_eq!(parent(r"CN=a\,b\\,OU=c,DC=d"), "OU=c,DC=d");
+        assert_eq!(parent_dn(r"CN=a\,b\\,OU=c,DC=d"), "OU=c,DC=d");
     }
 }
