@@ -40,9 +40,10 @@ use audit::{AuditState, DeviceName};
 /// A batch of log entries that is being applied.
 pub(super) struct Batch<'a> {
     txn: Txn<'a>,
-    /// The devices that the batch has read, with its changes. Many entries of a batch may concern
-    /// one device, so each device is decoded once, and encoded once at the end or before a rule
-    /// reads devices from the transaction.
+    /// A cache of the devices that the batch has read, including the batch's changes to them. Many
+    /// entries of a batch may concern one device, so each device is decoded only once. A changed
+    /// device is written back at the end of the batch, or before a rule that reads devices directly
+    /// from the transaction.
     devices: BTreeMap<DeviceId, CachedDevice>,
     meta: StateMeta,
     previous: PreviousState,
@@ -120,12 +121,9 @@ impl<'a> Batch<'a> {
         supported_version: StateVersion,
         is_awaited: bool,
     ) -> Self {
-        let txn = Txn::new(store);
-        let devices = BTreeMap::new();
-
         Self {
-            txn,
-            devices,
+            txn: Txn::new(store),
+            devices: BTreeMap::new(),
             meta,
             previous: PreviousState::default(),
             requests,
@@ -144,11 +142,12 @@ impl<'a> Batch<'a> {
         Ok(self.meta)
     }
 
-    pub(super) fn entry(
+    pub(super) fn apply_entry(
         &mut self,
         position: Position,
         entry: Entry,
     ) -> Result<Applied, StoreError> {
+        // Indexes must be consecutive, and terms must not decrease.
         if let Some(last) = self.meta.position
             && (last.index.checked_add(1) != Some(position.index) || position.term < last.term)
         {
@@ -175,7 +174,8 @@ impl<'a> Batch<'a> {
                     self.meta.version.check_not_obsolete()?;
                 }
 
-                // The leader has decoded this entry, so skipping it would fork the state.
+                // A decoding failure stops this node. The leader was able to decode the entry, so
+                // skipping it here would make this node's state differ from the leader's.
                 let index = position.index;
                 let decoded = codec::decode_entry(&bytes, self.meta.version).map_err(|error| {
                     StoreError::UnsupportedEntry { index, reason: error.to_string() }
@@ -264,7 +264,8 @@ impl<'a> Batch<'a> {
         let previous_sequence = self.meta.audit.sequence;
         let mut accepted = self.apply_or_hold(context)?;
 
-        // The response to a retry has no audit record, and must have no consequences either.
+        // A change can make pending changes outdated. Void them only if the command wrote an audit
+        // record: a retry writes none, and must have no side effects.
         if let Accepted::Done { changed } = accepted
             && self.meta.audit.sequence != previous_sequence
         {
@@ -284,7 +285,7 @@ impl<'a> Batch<'a> {
             CommandBody::Bootstrap(bootstrap) => self.bootstrap(context, bootstrap),
             CommandBody::Escrow(escrow) => self.escrow(context, escrow),
             CommandBody::ReportCompliance(report) => self.report(context, report),
-            CommandBody::CheckIns(check_ins) => self.check_ins(context, check_ins),
+            CommandBody::CheckIns(check_ins) => self.store_check_ins(context, check_ins),
             CommandBody::ReportUnlockChange(change) => self.report_unlock_change(context, change),
             CommandBody::NetworkUnlock(step) => self.network_unlock(context, step),
             CommandBody::FindKeys(query) => self.find(context, query),
@@ -295,7 +296,7 @@ impl<'a> Batch<'a> {
             }
             CommandBody::Revoke { grantee, role } => self.revoke(context, grantee, *role),
             CommandBody::LinkCredentials { credentials } => self.link(context, credentials),
-            // Every accepted command records its login.
+            // There is nothing to do here: `run_rule` records the login of every accepted command.
             CommandBody::RecordLogin => Ok(Accepted::Recorded),
             CommandBody::AuditRead { .. } => self.audit_external_action(context, Right::ReadAudit),
             CommandBody::ClusterChange { .. } => {
@@ -317,7 +318,7 @@ impl<'a> Batch<'a> {
             CommandBody::AcceptClock => self.accept_clock(context),
             CommandBody::RecordMailTest(digest) => self.record_mail_test(context, *digest),
             CommandBody::RecordRehearsal(_) => self.record_rehearsal(context),
-            CommandBody::Fence(step) => self.fence_step(context, step),
+            CommandBody::Fence(step) => self.apply_fence_step(context, step),
             CommandBody::Deny { subject, reason } => self.deny(context, subject, reason),
             CommandBody::Allow { subject } => self.allow(context, subject),
             CommandBody::Seal { reason } => self.seal(context, reason),
@@ -446,7 +447,8 @@ impl<'a> Batch<'a> {
     /// Writes the changed device records from the batch's cache to the transaction.
     fn flush_devices(&mut self) -> Result<(), StoreError> {
         for (id, cached) in &mut self.devices {
-            if std::mem::take(&mut cached.changed) {
+            if cached.changed {
+                cached.changed = false;
                 recovery::search::update_search_index(&mut self.txn, *id, Some(&cached.device))?;
                 self.txn.put_device(&cached.device)?;
             }
@@ -477,7 +479,8 @@ fn require_node(context: &Context<'_>) -> RuleResult<NodeId> {
 /// Requires the actor to be the agent of `device`: an agent may write only to its own device.
 fn require_own_device(context: &Context<'_>, device: DeviceId) -> RuleResult<()> {
     match &context.command.actor {
-        // The configured CA can issue a certificate for any id.
+        // Name-derived ids are not available to agents. They are refused here, because the
+        // configured CA can issue a certificate for any id.
         Actor::Agent(id) if id.is_name_derived() => Err(Rejection::DeviceIdTaken.into()),
         Actor::Agent(id) if *id == device => Ok(()),
         Actor::Agent(_) => Err(Rejection::ForeignDevice.into()),

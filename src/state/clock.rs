@@ -1,14 +1,14 @@
 //! The cluster's clock: the servers' wall clock, checked against the elapsed time.
 //!
-//! The leader adds both to every command. The last accepted wall-clock time plus the elapsed time
-//! is the *counted time*, which no time source can move. Three rules follow from it:
+//! The leader adds both values to every command. The *counted time* is the last accepted wall-clock
+//! time plus the time that has elapsed since, so no time source can move it. There are three rules:
 //!
-//! - Whatever expires does so by [`StateMeta::time`]: the wall clock, unless that is far behind the
-//!   counted time. A clock that is set back therefore extends nothing.
-//! - Whatever must wait does so by [`StateMeta::verified`], which contains only elapsed time. A
-//!   wrong clock therefore shortens nothing.
-//! - A wall clock that is ahead is accepted only after it has been steady for a while. Until then,
-//!   a correction takes the state's time back with it (`apply/cluster/clock.rs`).
+//! - Expiries are checked against [`StateMeta::time`]. That is the wall clock, or the counted time
+//!   if the wall clock is far behind. Setting a clock back therefore extends no lifetime.
+//! - Waiting periods are checked against [`StateMeta::verified`], which advances only with the
+//!   elapsed time. A wrong clock therefore shortens no waiting period.
+//! - A wall clock that is ahead is accepted only after it has been steady for a while. If it is
+//!   corrected before then, the state's time goes back with it (`apply/cluster/clock.rs`).
 
 use std::time::Duration;
 
@@ -106,7 +106,7 @@ impl ClusterClock {
 
     /// Applies a reading. Returns true if the wall clock has stepped or its status has changed.
     fn advance(&mut self, reading: ClockReading) -> bool {
-        let before = self.status();
+        let previous_status = self.status();
         self.counted = later(self.counted, reading.elapsed_ms.saturating_sub(self.elapsed_ms));
         self.elapsed_ms = self.elapsed_ms.max(reading.elapsed_ms);
         self.wall = follow(self.wall, reading.wall);
@@ -118,15 +118,19 @@ impl ClusterClock {
             return true;
         }
 
+        // The wall clock is steady while it advances like the elapsed time. A jump or a change of
+        // status restarts the steady period.
         let steady_ms = self.elapsed_ms.saturating_sub(self.steady_since.elapsed_ms);
         let expected = later(self.steady_since.wall, steady_ms);
         if self.wall.as_millis().abs_diff(expected.as_millis()) > MAX_CLOCK_SKEW_MS
-            || !self.status().is_same_kind(before)
+            || !self.status().is_same_kind(previous_status)
         {
             self.steady_since = self.reading();
             return true;
         }
 
+        // A clock that is ahead is accepted after it has been steady for as long as its lead, but
+        // at most for the acceptance delay. A clock that is behind is never accepted here.
         let steady = Duration::from_millis(steady_ms);
         let limit = Duration::from_millis(ACCEPTANCE_DELAY_MS);
         let is_accepted = match self.status() {
@@ -141,17 +145,21 @@ impl ClusterClock {
         false
     }
 
-    /// Returns true if a clock that is behind by `lag` only takes back forward steps of the last
-    /// day. Small steps are accepted early, and that must not make their correction harder.
+    /// Returns true if a clock that is behind by `lag` only undoes forward steps of the last day. A
+    /// small forward step is accepted before a day has passed, and correcting it must still be
+    /// possible without an administrator.
     fn is_undoing_recent_steps(&self, lag: Duration) -> bool {
-        let is_recent = |step: &&ClockStep| {
-            // A step is accepted as long after the jump as its size.
+        let mut recent_ms: u64 = 0;
+        for step in &self.steps {
+            // `step.elapsed_ms` is the time of the acceptance, which followed the jump by the
+            // step's size. Add the size to get the age of the jump.
             let age_ms =
                 self.elapsed_ms.saturating_sub(step.elapsed_ms).saturating_add(step.size_ms);
-            step.size_ms > MAX_CLOCK_SKEW_MS && age_ms < ACCEPTANCE_DELAY_MS
-        };
+            if step.size_ms > MAX_CLOCK_SKEW_MS && age_ms < ACCEPTANCE_DELAY_MS {
+                recent_ms += step.size_ms;
+            }
+        }
 
-        let recent_ms: u64 = self.steps.iter().filter(is_recent).map(|step| step.size_ms).sum();
         lag <= Duration::from_millis(recent_ms.saturating_add(MAX_CLOCK_SKEW_MS))
     }
 
@@ -168,7 +176,8 @@ impl ClusterClock {
             self.steps.push(ClockStep { elapsed_ms: self.elapsed_ms, size_ms: wall - counted });
         }
 
-        // A step back undoes the newest forward steps, so that they lengthen no delay any more.
+        // A step back cancels the newest forward steps, so that they no longer lengthen waiting
+        // periods.
         let mut back_ms = counted.saturating_sub(wall);
         for step in self.steps.iter_mut().rev() {
             let undone_ms = step.size_ms.min(back_ms);
@@ -185,10 +194,13 @@ impl ClusterClock {
         self.steady_since = self.reading();
     }
 
-    /// Adds the smallest step to its successor. A later date can only lengthen a delay.
+    /// Merges the smallest step, other than the newest, into the step after it. This is safe,
+    /// because treating a step as more recent can only lengthen a waiting period.
     fn merge_smallest_step(&mut self) {
-        let older = self.steps.iter().enumerate().rev().skip(1);
-        let Some((index, _)) = older.min_by_key(|(_, step)| step.size_ms) else { return };
+        let smallest =
+            self.steps.iter().enumerate().rev().skip(1).min_by_key(|(_, step)| step.size_ms);
+        let Some((index, _)) = smallest else { return };
+
         let smallest = self.steps.remove(index);
         if let Some(next) = self.steps.get_mut(index) {
             next.size_ms = next.size_ms.saturating_add(smallest.size_ms);
@@ -247,21 +259,29 @@ impl StateMeta {
 
     /// Returns the time for audit records: the servers' clock, even if it is in doubt.
     pub(crate) fn audit_time(&self) -> Timestamp {
-        let is_behind = |clock: &&ClusterClock| matches!(clock.status(), ClockStatus::Behind(_));
-        self.clock.as_ref().filter(is_behind).map_or(self.time, |clock| clock.wall)
+        match &self.clock {
+            Some(clock) if matches!(clock.status(), ClockStatus::Behind(_)) => clock.wall,
+            _ => self.time,
+        }
     }
 
-    /// Returns the time, at most `now`, against which the end of a delay or a retention period of
-    /// `period_ms` is checked. If the period began at a [`Self::time`] and has ended by the result,
-    /// the cluster has run for the whole period, whatever the wall clock did.
+    /// Returns the time against which the end of a delay or a retention period of `period_ms` is
+    /// checked. It is at most `now`. If a period began at some [`Self::time`] and has ended at the
+    /// returned time, then the cluster has really run for the whole period, whatever the wall clock
+    /// did.
     pub fn verified(&self, now: Timestamp, period_ms: u64) -> Timestamp {
         let Some(clock) = &self.clock else { return now };
 
-        // Everything from before an older step has already waited for the whole period.
-        let is_recent =
-            |step: &&ClockStep| clock.elapsed_ms.saturating_sub(step.elapsed_ms) < period_ms;
-        let sizes = clock.steps.iter().filter(is_recent).map(|step| step.size_ms);
-        now.min(earlier(clock.counted, sizes.fold(clock.max_lag_ms, u64::saturating_add)))
+        // Subtract the accepted forward steps, because that time has not really elapsed. Steps
+        // older than the period are ignored: anything that began before them has already waited for
+        // the whole period.
+        let margin_ms = clock
+            .steps
+            .iter()
+            .filter(|step| clock.elapsed_ms.saturating_sub(step.elapsed_ms) < period_ms)
+            .map(|step| step.size_ms)
+            .fold(clock.max_lag_ms, u64::saturating_add);
+        now.min(earlier(clock.counted, margin_ms))
     }
 
     /// Returns [`Self::verified`] for a period of `days`.
@@ -270,8 +290,9 @@ impl StateMeta {
     }
 }
 
-/// Returns `new`, unless it is earlier than `old` by no more than the tolerance. A change of leader
-/// therefore does not take the time back.
+/// Returns the later of the two times, so that a change of leader with a slightly slower clock does
+/// not move the time back. Only if `new` is earlier by more than the tolerance, the clock was set
+/// back, and `new` is returned.
 fn follow(old: Timestamp, new: Timestamp) -> Timestamp {
     if later(new, MAX_CLOCK_SKEW_MS) < old { new } else { old.max(new) }
 }

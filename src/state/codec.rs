@@ -89,7 +89,7 @@ impl CodecError {
     pub const fn is_newer(&self) -> bool {
         match self {
             Self::UnknownField { .. } | Self::UnknownSetting | Self::NewerState { .. } => true,
-            // Zero is the value of a missing field.
+            // An unknown value of zero only means that the field is missing.
             Self::UnknownEnum { value, .. } => *value != 0,
             Self::Malformed(_) | Self::Missing(_) | Self::Invalid(_) => false,
         }

@@ -85,7 +85,8 @@ pub struct Command {
     /// the leader appends to the encoded command.
     pub time: Timestamp,
     /// The random value from which the salts of the command's audit records are derived. The
-    /// proposing node draws it. It is stored only in the Raft log, and a retry may have another.
+    /// proposing node generates it. It is stored only in the Raft log, and a retry may have a
+    /// different salt.
     pub salt: Salt,
     pub body: CommandBody,
 }
@@ -129,8 +130,8 @@ pub enum CommandBody {
     LinkCredentials {
         credentials: BTreeSet<Actor>,
     },
-    /// Records the names of the actor, who has logged in and has no role, so that an administrator
-    /// can grant one by name.
+    /// Records the names of an actor who has logged in but has no role, so that an administrator
+    /// can grant a role by name.
     RecordLogin,
     /// Records that the actor read the audit log.
     AuditRead {
@@ -139,7 +140,7 @@ pub enum CommandBody {
     },
     /// Records refusals that a node issued, coalesced per caller and reason. The actor is the node.
     Refusals(Vec<RefusalCount>),
-    /// Records that the actor, a user with a certificate, receives a renewal key, before it does.
+    /// Records that the actor, a user with a certificate, is about to receive a renewal key.
     RenewOperator {
         /// The certificate that the key is for, for the audit record.
         details: AuditDetails,
@@ -149,8 +150,8 @@ pub enum CommandBody {
         /// The event and the server that it concerns, for the audit record.
         details: AuditDetails,
     },
-    /// Records that a new server receives a certificate and the root key, before it does. The
-    /// certificate is denied until [`CommandBody::Allow`], which follows once the server is a
+    /// Records that a new server is about to receive a certificate and the root key. The
+    /// certificate is denied until a [`CommandBody::Allow`] lifts the denial, once the server is a
     /// member.
     AdmitNode {
         /// Id of the new server.
@@ -279,8 +280,8 @@ pub enum CommandBody {
     },
     /// Retires a device, or sets or removes its lost mark or its legal hold.
     ChangeDeviceState(StateChange),
-    /// Retires those of the devices that have been silent for `device.retire_after_days`. The actor
-    /// is the leader, which found them.
+    /// Retires each of these devices that has been silent for `device.retire_after_days`. The actor
+    /// is the leader, which selected the devices.
     RetireSilentDevices(Vec<DeviceId>),
     /// Records that the actor obtains the signed evidence about a device.
     AuditEvidence(DeviceId),
@@ -369,7 +370,7 @@ pub enum CommandBody {
     MarkKeyReplaced {
         protector: ProtectorId,
     },
-    /// Stores the result of a pass of the sync service that is the actor.
+    /// Stores the result of one pass of a sync service. The actor is that service.
     ReportSync(super::SyncReport),
     /// Removes the sync statuses of the source with this name.
     ForgetSync(Text),
@@ -378,7 +379,8 @@ pub enum CommandBody {
         old: DeviceId,
         /// The record that stands for the machine from now on.
         new: DeviceId,
-        /// Whether the merge rests only on what `new` reports. It then gives no access to any key.
+        /// Whether the merge is based only on what `new` reports. An automatic merge gives no
+        /// access to any key.
         automatic: bool,
     },
     /// Undoes a [`CommandBody::MergeDevice`].
@@ -386,7 +388,8 @@ pub enum CommandBody {
         /// The record that was merged.
         old: DeviceId,
     },
-    /// Declares that a device does not have the keys of other devices that it holds at present.
+    /// Ends a device's current claims to the keys of other devices, by declaring that it does not
+    /// really have these keys.
     EndClaim {
         /// The device whose restrictions no longer apply to the keys.
         claimant: DeviceId,
@@ -580,10 +583,10 @@ impl FindQuery {
         match self {
             Self::Prefix(_) | Self::Protector(_) => Some(self.clone()),
             Self::Device(_) | Self::Volume(..) => None,
-            Self::Term(term) => term
-                .key_id_prefix()
-                .map(Self::Prefix)
-                .or_else(|| term.key_id().map(Self::Protector)),
+            Self::Term(term) => match term.key_id_prefix() {
+                Some(prefix) => Some(Self::Prefix(prefix)),
+                None => term.key_id().map(Self::Protector),
+            },
         }
     }
 }

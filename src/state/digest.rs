@@ -8,7 +8,7 @@ use std::fmt;
 
 use holdfast_core::hash::sha256;
 
-use super::{Record, Table};
+use super::{Record, StateMeta, Table};
 
 /// The sum, modulo 2^256, of the SHA-256 of each record. The hash covers the table's tag (1 byte),
 /// the key's length (4 bytes, big-endian), the key and the value. Unlike with XOR, a record that is
@@ -29,17 +29,18 @@ impl Digest {
 
         // Keys are at most a few hundred bytes long.
         let length = u32::try_from(key.len()).unwrap_or(u32::MAX).to_be_bytes();
-        Self::from_bytes(&sha256(&[&[table.tag()][..], &length, key, value].concat()))
+        let message = [&[table.tag()][..], &length, key, value].concat();
+        Self::from_bytes(&sha256(&message))
     }
 
     /// Adds a record's digest, or another sum, to this state digest, modulo 2^256.
     pub fn add(&mut self, other: Self) {
         let mut carry = false;
         for (limb, other_limb) in self.0.iter_mut().zip(other.0) {
-            let (sum, over) = limb.overflowing_add(other_limb);
-            let (sum, over_again) = sum.overflowing_add(u64::from(carry));
+            let (sum, overflows) = limb.overflowing_add(other_limb);
+            let (sum, carry_overflows) = sum.overflowing_add(u64::from(carry));
             *limb = sum;
-            carry = over || over_again;
+            carry = overflows || carry_overflows;
         }
     }
 
@@ -47,10 +48,10 @@ impl Digest {
     pub fn remove(&mut self, other: Self) {
         let mut borrow = false;
         for (limb, other_limb) in self.0.iter_mut().zip(other.0) {
-            let (rest, under) = limb.overflowing_sub(other_limb);
-            let (rest, under_again) = rest.overflowing_sub(u64::from(borrow));
+            let (rest, underflows) = limb.overflowing_sub(other_limb);
+            let (rest, borrow_underflows) = rest.overflowing_sub(u64::from(borrow));
             *limb = rest;
-            borrow = under || under_again;
+            borrow = underflows || borrow_underflows;
         }
     }
 
@@ -76,7 +77,7 @@ impl Digest {
 
     /// Recomputes the digest sum and the number of all records outside [`Table::Meta`]. Both must
     /// match the values in `StateMeta`.
-    pub fn recount(records: impl IntoIterator<Item = (Table, Record)>) -> (Self, u64) {
+    pub fn recount(records: impl IntoIterator<Item = (Table, Record)>) -> RecordTotals {
         let mut sum = Self::ZERO;
         let mut count = 0;
         for (table, (key, value)) in records {
@@ -86,7 +87,21 @@ impl Digest {
             }
         }
 
-        (sum, count)
+        RecordTotals { sum, records: count }
+    }
+}
+
+/// The digest sum and the number of a set of records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordTotals {
+    pub sum: Digest,
+    pub records: u64,
+}
+
+impl StateMeta {
+    /// Returns the totals that [`Digest::recount`] computes for an intact state.
+    pub const fn record_totals(&self) -> RecordTotals {
+        RecordTotals { sum: self.sum, records: self.records }
     }
 }
 

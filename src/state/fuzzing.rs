@@ -37,7 +37,8 @@ pub fn entries(bytes: &[u8]) -> bool {
             Some(_) => Entry::Command(Bytes::copy_from_slice(part)),
         };
 
-        // The leader does not propose such a command. No other one may stop the state machine.
+        // The leader never proposes a command that `check_entry` refuses, so skip it. The state
+        // machine must apply every other command without stopping.
         let is_refused = matches!(&entry, Entry::Command(command)
             if codec::check_entry(command, machine.meta().version).is_err());
         if is_refused {
@@ -61,11 +62,10 @@ pub fn entries(bytes: &[u8]) -> bool {
 
     let meta = machine.meta();
     let store = machine.store();
-    assert_eq!(Digest::recount(store.records()), (meta.sum, meta.records));
+    assert_eq!(Digest::recount(store.records()), meta.record_totals());
 
-    let chain = query::audit_records(store.as_ref(), 1, u64::MAX, usize::MAX);
-    let verified = verify_chain(AuditPosition::default(), &chain.unwrap_or_default());
-    assert_eq!(verified, Ok(meta.audit));
+    let chain = query::audit_records(store.as_ref(), 1, u64::MAX, usize::MAX).unwrap_or_default();
+    assert_eq!(verify_chain(AuditPosition::default(), &chain), Ok(meta.audit));
 
     any_accepted
 }
@@ -99,18 +99,25 @@ pub fn records(bytes: &[u8]) -> bool {
     }
     let queries_ok = run_queries(&store, &keys);
 
-    // The records may be of any earlier state version, like those of a backup.
+    // Like a backup, the records may have any earlier state version, so they are opened in the same
+    // way as a backup.
     let Ok(mut machine) = Machine::open_for_restore(store) else { return false };
-    let first = machine.meta().position.map_or(0, |last| last.index.saturating_add(1));
+    let first_index = machine.meta().position.map_or(0, |last| last.index.saturating_add(1));
     let entries = (0..).zip(commands).map(|(offset, command)| {
-        (Position { term: u64::MAX, index: first.saturating_add(offset) }, Entry::Command(command))
+        (
+            Position { term: u64::MAX, index: first_index.saturating_add(offset) },
+            Entry::Command(command),
+        )
     });
-    queries_ok && machine.apply(entries).is_ok()
+    if !queries_ok {
+        return false;
+    }
+    machine.apply(entries).is_ok()
 }
 
 /// Runs the queries and returns true if all of them succeed.
 fn run_queries(store: &MemoryStore, keys: &[(Table, Bytes)]) -> bool {
-    let listed = [
+    let results = [
         query::devices(store, None, MAX_ITEMS).is_ok(),
         query::grants(store, None, MAX_ITEMS).is_ok(),
         query::denials(store, None, MAX_ITEMS).is_ok(),
@@ -122,7 +129,7 @@ fn run_queries(store: &MemoryStore, keys: &[(Table, Bytes)]) -> bool {
         query::pending_changes(store, 0, MAX_ITEMS).is_ok(),
         query::audit_records(store, 1, u64::MAX, MAX_ITEMS).is_ok(),
     ];
-    let mut all_ok = listed.iter().all(|answered| *answered);
+    let mut all_ok = results.iter().all(|is_ok| *is_ok);
 
     for (_, key) in keys.iter().filter(|(table, _)| matches!(table, Table::DeviceGroups)) {
         let id = key.first_chunk::<16>().copied().unwrap_or_default();

@@ -43,7 +43,7 @@ pub use command::{
 pub use command::{Appointment, CreateLoginLink, NamedKey, UseLoginLink};
 pub use command::{BindingKey, KeySlot, NetworkUnlock, UnlockChange};
 pub use command::{DataSubject, EraseUser, KeyAssignment, Registration, UserRemoval};
-pub use digest::Digest;
+pub use digest::{Digest, RecordTotals};
 pub use machine::{Entry, Machine};
 pub use meta::{ArchivedAudit, DiscardedLog, LostPeriod, RestoreStatus, StateMeta};
 pub use records::{
@@ -57,5 +57,5 @@ pub use records::{ComputerCounts, Erasure, ErasureStage, SyncOutcome, SyncReport
 pub use records::{FenceStep, FormerServer, FormerServers};
 pub use records::{KnownLogin, Person, RunKey, ServiceToken};
 pub use rejection::{Rejection, RejectionKind, Unusable};
-pub use store::{MemoryStore, Record, Store, StoreError, Table, WriteSet};
+pub use store::{ChangedRecord, MemoryStore, Record, Store, StoreError, Table, WriteSet};
 pub use version::StateVersion;

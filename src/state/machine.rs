@@ -104,9 +104,10 @@ impl<S: Store> Machine<S> {
         })
     }
 
-    /// Opens the state of a backup, and raises its version with the next batch, because this
-    /// program may lack the backup's rules. No log entry records that, so other servers must
-    /// receive the result as a snapshot.
+    /// Opens the state of a backup, and raises its version to the newest one, because this program
+    /// may no longer implement the rules of the backup's version. The new version is stored with
+    /// the next batch. No log entry records this change, so other servers must receive the
+    /// resulting state as a snapshot.
     pub fn open_for_restore(store: Arc<S>) -> Result<Self, StoreError> {
         let mut machine = Self::open(store)?;
         machine.meta.version.check(StateVersion::NEWEST)?;
@@ -129,8 +130,8 @@ impl<S: Store> Machine<S> {
         self.max_remembered_requests = requests;
     }
 
-    /// Creates groups without a log entry, so that a test's log indexes and audit records are only
-    /// those of its subject.
+    /// Creates groups without a log entry, so that this setup does not shift the log indexes and
+    /// audit records that a test checks.
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn seed_groups(
         &mut self,
@@ -168,7 +169,8 @@ impl<S: Store> Machine<S> {
         &mut self,
         batch: impl IntoIterator<Item = (Position, Entry)>,
     ) -> Result<Vec<Applied>, StoreError> {
-        self.run(batch, true)
+        let is_awaited = true;
+        self.apply_batch(batch, is_awaited)
     }
 
     /// Applies entries whose responses are not needed, as on a follower. This reaches the same
@@ -177,18 +179,22 @@ impl<S: Store> Machine<S> {
         &mut self,
         batch: impl IntoIterator<Item = (Position, Entry)>,
     ) -> Result<(), StoreError> {
-        self.run(batch, false).map(drop)
+        let is_awaited = false;
+        self.apply_batch(batch, is_awaited)?;
+        Ok(())
     }
 
-    fn run(
+    fn apply_batch(
         &mut self,
         batch: impl IntoIterator<Item = (Position, Entry)>,
         is_awaited: bool,
     ) -> Result<Vec<Applied>, StoreError> {
-        // The state machine counts as failed until the batch has completed.
-        if std::mem::replace(&mut self.failed, true) {
+        if self.failed {
             return Err(StoreError::Failed);
         }
+        // Set the flag now and clear it only at the end. An early return can leave the in-memory
+        // request index ahead of the store, and the flag then refuses all further batches.
+        self.failed = true;
 
         #[cfg(test)]
         let batch = self.recorder.capture(batch, &self.meta, self.max_remembered_requests);
@@ -204,7 +210,8 @@ impl<S: Store> Machine<S> {
 
         let mut answers = Vec::new();
         for (position, entry) in batch {
-            answers.push(work.entry(position, entry)?);
+            let answer = work.apply_entry(position, entry)?;
+            answers.push(answer);
         }
 
         if !answers.is_empty() {

@@ -106,8 +106,8 @@ pub struct StateMeta {
     pub archived: Option<ArchivedAudit>,
 }
 
-/// The log positions that a rollback has given up. Only a server that was missing during the
-/// rollback can have entries there.
+/// The log positions that a rollback has discarded. Only a server that was absent during the
+/// rollback can still have entries at these positions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiscardedLog {
     /// The last entry that was kept.
@@ -131,7 +131,8 @@ impl DiscardedLog {
 pub struct LostPeriod {
     /// The time up to which the restored state had all records; zero if that is unknown.
     pub from: Timestamp,
-    /// The time of the restore, and later that of its confirmation.
+    /// The time of the restore. Once the restore is confirmed, this is the time of the
+    /// confirmation.
     pub until: Timestamp,
 }
 
@@ -140,7 +141,7 @@ impl LostPeriod {
     pub const MAX_REMEMBERED: usize = 32;
 }
 
-/// The newest audit record that was archived and dropped, which the stored records continue.
+/// The newest audit record that was archived and dropped. The stored audit log continues from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ArchivedAudit {
     /// The sequence number and hash of the record.
@@ -155,8 +156,9 @@ pub struct ArchivedAudit {
 pub struct RestoreStatus {
     /// The log index of the restore command.
     pub index: u64,
-    /// The sequence number of the audit record of the first restore that one confirmation covers.
-    /// It is 0 in the state of a preview.
+    /// The sequence number of the restore's audit record. If several restores wait for the same
+    /// confirmation, this refers to the first of them. It is 0 in a state written by a preview
+    /// release.
     pub first_record: u64,
     /// The time of the last command in the backup. If the backup was of a restored cluster that was
     /// not confirmed yet, this is still the time of that earlier restore's backup.
@@ -189,8 +191,8 @@ impl StateMeta {
     /// Records a new membership and its nodes. Nodes that are no longer in it are marked as
     /// permanently removed.
     pub(super) fn set_membership(&mut self, membership: Bytes, members: BTreeSet<NodeId>) {
-        let old = std::mem::replace(&mut self.members, members);
-        self.removed.extend(old.difference(&self.members));
+        let old_members = std::mem::replace(&mut self.members, members);
+        self.removed.extend(old_members.difference(&self.members));
         self.membership = membership;
     }
 
@@ -205,22 +207,28 @@ impl StateMeta {
         self.restored.filter(|restored| !restored.confirmed)
     }
 
-    /// Records that the events since `state_time` may be lost. Call this before the
-    /// restore is stored in [`Self::restored`], and before it accepts the clock.
+    /// Records that the events since `state_time` may be lost. This reads [`Self::restored`] and
+    /// the clock as they were before the restore, so call it before the restore updates either of
+    /// them.
     pub(super) fn add_lost_period(&mut self, state_time: Timestamp) {
-        let from = match &self.clock {
-            // A preview did not record the periods of its restores.
-            _ if self.restored.is_some() && self.lost_periods.is_empty() => Timestamp::default(),
-            // A clock that was ahead has dated the restored state too late.
-            Some(clock) => state_time.min(clock.trusted_until),
-            None => state_time,
+        let from = if self.restored.is_some() && self.lost_periods.is_empty() {
+            // There was an earlier restore but no period for it, because preview releases did not
+            // record periods. It is therefore unknown when the loss began.
+            Timestamp::default()
+        } else if let Some(clock) = &self.clock {
+            // If the clock was ahead, `state_time` is too late. The period therefore starts no
+            // later than the last trusted time.
+            state_time.min(clock.trusted_until)
+        } else {
+            state_time
         };
 
         let periods = &mut self.lost_periods;
         periods.push(LostPeriod { from, until: self.time.max(state_time) });
         periods.sort_by_key(|period| period.from);
 
-        // Joining the two oldest periods never makes a lost event count as recorded.
+        // If there are too many periods, join the two oldest. The joined period covers both, so
+        // every event that may be lost still lies within a period.
         if periods.len() > LostPeriod::MAX_REMEMBERED
             && let [oldest, next, ..] = periods.as_mut_slice()
         {

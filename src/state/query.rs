@@ -63,7 +63,7 @@ pub(crate) use cluster::settings::{
 pub use cluster::setup::{SetupProgress, SetupStep, count_keys, setup_progress};
 pub use compliance::device_exemptions::{DeviceExemptions, device_exemptions};
 pub use compliance::evidence::{DeviceEvidence, device_evidence};
-pub use compliance::export::{ExportedKey, ExportedRecord, exported};
+pub use compliance::export::{ExportedKey, ExportedRecord, decode_for_export};
 pub use compliance::key_evidence::{ReportedDrives, reported_drives};
 pub use compliance::{
     DeviceEvaluation, compliance_policies, compliance_policy, device_rules, exemption_of,
@@ -88,7 +88,7 @@ pub(super) use controls::{
 pub use controls::{approval, approvals, disclosure_policy, mass_recovery, pending_changes};
 use device_cache::DeviceCache;
 pub(super) use devices::dependants::heirs;
-pub use devices::groups::{created_groups, devices_in, groups_of};
+pub use devices::groups::{ScannedDevices, created_groups, devices_in, groups_of};
 pub(super) use devices::groups::{created_groups_from, device_groups_from, groups_from};
 pub(super) use devices::imported_records::restricting_imports;
 use devices::imported_records::{ImportedRecords, imported_records_of};
@@ -148,8 +148,8 @@ pub use keyring::{keyring, seal};
 pub use network_unlock::overview::{ListedBinding, UnlockOverview, unlock_overview};
 pub use network_unlock::stranded::{StrandedVolume, StrandingCause, UnlockEnvironment};
 pub use network_unlock::{
-    DeviceUnlock, UnlockDecision, UnlockOrders, bindings, device_unlock, unlock_addresses,
-    unlock_decision, unlock_orders,
+    BindingOrder, DeviceUnlock, UnlockDecision, UnlockOrders, bindings, device_unlock,
+    unlock_addresses, unlock_decision, unlock_orders,
 };
 pub(super) use network_unlock::{
     bindings_from, decide_unlock, device_unlock_refusal, is_unlock_group, unlock_addresses_from,
@@ -176,6 +176,19 @@ pub(super) use retention::erasure::{
 
 /// Maximum number of records that one scan reads from the store.
 pub const SCAN_RECORDS: usize = 1000;
+
+/// The results of a search that has a limit.
+pub(super) struct SearchResults<T> {
+    pub(super) items: Vec<T>,
+    /// Whether there may be more results than `items`.
+    pub(super) truncated: bool,
+}
+
+impl<T> Default for SearchResults<T> {
+    fn default() -> Self {
+        Self { items: Vec::new(), truncated: false }
+    }
+}
 
 /// A source of records: a store, or a batch's transaction on top of a store.
 pub(super) trait Source {
@@ -224,8 +237,10 @@ impl<S: Store> Source for S {
 /// Returns a function that converts a decoding error into a corruption error for `table`.
 pub(super) fn corruption_error(table: Table) -> impl Fn(CodecError) -> StoreError {
     move |error| {
-        let problem = std::error::Error::source(&error)
-            .map_or_else(|| error.to_string(), |source| format!("{error}: {source}"));
+        let problem = match std::error::Error::source(&error) {
+            Some(source) => format!("{error}: {source}"),
+            None => error.to_string(),
+        };
         StoreError::Corrupt { table, problem }
     }
 }
@@ -236,8 +251,8 @@ pub(super) fn read_record<T: TableValue>(
     table: Table,
     key: &[u8],
 ) -> Result<Option<T>, StoreError> {
-    let value = source.value(table, key)?;
-    value.map(|value| codec::decode(key, &value)).transpose().map_err(corruption_error(table))
+    let Some(value) = source.value(table, key)? else { return Ok(None) };
+    codec::decode(key, &value).map(Some).map_err(corruption_error(table))
 }
 
 /// Decodes records of `table`.
@@ -245,8 +260,11 @@ pub(super) fn decode_records<T: TableValue>(
     table: Table,
     records: &[Record],
 ) -> Result<Vec<T>, StoreError> {
-    let values = records.iter().map(|(key, value)| codec::decode(key, value));
-    values.collect::<Result<_, _>>().map_err(corruption_error(table))
+    records
+        .iter()
+        .map(|(key, value)| codec::decode(key, value))
+        .collect::<Result<_, _>>()
+        .map_err(corruption_error(table))
 }
 
 /// Returns a device by id.
@@ -256,8 +274,11 @@ pub fn device(store: &impl Store, id: DeviceId) -> Result<Option<Device>, StoreE
 
 /// Returns the stored size of a device's record with its claims and bindings, in bytes.
 pub fn device_size(store: &impl Store, id: DeviceId) -> Result<usize, StoreError> {
-    let size = |table| Ok(store.get(table, id.as_bytes())?.map_or(0, |value| value.len()));
-    [Table::Devices, Table::DeviceClaims, Table::Bindings].into_iter().map(size).sum()
+    let mut size = 0;
+    for table in [Table::Devices, Table::DeviceClaims, Table::Bindings] {
+        size += store.get(table, id.as_bytes())?.map_or(0, |value| value.len());
+    }
+    Ok(size)
 }
 
 /// Decodes a device from the key and value of its stored record.
@@ -310,7 +331,9 @@ pub(super) fn key_record(
     version: KeyVersion,
 ) -> Result<Option<KeyRecord>, StoreError> {
     if version == KeyVersion::NONE {
-        // Foreign keys are stored before all other versions, and are never the newest.
+        // Find the newest version. Versions are stored in descending order, so the foreign keys,
+        // which have the highest numbers, come first. A foreign key never counts as the newest, so
+        // the scan starts just below their range.
         let version = KeyVersion::new(KeyVersion::FOREIGN.start - 1);
         let start = keys::key(KeyRef { protector, version });
         let newest = source.range(Table::Keys, protector.as_bytes(), &start, 1)?;
@@ -326,7 +349,8 @@ pub(super) fn device_of_key(source: &impl Source, key: &KeyRecord) -> Result<Dev
         return Ok(device);
     }
 
-    // A correction may have moved the key, and deleted its empty record, since the key was read.
+    // The device is missing. This is not corruption if, since the key was read, a correction has
+    // moved the key to another device and deleted the emptied device record.
     let current = key_record(source, key.at.protector, key.at.version)?;
     if current.is_some_and(|current| current.device != key.device) {
         return Err(StoreError::Deleted);
@@ -354,7 +378,8 @@ pub fn similar_sounding_prefixes(
 ) -> Result<Vec<KeyIdPrefix>, StoreError> {
     let mut similar = Vec::new();
     for other in prefix.misheard() {
-        if !summaries_by_prefix(store, other.as_bytes(), 1, scope)?.0.is_empty() {
+        let summaries = summaries_by_prefix(store, other.as_bytes(), 1, scope)?.items;
+        if !summaries.is_empty() {
             similar.push(other);
         }
     }
@@ -385,29 +410,33 @@ fn own_key_history(
         },
     };
 
-    let imported = last.as_ref().filter(|last| last.at.version == KeyVersion::IMPORTED);
-    let imported = imported.map(|last| last.at.protector);
+    // The history has three sections: escrowed keys, foreign keys and imported keys. Resume in the
+    // section that contains `last`, and skip the sections before it.
+    let last_imported = last
+        .as_ref()
+        .filter(|last| last.at.version == KeyVersion::IMPORTED)
+        .map(|last| last.at.protector);
     let mut history = Vec::new();
-    if imported.is_none() {
-        let foreign = last.as_ref().filter(|last| last.at.version.is_foreign());
-        if foreign.is_none() {
+    if last_imported.is_none() {
+        let last_foreign = last.as_ref().filter(|last| last.at.version.is_foreign());
+        if last_foreign.is_none() {
             history = escrowed_history(store, &device, volume, last.as_ref(), limit, scope)?;
         }
-        let next = foreign.map_or(device.foreign_key, |last| last.previous);
+        let next = last_foreign.map_or(device.foreign_key, |last| last.previous);
         let remaining = limit.saturating_sub(history.len());
         history.extend(foreign_summaries(store, &device, volume, next, remaining, scope)?);
     }
 
-    let matches_volume = |id| volume.is_none_or(|volume| volume == id);
     let remaining = limit.saturating_sub(history.len());
-    history.extend(summaries_of_imports(
+    let imports = summaries_of_imports(
         store,
         &device,
-        matches_volume,
-        imported,
+        |id| volume.is_none_or(|volume| volume == id),
+        last_imported,
         remaining,
         scope,
-    )?);
+    )?;
+    history.extend(imports);
     Ok(history)
 }
 
@@ -424,8 +453,9 @@ fn escrowed_history(
     let mut history = Vec::new();
     let mut from = last.map(|last| last.volume).or(only);
     loop {
+        // Read one volume more than a page holds. The extra volume is the start of the next page.
         let mut page = volumes_of_device(source, device, from, SCAN_RECORDS + 1)?;
-        from = page.get(SCAN_RECORDS).map(|next| next.id).filter(|_| only.is_none());
+        from = if only.is_none() { page.get(SCAN_RECORDS).map(|next| next.id) } else { None };
         page.truncate(SCAN_RECORDS);
 
         for volume in page.iter().filter(|volume| only.is_none_or(|id| id == volume.id)) {
@@ -487,12 +517,18 @@ pub(super) fn summaries_by_prefix(
     prefix: &[u8],
     limit: usize,
     scope: &DeviceScope,
-) -> Result<(Vec<KeySummary>, bool), StoreError> {
+) -> Result<SearchResults<KeySummary>, StoreError> {
     let max_scanned = SCAN_RECORDS.max(limit);
+
+    // Read one record more than is scanned, to detect whether further records exist.
     let mut records = source.range(Table::Keys, prefix, &[], max_scanned.saturating_add(1))?;
     let mut truncated = records.len() > max_scanned;
     records.truncate(max_scanned);
-    records.sort_by_key(|(key, _)| keys::key_ref(key).is_some_and(|at| at.version.is_foreign()));
+
+    // Move the foreign keys to the end. The sort is stable, so the order is otherwise kept.
+    records.sort_by_key(|(key, _)| {
+        keys::key_ref(key).is_some_and(|key_ref| key_ref.version.is_foreign())
+    });
 
     let mut devices: BTreeMap<DeviceId, Device> = BTreeMap::new();
     let mut summaries = Vec::with_capacity(records.len().min(limit));
@@ -508,15 +544,15 @@ pub(super) fn summaries_by_prefix(
         }
 
         let device = match devices.entry(key.device) {
-            std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
-            std::collections::btree_map::Entry::Vacant(new) => {
-                new.insert(device_of_key(source, &key)?)
+            std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
+            std::collections::btree_map::Entry::Vacant(entry) => {
+                entry.insert(device_of_key(source, &key)?)
             }
         };
         summaries.push(summary_of(source, &key, device)?);
     }
 
-    Ok((summaries, truncated))
+    Ok(SearchResults { items: summaries, truncated })
 }
 
 /// Returns at most `limit` key versions of the selected volumes of a device, ordered by id and then
@@ -528,15 +564,19 @@ pub(super) fn summaries_of_volumes(
     only: Option<VolumeId>,
     limit: usize,
     scope: &DeviceScope,
-) -> Result<(Vec<KeySummary>, bool), StoreError> {
+) -> Result<SearchResults<KeySummary>, StoreError> {
     let matches_volume = |id| only.is_none_or(|only| only == id);
-    let mut volumes = volumes_of_device(source, device, only, SCAN_RECORDS)?;
-    let has_unread_volumes = only.is_none() && volumes.len() == SCAN_RECORDS;
-    volumes.retain(|volume| device.volume(volume.id).is_none());
-    let mut recent: Vec<&Volume> = device.volumes.iter().collect();
-    recent.sort_by_key(|volume| volume.gone);
-    let volumes = recent.into_iter().chain(&volumes).filter(|volume| matches_volume(volume.id));
-    let mut round: Vec<KeyRef> = volumes.filter_map(|volume| volume.key).collect();
+    let mut archived_volumes = volumes_of_device(source, device, only, SCAN_RECORDS)?;
+    let has_unread_volumes = only.is_none() && archived_volumes.len() == SCAN_RECORDS;
+    archived_volumes.retain(|volume| device.volume(volume.id).is_none());
+    let mut recent_volumes: Vec<&Volume> = device.volumes.iter().collect();
+    recent_volumes.sort_by_key(|volume| volume.gone);
+    let mut round: Vec<KeyRef> = recent_volumes
+        .into_iter()
+        .chain(&archived_volumes)
+        .filter(|volume| matches_volume(volume.id))
+        .filter_map(|volume| volume.key)
+        .collect();
 
     let mut summaries: Vec<KeySummary> = Vec::new();
     let mut truncated = false;
@@ -558,14 +598,16 @@ pub(super) fn summaries_of_volumes(
     }
 
     let remaining = limit.saturating_sub(summaries.len());
-    let wanted = remaining.saturating_add(1);
-    let mut others = summaries_of_imports(source, device, matches_volume, None, wanted, scope)?;
-    others.extend(foreign_summaries(source, device, only, device.foreign_key, wanted, scope)?);
+
+    // Read one key more than fits, to detect whether the result is truncated.
+    let read_limit = remaining.saturating_add(1);
+    let mut others = summaries_of_imports(source, device, matches_volume, None, read_limit, scope)?;
+    others.extend(foreign_summaries(source, device, only, device.foreign_key, read_limit, scope)?);
     truncated |= has_unread_volumes || others.len() > remaining;
     summaries.extend(others.into_iter().take(remaining));
 
     summaries.sort_by_key(|key| (key.protector, std::cmp::Reverse(key.version)));
-    Ok((summaries, truncated))
+    Ok(SearchResults { items: summaries, truncated })
 }
 
 /// Returns the smallest record key that is greater than `key`.

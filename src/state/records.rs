@@ -105,10 +105,10 @@ pub struct Device {
     /// with a key, and 64 without. Older volumes with keys are in
     /// [`super::Table::ArchivedVolumes`].
     pub volumes: Vec<Volume>,
-    /// The foreign key that the device escrowed last. Each refers to the one before it.
+    /// The foreign key that the device escrowed last. Each foreign key refers to the previous one.
     pub foreign_key: Option<KeyRef>,
-    /// Whether an imported or foreign key of the device has ever been disclosed. Reports read those
-    /// keys of such devices only.
+    /// Whether an imported or foreign key of the device has ever been disclosed. Reports read a
+    /// device's imported and foreign keys only if this is set.
     pub has_disclosed_import: bool,
     /// The time of the device's first write, or of the first import of a key for it.
     pub first_seen: Timestamp,
@@ -118,8 +118,8 @@ pub struct Device {
     /// The firmware UUID from the enrolment or registration, which never changes. Read it with
     /// [`Device::firmware`].
     pub firmware_uuid: Option<FirmwareUuid>,
-    /// Whether several enrolments of 0.1.0 have shared this record. Its data may come from any of
-    /// them, so it accepts no agent and has no self-service.
+    /// Whether several machines that enrolled with version 0.1.0 have shared this record. Its data
+    /// may come from any of them, so it accepts no agent and has no self-service.
     pub is_shared: bool,
     /// The log index of the last rotation order in a restored cluster, which also applies to the
     /// keys that the device sends again; zero if there was none.
@@ -165,10 +165,10 @@ pub struct Volume {
     /// Whether the only reason for the due rotation is a disclosure, after which the user may still
     /// need the key.
     pub rotation_deferrable: bool,
-    /// Whether that rotation is deferred only if the policy sets `disclosed_key_hours`, because the
-    /// user can set no new passphrase or PIN with the key.
+    /// Whether the rotation is deferred only if the policy sets `disclosed_key_hours`. This is the
+    /// case if the user cannot set a new passphrase or PIN with the key.
     pub deferral_needs_rule: bool,
-    /// When the device first reported the volume after that disclosure; zero until then.
+    /// When the device first reported the volume after the disclosure; zero until then.
     pub rotation_deferred_at: Timestamp,
     /// Whether an administrator has ordered a new TPM enrolment for the state that `compliance`
     /// reports. A report of any other state ends the order.
@@ -179,7 +179,8 @@ pub struct Volume {
     pub is_remembered: bool,
     /// The last hash of the volume key that was reported for this built-in volume; 0 if none was.
     pub volume_key_hash: u64,
-    /// Whether another machine has begun to report that hash since this device's last report.
+    /// Whether another machine has begun to report `volume_key_hash` since this device's last
+    /// report.
     pub is_key_contested: bool,
     /// Whether the volume has a binding for network unlock that is not revoked.
     pub is_bound: bool,
@@ -249,11 +250,16 @@ impl Device {
         }
     }
 
-    /// Returns the firmware UUID. An id that Holdfast has not derived counts as one, because 0.1.0,
-    /// imports and the configured agent CA identify machines by it.
+    /// Returns the firmware UUID. If none is stored and Holdfast has not derived the device id, the
+    /// id counts as the firmware UUID, because version 0.1.0, imports and the configured agent CA
+    /// identify machines by that UUID.
     pub fn firmware(&self) -> Option<FirmwareUuid> {
-        let id = Some(self.id.uuid()).filter(|id| id.get_version_num() != 8);
-        self.firmware_uuid.or_else(|| FirmwareUuid::new(id?).unless_placeholder())
+        let id = self.id.uuid();
+        let is_derived_id = id.get_version_num() == 8;
+        if self.firmware_uuid.is_some() || is_derived_id {
+            return self.firmware_uuid;
+        }
+        FirmwareUuid::new(id).unless_placeholder()
     }
 
     /// Returns true if the record is merged into another one and has not checked in since. Lists
@@ -267,12 +273,17 @@ impl Device {
     /// secret and grants nothing.
     pub fn digest(&self) -> u64 {
         let hash = Sha256::digest(super::codec::encode(self));
+
+        // Read the first eight bytes as a big-endian number. Setting the lowest bit makes it
+        // nonzero.
         hash.iter().take(8).fold(0, |digest, byte| digest << 8 | u64::from(*byte)) | 1
     }
 
     /// Returns the users whose device this is: the assigned, the configured or the primary user.
     pub fn main_users(&self) -> &[User] {
         let count = self.users.len().saturating_sub(self.occasional_users as usize);
+
+        // The fallback is unreachable, because `count` is at most the length of the list.
         self.users.get(..count).unwrap_or_default()
     }
 
@@ -307,8 +318,11 @@ impl Device {
 
     /// Returns the key ids in the last report of each volume, including the gone ones.
     pub(super) fn listed_key_ids(&self) -> impl Iterator<Item = ProtectorId> {
-        let reports = self.volumes.iter().filter_map(|volume| volume.compliance.as_ref());
-        reports.flat_map(|(report, _)| &report.recovery_keys).copied()
+        self.volumes
+            .iter()
+            .filter_map(|volume| volume.compliance.as_ref())
+            .flat_map(|(report, _)| &report.recovery_keys)
+            .copied()
     }
 
     /// Returns the key ids in the last report of one volume.
@@ -325,11 +339,15 @@ impl Device {
 
     /// Returns the volume whose last report lists this recovery password.
     pub fn volume_with(&self, protector: ProtectorId) -> Option<VolumeId> {
-        let lists_protector = |volume: &&Volume| {
-            let report = volume.compliance.as_ref().map(|(report, _)| report);
-            report.is_some_and(|report| report.recovery_keys.contains(&protector))
-        };
-        self.volumes.iter().find(lists_protector).map(|volume| volume.id)
+        self.volumes
+            .iter()
+            .find(|volume| {
+                volume
+                    .compliance
+                    .as_ref()
+                    .is_some_and(|(report, _)| report.recovery_keys.contains(&protector))
+            })
+            .map(|volume| volume.id)
     }
 
     /// Returns the volumes whose newest key must be rotated.
@@ -398,9 +416,11 @@ impl Volume {
     /// deferred, or the device has not reported since the disclosure.
     pub fn rotation_deferred_until(&self, rules: &Rules) -> Option<Timestamp> {
         let hours = self.deferral_hours(rules);
-        let since = self.rotation_deferred_at.as_millis();
-        let until = since.saturating_add(u64::from(hours) * 3_600_000);
-        (since > 0 && hours > 0).then_some(Timestamp::from_millis(until))
+        let start_ms = self.rotation_deferred_at.as_millis();
+        let end_ms = start_ms.saturating_add(u64::from(hours) * 3_600_000);
+        let has_started = start_ms > 0;
+        let is_deferred = hours > 0;
+        (has_started && is_deferred).then_some(Timestamp::from_millis(end_ms))
     }
 
     /// Returns the reported digest of the stale TPM enrolments; `None` if the agent can replace
@@ -477,7 +497,8 @@ pub(super) struct KeyRecord {
     /// For a key imported from another system, the device id for which it was encrypted; `None` for
     /// any other key.
     pub(super) sealed_for: Option<DeviceId>,
-    /// The device that a repeated import has named instead. Read it with [`Self::imported_as`].
+    /// The device that a repeated import has named in place of `sealed_for`. Read it with
+    /// [`Self::imported_as`].
     pub(super) corrected_to: Option<DeviceId>,
     /// The records from which corrections have moved an imported key.
     pub(super) former_devices: BTreeSet<DeviceId>,
@@ -495,7 +516,8 @@ pub(super) struct KeyRecord {
     pub(super) is_undated: bool,
     /// The volume of an imported key in its source system; `None` if the source names none.
     pub(super) source_volume: Option<SourceVolume>,
-    /// The certificate with which the device escrowed the key. Its denial ends self-service.
+    /// The certificate with which the device escrowed the key. If that certificate is denied, the
+    /// key is no longer available through self-service.
     pub(super) certificate: Option<Fingerprint>,
     /// The device's host name at the time when the key was stored.
     pub(super) host_name: Text,
@@ -520,8 +542,9 @@ impl KeyRecord {
         self.source_volume.map_or(VolumeId::new(self.at.protector.uuid()), |volume| volume.id)
     }
 
-    /// Assigns an imported key to the volume on which its device reports it. The devices with an
-    /// earlier volume remain holders, because that report may be false.
+    /// Assigns an imported key to the volume on which its device reports it. The earlier volume is
+    /// remembered, so that the devices with that volume remain holders: the new report may be
+    /// false.
     pub(super) fn move_to_volume(&mut self, volume: VolumeId) {
         let was_reported = self.volume != self.unreported_volume();
         let has_room = self.former_volumes.len() < MAX_FORMER_VOLUMES;
@@ -562,8 +585,9 @@ impl KeyRecord {
     /// Returns all records under which the key is or was stored.
     pub(super) fn records(&self) -> BTreeSet<DeviceId> {
         let mut records = self.former_devices.clone();
-        records
-            .extend([Some(self.device), self.sealed_for, self.corrected_to].into_iter().flatten());
+        records.insert(self.device);
+        records.extend(self.sealed_for);
+        records.extend(self.corrected_to);
         records
     }
 
@@ -673,10 +697,12 @@ pub struct Seal {
 impl Seal {
     /// Returns the reason for a reader.
     pub fn shown_reason(&self) -> &str {
-        match matches!(self.sealed_by, Actor::Node(_)) {
-            true => "started from disk copies",
-            false if self.reason.is_empty() => "restored from a backup",
-            false => self.reason.as_str(),
+        if matches!(self.sealed_by, Actor::Node(_)) {
+            "started from disk copies"
+        } else if self.reason.is_empty() {
+            "restored from a backup"
+        } else {
+            self.reason.as_str()
         }
     }
 }

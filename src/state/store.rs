@@ -102,7 +102,7 @@ holdfast_core::listed_enum! {
         /// (8 bytes, big-endian), device id (16 bytes). The values are empty.
         VolumeKeys = 44,
         /// Scheduled deletions of devices; key: a zero byte and the device id (16 bytes). The byte
-        /// 1 and the device id hold the time of the device's last cancelled deletion.
+        /// 1 begins the records of the previews' automatic deletion, which a restore removes.
         Deletions = 50,
         /// Tombstones of deleted keys; key: protector id (16 bytes).
         DeletedKeys = 51,
@@ -212,6 +212,15 @@ pub enum StoreError {
     Failed,
 }
 
+/// A committed change of one record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChangedRecord {
+    pub table: Table,
+    pub key: Bytes,
+    /// The new value; `None` if the record was deleted.
+    pub value: Option<Bytes>,
+}
+
 /// A set of changes that become visible, and later durable, atomically. `None` deletes a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteSet(pub BTreeMap<(Table, Bytes), Option<Bytes>>);
@@ -264,12 +273,18 @@ impl Store for MemoryStore {
         from: &[u8],
         limit: usize,
     ) -> Result<Vec<Record>, StoreError> {
+        // Start at the later of the two keys, because no key before `prefix` can begin with
+        // `prefix`.
         let start = Bytes::copy_from_slice(prefix.max(from));
-        let records = self.0.read();
-        let matching = records
+        let records = self
+            .0
+            .read()
             .range((table, start)..)
-            .take_while(|((other, key), _)| *other == table && key.starts_with(prefix));
-        Ok(matching.take(limit).map(|((_, key), value)| (key.clone(), value.clone())).collect())
+            .take_while(|((other, key), _)| *other == table && key.starts_with(prefix))
+            .take(limit)
+            .map(|((_, key), value)| (key.clone(), value.clone()))
+            .collect();
+        Ok(records)
     }
 
     fn commit(&self, changes: WriteSet) -> Result<(), StoreError> {

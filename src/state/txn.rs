@@ -53,7 +53,8 @@ struct DecodedDevice {
 /// A transaction on the state store that buffers the changes of one batch of log entries. Its reads
 /// see those changes.
 pub(super) struct Txn<'a> {
-    /// With a type parameter, all rules would be compiled again for each kind of store.
+    /// A trait object, because a type parameter would compile all rules again for each kind of
+    /// store.
     store: &'a dyn Store,
     cells: BTreeMap<(Table, Bytes), CachedRecord>,
     /// Decoded device records, each with the value that encodes it. An entry is used only while
@@ -69,14 +70,18 @@ impl<'a> Txn<'a> {
 
     /// Returns an independent transaction with the same changes.
     pub(super) fn fork(&self) -> Self {
-        let changed = self.cells.iter().filter(|(_, cell)| cell.changed.is_some());
-        let cells = changed.map(|(key, cell)| (key.clone(), cell.clone())).collect();
+        let cells = self
+            .cells
+            .iter()
+            .filter(|(_, cell)| cell.changed.is_some())
+            .map(|(key, cell)| (key.clone(), cell.clone()))
+            .collect();
         Self { cells, ..Self::new(self.store) }
     }
 
     /// Returns the value of a record, and caches it until the end of the batch.
     pub(super) fn get(&mut self, table: Table, key: &Bytes) -> Result<Option<Bytes>, StoreError> {
-        Ok(self.cell(table, key)?.current().cloned())
+        Ok(self.load_cell(table, key)?.current().cloned())
     }
 
     /// Reads and decodes a record, including the transaction's uncommitted changes; `None` if it
@@ -98,7 +103,7 @@ impl<'a> Txn<'a> {
         key: &Bytes,
         value: Bytes,
     ) -> Result<(), StoreError> {
-        self.cell(table, key)?.changed = Some(Some(value));
+        self.load_cell(table, key)?.changed = Some(Some(value));
         Ok(())
     }
 
@@ -117,13 +122,13 @@ impl<'a> Txn<'a> {
     }
 
     fn decode_device(&self, id: DeviceId, value: Bytes) -> Result<Arc<Device>, StoreError> {
-        let mut decoded = self.decoded.borrow_mut();
-        if let Some(cached) = decoded.get(&id).filter(|cached| cached.encoded == value) {
+        let mut decoded_devices = self.decoded.borrow_mut();
+        if let Some(cached) = decoded_devices.get(&id).filter(|cached| cached.encoded == value) {
             return Ok(Arc::clone(&cached.device));
         }
 
         let device = Arc::new(decode_device(id.as_bytes(), &value)?);
-        decoded.insert(id, DecodedDevice { encoded: value, device: Arc::clone(&device) });
+        decoded_devices.insert(id, DecodedDevice { encoded: value, device: Arc::clone(&device) });
         Ok(device)
     }
 
@@ -139,7 +144,7 @@ impl<'a> Txn<'a> {
     }
 
     pub(super) fn remove(&mut self, table: Table, key: &Bytes) -> Result<(), StoreError> {
-        self.cell(table, key)?.changed = Some(None);
+        self.load_cell(table, key)?.changed = Some(None);
         Ok(())
     }
 
@@ -149,7 +154,7 @@ impl<'a> Txn<'a> {
         self.cells.entry((table, key)).or_insert(unread).changed = Some(None);
     }
 
-    fn cell(&mut self, table: Table, key: &Bytes) -> Result<&mut CachedRecord, StoreError> {
+    fn load_cell(&mut self, table: Table, key: &Bytes) -> Result<&mut CachedRecord, StoreError> {
         use std::collections::btree_map::Entry;
         match self.cells.entry((table, key.clone())) {
             Entry::Occupied(cell) => Ok(cell.into_mut()),
@@ -168,6 +173,9 @@ impl<'a> Txn<'a> {
             let Some(value) = cell.changed else { continue };
             let old = match &cell.stored {
                 Stored::Read(old) if *old == value => continue,
+
+                // To update the sum, subtract the digest of the old value and add that of the new
+                // value.
                 Stored::Read(old) => old.as_ref().map(|old| Digest::of_record(table, &key, old)),
                 Stored::Unread(digest) => Some(*digest),
             };
@@ -224,19 +232,20 @@ impl Source for Txn<'_> {
             return self.store.scan(table, prefix, from, limit);
         }
 
-        // Records that the batch deleted are dropped from the store's result, so request that many
-        // more.
-        let removed = own_changes.iter().filter(|(_, value)| value.is_none()).count();
-        let stored = self.store.scan(table, prefix, from, limit.saturating_add(removed))?;
-        let mut merged: BTreeMap<Bytes, Bytes> = stored.into_iter().collect();
+        // The records that the batch has deleted are dropped from the store's result below. Request
+        // one extra record for each of them, so that `limit` records can still be returned.
+        let removed_count = own_changes.iter().filter(|(_, value)| value.is_none()).count();
+        let stored_records =
+            self.store.scan(table, prefix, from, limit.saturating_add(removed_count))?;
+        let mut records: BTreeMap<Bytes, Bytes> = stored_records.into_iter().collect();
         for (key, value) in own_changes {
             match value {
-                Some(value) => merged.insert(key.clone(), value.clone()),
-                None => merged.remove(key),
+                Some(value) => records.insert(key.clone(), value.clone()),
+                None => records.remove(key),
             };
         }
 
-        Ok(merged.into_iter().take(limit).collect())
+        Ok(records.into_iter().take(limit).collect())
     }
 }
 
@@ -291,7 +300,7 @@ mod tests {
         txn.remove(Table::Grants, &bytes("d")).unwrap();
         txn.commit(&mut meta).unwrap();
 
-        assert_eq!(Digest::recount(store.records()), (meta.sum, meta.records));
+        assert_eq!(Digest::recount(store.records()), meta.record_totals());
         assert_eq!(meta.records, 2);
         assert_eq!(StateMeta::load(&store).unwrap(), meta);
     }

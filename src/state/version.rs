@@ -39,8 +39,10 @@ pub(crate) enum Item<'a> {
 impl Item<'_> {
     /// Returns the version that has added the item, or the first one if the item is not listed.
     pub(crate) fn version(self, additions: &Additions) -> StateVersion {
-        let row = additions.iter().find(|(_, items)| items.contains(&self));
-        row.map_or(StateVersion::FIRST, |(version, _)| *version)
+        additions
+            .iter()
+            .find(|(_, items)| items.contains(&self))
+            .map_or(StateVersion::FIRST, |(version, _)| *version)
     }
 }
 
@@ -50,7 +52,7 @@ impl Item<'_> {
 pub struct StateVersion(u32);
 
 impl StateVersion {
-    /// The version of an empty state. The previews had this version and the next one.
+    /// The version of an empty state. The preview releases used this version and the next one.
     pub const FIRST: Self = Self(1);
     /// The oldest version whose rules this program has: that of the previous release, if any.
     pub const OLDEST: Self = Self(3);

@@ -36,7 +36,9 @@ impl Batch<'_> {
     ) -> RuleResult<Authorization> {
         let Command { actor, claims, .. } = context.command;
         let grants = granted_from(&self.txn, actor, claims)?;
-        if let Some(scope) = grants.scope(right).filter(|_| actor.can_hold(right)) {
+        if let Some(scope) = grants.scope(right)
+            && actor.can_hold(right)
+        {
             if claims.lacks_second_factor && right.is_sensitive() {
                 return Err(Rejection::SecondFactorRequired.into());
             }
@@ -62,14 +64,30 @@ impl Batch<'_> {
         context: &Context<'_>,
         right: Right,
     ) -> RuleResult<Option<Accepted>> {
-        // A released command is remembered as held, but it has not been applied yet.
-        let recalled = if context.is_released { Ok(None) } else { self.earlier_request(context) };
-        if !matches!(recalled, Ok(Some(_))) {
+        // The request of a released change was already remembered when the change was held. It has
+        // not been applied yet, so it must not be treated as a repeat.
+        let earlier_request =
+            if context.is_released { Ok(None) } else { self.earlier_request(context) };
+        if !matches!(earlier_request, Ok(Some(_))) {
             self.authorize(context, right)?;
             self.check_groups_exist(&context.command.body)?;
         }
 
-        Ok(recalled?.map(|request| request.repeated_change_response()))
+        Ok(earlier_request?.map(|request| request.repeated_change_response()))
+    }
+
+    pub(super) fn finish_effective_change(
+        &mut self,
+        context: &Context<'_>,
+    ) -> RuleResult<Accepted> {
+        self.finish_change(context, true)
+    }
+
+    pub(super) fn finish_ineffective_change(
+        &mut self,
+        context: &Context<'_>,
+    ) -> RuleResult<Accepted> {
+        self.finish_change(context, false)
     }
 
     pub(super) fn finish_change(
@@ -87,7 +105,9 @@ impl Batch<'_> {
         changed: bool,
         fields: AuditFields,
     ) -> RuleResult<Accepted> {
-        self.auditing.needs_two &= changed;
+        if !changed {
+            self.auditing.needs_two = false;
+        }
         self.record(context, context.command.body.audit_action(), AuditOutcome::Ok, fields);
         self.remember(context, RememberedResponse::GrantedChanged(changed))?;
         Ok(Accepted::Done { changed })
@@ -117,12 +137,12 @@ impl Batch<'_> {
     }
 
     fn record_external_action(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
-        let repeated = self.earlier_request(context)?.is_some();
-        let outcome = if repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
+        let is_repeat = self.earlier_request(context)?.is_some();
+        let outcome = if is_repeat { AuditOutcome::Repeated } else { AuditOutcome::Ok };
         let body = &context.command.body;
         self.record(context, body.audit_action(), outcome, body.audit_fields());
 
-        if !repeated {
+        if !is_repeat {
             self.remember(context, RememberedResponse::Body)?;
         }
         Ok(Accepted::Recorded)

@@ -27,11 +27,12 @@ const DECRYPTION_FAILED_REASON: &str = "INTEGRITY_CHECK_FAILED";
 pub(super) struct AuditState {
     /// The salt of the entry's command. A pending change that the entry releases uses it too.
     pub(super) salt: Salt,
-    /// Whether the entry's command needs two administrators in two-person mode. A command that
-    /// changes nothing does not.
+    /// Whether the entry's command would need two administrators in two-person mode. It is reset to
+    /// false if the command turns out to change nothing.
     pub(super) needs_two: bool,
-    /// The devices that the entry has taken out of the batch's cache. Until a rule returns such a
-    /// device, the transaction may have an older record of it, depending on the batching.
+    /// The names of the devices that the entry has taken out of the batch's cache. While a device
+    /// is out of the cache, its host name must be read from here: the transaction may have an older
+    /// record, depending on how the log was split into batches.
     pub(super) taken: Vec<DeviceName>,
     /// A failure to read a host name. It is returned at the end of the entry, before anything is
     /// committed, so that appending a record cannot fail in the middle of a rule.
@@ -71,18 +72,16 @@ impl Batch<'_> {
     /// names, so that a search of the audit log by device finds the attempt.
     pub(super) fn audit_fields_for(&self, body: &CommandBody) -> Result<AuditFields, StoreError> {
         let audit_fields = body.audit_fields();
-        let Some(protector) = audit_fields.protector.filter(|_| audit_fields.device.is_none())
-        else {
+        if audit_fields.device.is_some() {
             return Ok(audit_fields);
-        };
+        }
+        let Some(protector) = audit_fields.protector else { return Ok(audit_fields) };
 
         let key_ref = KeyRef { protector, version: audit_fields.version };
-        Ok(match requested_key(&self.txn, key_ref, &DeviceScope::ALL)? {
-            Some(key) => {
-                AuditFields { device: Some(key.device), volume: Some(key.volume), ..audit_fields }
-            }
-            None => audit_fields,
-        })
+        let Some(key) = requested_key(&self.txn, key_ref, &DeviceScope::ALL)? else {
+            return Ok(audit_fields);
+        };
+        Ok(AuditFields { device: Some(key.device), volume: Some(key.volume), ..audit_fields })
     }
 
     /// Appends the audit record of a command.
@@ -93,6 +92,8 @@ impl Batch<'_> {
         outcome: AuditOutcome,
         mut audit_fields: AuditFields,
     ) {
+        // Flag the record of a change that would need two administrators but was made without an
+        // approver. Only the command's own record is flagged, not those of its side effects.
         if self.auditing.needs_two
             && context.approver.is_none()
             && outcome == AuditOutcome::Ok
@@ -176,30 +177,34 @@ impl Batch<'_> {
     pub(super) fn update_forwarding_progress(
         &mut self,
         context: &Context<'_>,
-        reached: &Forwarded,
+        note: &Forwarded,
     ) -> RuleResult<Accepted> {
         require_node(context)?;
 
-        let known = forwarded_from(&self.txn)?;
+        let stored_note = forwarded_from(&self.txn)?;
         let last = self.meta.audit.sequence;
 
-        // A former leader's note may arrive late. Mail is finished if either note reports that.
-        let is_pending = |note: &Forwarded, sequence: &u64| {
-            *sequence > note.mail || note.mail_pending.contains(sequence)
-        };
-        let mail_pending = known.mail_pending.union(&reached.mail_pending).copied();
-        let mail_pending = mail_pending.filter(|sequence| {
-            *sequence <= last && is_pending(&known, sequence) && is_pending(reached, sequence)
-        });
+        // A former leader's note may arrive late, so either note may be the older one. A mail stays
+        // pending only if neither note reports it as sent.
+        let mail_pending = stored_note
+            .mail_pending
+            .union(&note.mail_pending)
+            .copied()
+            .filter(|&sequence| {
+                sequence <= last
+                    && is_mail_pending(&stored_note, sequence)
+                    && is_mail_pending(note, sequence)
+            })
+            .collect();
         let forwarded = Forwarded {
-            mail_pending: mail_pending.collect(),
-            file: known.file.max(reached.file).min(last),
-            syslog: known.syslog.max(reached.syslog).min(last),
-            webhook: known.webhook.max(reached.webhook).min(last),
-            mail: known.mail.max(reached.mail).min(last),
+            mail_pending,
+            file: stored_note.file.max(note.file).min(last),
+            syslog: stored_note.syslog.max(note.syslog).min(last),
+            webhook: stored_note.webhook.max(note.webhook).min(last),
+            mail: stored_note.mail.max(note.mail).min(last),
         };
 
-        let changed = forwarded != known;
+        let changed = forwarded != stored_note;
         if changed {
             self.txn.put(Table::Controls, &keys::FORWARDED.into(), codec::encode(&forwarded))?;
         }
@@ -213,14 +218,15 @@ impl Batch<'_> {
         }
 
         let Some(id) = fields.device else { return Ok(Text::default()) };
-        let taken = || self.auditing.taken.iter().rfind(|name| name.device == id).cloned();
-        let cached = self.devices.get(&id).map(|cached| DeviceName::of(&cached.device));
-        let name = match cached.or_else(taken) {
-            Some(name) => Some(name),
-            None => read_record(&self.txn, Table::Devices, &keys::device(id))?
-                .map(|device: Device| DeviceName::of(&device)),
-        };
-        Ok(name.map(|name| name.host_name).unwrap_or_default())
+        if let Some(cached) = self.devices.get(&id) {
+            return Ok(cached.device.host_name.clone());
+        }
+        if let Some(name) = self.auditing.taken.iter().rfind(|name| name.device == id) {
+            return Ok(name.host_name.clone());
+        }
+
+        let device: Option<Device> = read_record(&self.txn, Table::Devices, &keys::device(id))?;
+        Ok(device.map(|device| device.host_name).unwrap_or_default())
     }
 
     fn append(&mut self, position: Position, event: AuditEvent) {
@@ -235,10 +241,13 @@ impl Batch<'_> {
             audit_fields,
             address,
         } = event;
-        let host_name = self.host_name_for(&audit_fields).unwrap_or_else(|fault| {
-            self.auditing.fault = Some(fault);
-            Text::default()
-        });
+        let host_name = match self.host_name_for(&audit_fields) {
+            Ok(host_name) => host_name,
+            Err(fault) => {
+                self.auditing.fault = Some(fault);
+                Text::default()
+            }
+        };
 
         let sequence = self.meta.audit.sequence + 1;
         let [caller, subject] = PersonalPart::ALL
@@ -277,4 +286,9 @@ impl Batch<'_> {
         self.txn.insert(Table::Audit, keys::sequence(record.sequence), value);
         self.meta.audit = record.head();
     }
+}
+
+/// Returns whether, according to `note`, the mail for an audit record has yet to be sent.
+fn is_mail_pending(note: &Forwarded, sequence: u64) -> bool {
+    sequence > note.mail || note.mail_pending.contains(&sequence)
 }

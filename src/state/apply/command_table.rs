@@ -17,17 +17,18 @@ pub(super) enum Class<'a> {
     Alone,
     /// The command needs a second administrator in two-person mode.
     Two,
-    /// The class is `Two` if one of these devices or of their keys is restricted, and else `Alone`.
+    /// Like `Two` if one of these devices or one of their keys is restricted; otherwise like
+    /// `Alone`.
     TwoIfRestricted(Vec<DeviceId>),
-    /// The command puts a device, or the devices of a token, into a group. The class is `Two` if
-    /// the group has network unlock, and else that of `TwoIfRestricted`.
+    /// The command puts a device, or the devices of a token, into a group. Like `Two` if the group
+    /// has network unlock; otherwise like `TwoIfRestricted`.
     JoinsGroup(Option<DeviceId>, &'a GroupName),
-    /// The command gives the second device the groups of the first. The class is `Two` if one of
-    /// them has network unlock, and else that of `TwoIfRestricted`.
+    /// The command gives the second device the groups of the first. Like `Two` if one of these
+    /// groups has network unlock; otherwise like `TwoIfRestricted`.
     PassesGroups(DeviceId, DeviceId),
     /// The class is `Two`, unless lifting this denial ends the caller's invitation of a server.
     TwoUnlessInvited(&'a DenialSubject),
-    /// The command needs what `Two` needs, and then waits in both modes.
+    /// Like `Two`, followed by a waiting period that applies in both modes.
     Destructive,
     /// The class is the strictest that the catalogue states for the changed settings.
     OfSettings(&'a SettingEdits),
@@ -213,9 +214,10 @@ table! {
         (*device, AuditDetails::default().with_reason(reason));
     CancelDeletion(device) => Alone, Action::DeletionCancel, *device;
     MergeDevice { old, new, automatic } =>
-        match moves_imports(*old, *new) && !automatic {
-            true => PassesGroups(*old, *new),
-            false => TwoIfRestricted(vec![*old, *new]),
+        if moves_imports(*old, *new) && !automatic {
+            PassesGroups(*old, *new)
+        } else {
+            TwoIfRestricted(vec![*old, *new])
         },
         Action::DeviceMerge,
         (*new, AuditDetails::of(Detail::OtherDevice, old).with_flag(Detail::NameMatch, *automatic));

@@ -31,15 +31,15 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let last = self.meta.compliance_policy;
-        if set.replaces != last {
-            return Err(Rejection::PolicyChanged(last).into());
+        let current_version = self.meta.compliance_policy;
+        if set.replaces != current_version {
+            return Err(Rejection::PolicyChanged(current_version).into());
         }
 
-        let changed =
-            policy_version_from(&self.txn, last)?.is_none_or(|last| last.text != set.text);
+        let changed = policy_version_from(&self.txn, current_version)?
+            .is_none_or(|policy| policy.text != set.text);
         if changed {
-            let version = last.saturating_add(1);
+            let version = current_version.saturating_add(1);
             let record = PolicyVersion {
                 version,
                 text: set.text.clone(),
@@ -50,8 +50,8 @@ impl Batch<'_> {
             self.txn.put(Table::Policies, &key, codec::encode(&record))?;
             self.meta.compliance_policy = version;
 
-            if let Some(old) =
-                version.checked_sub(limits::MAX_POLICY_VERSIONS).filter(|old| *old > 0)
+            if let Some(old) = version.checked_sub(limits::MAX_POLICY_VERSIONS)
+                && old > 0
             {
                 self.txn.remove(Table::Policies, &keys::sequence(old))?;
             }
@@ -77,6 +77,8 @@ impl Batch<'_> {
 
         let actor = &context.command.actor;
         let now = self.meta.time;
+
+        // `scope` is the one device to which the exemption is limited, or `None` for all devices.
         let scope = if let (Actor::Agent(_), Some(id)) = (actor, request.device) {
             require_own_device(context, id)?;
             if let Some(request) = self.earlier_request(context)? {
@@ -88,12 +90,12 @@ impl Batch<'_> {
         {
             return Ok(accepted);
         } else {
-            let permitted = self.authorize(context, Right::RequestExemptions)?;
-            if permitted.scope.is_limited() {
-                // Users belong to no group, so one of their devices determines whether they are in
-                // scope.
+            let authorization = self.authorize(context, Right::RequestExemptions)?;
+            if authorization.scope.is_limited() {
+                // The caller is limited to device groups, but users belong to no group. The request
+                // must therefore name one of the user's devices, and that device must be in scope.
                 let device = request.device.ok_or(Rejection::UnknownUser)?;
-                self.check_device_scope(&permitted, device)?;
+                self.check_device_scope(&authorization, device)?;
                 Some(device)
             } else {
                 None
@@ -103,18 +105,19 @@ impl Batch<'_> {
             self.check_device_user(device, user)?;
         }
 
-        let general = exemption_from(&self.txn, None, user)?;
-        match general.filter(|known| known.until > now) {
-            Some(known) if known.state == ExemptionState::Refused => {
-                return Err(Rejection::ExemptionRefused(known.until).into());
+        if let Some(general_exemption) = exemption_from(&self.txn, None, user)?
+            && general_exemption.until > now
+        {
+            if general_exemption.state == ExemptionState::Refused {
+                return Err(Rejection::ExemptionRefused(general_exemption.until).into());
             }
-            Some(_) => return self.finish_change(context, false),
-            None => {}
+            return self.finish_ineffective_change(context);
         }
 
-        let known = exemption_from(&self.txn, scope, user)?;
-        let changed = known
-            .is_none_or(|known| known.until <= now || (is_device(&known.by) && !is_device(actor)));
+        let changed = exemption_from(&self.txn, scope, user)?.is_none_or(|exemption| {
+            let replaces_device_request = is_device(&exemption.by) && !is_device(actor);
+            exemption.until <= now || replaces_device_request
+        });
         if changed {
             if let Actor::Agent(device) = actor {
                 self.check_device_requests(*device)?;
@@ -138,32 +141,40 @@ impl Batch<'_> {
 
     /// Rejects a device's exemption request if that device, or all devices together, have reached
     /// the limit of open requests. A device chooses its user names, so without these limits it
-    /// could fill the exemptions table. Also rejects the request while an earlier one of the device
-    /// has expired undecided: the device could otherwise stay exempt for ever, a week at a time.
+    /// could fill the exemptions table. Also rejects the request if an earlier request of the
+    /// device has expired without a decision. Otherwise the device could stay exempt for ever by
+    /// renewing its request every week.
     fn check_device_requests(&self, device: DeviceId) -> RuleResult<()> {
-        let of_device = exemptions_from(&self.txn, &keys::exemptions_of_device(device))?;
-        if let Some(exemption) = of_device
+        let exemptions = exemptions_from(&self.txn, &keys::exemptions_of_device(device))?;
+        if let Some(exemption) = exemptions
             .iter()
             .find(|exemption| is_device(&exemption.by) && exemption.until <= self.meta.time)
         {
             return Err(Rejection::ExemptionLapsed(exemption.until).into());
         }
 
-        let check = |prefix: &[u8], limit: usize| -> RuleResult<()> {
-            if self.meta.exemptions < limit as u64 {
-                return Ok(());
-            }
+        self.check_open_requests(&keys::exemptions_of_device(device), limits::MAX_DEVICE_USERS)?;
+        self.check_open_requests(
+            keys::DEVICE_EXEMPTION_PREFIX,
+            limits::MAX_DEVICE_EXEMPTION_REQUESTS,
+        )
+    }
 
-            let mut open = exemptions_from(&self.txn, prefix)?;
-            open.retain(|exemption| is_device(&exemption.by) && exemption.until > self.meta.time);
-            if open.len() >= limit {
-                return Err(Rejection::TooManyExemptionRequests(limit).into());
-            }
-            Ok(())
-        };
+    /// Rejects a request if devices already have `limit` open requests under the key `prefix`.
+    fn check_open_requests(&self, prefix: &[u8], limit: usize) -> RuleResult<()> {
+        // Skip the scan if the whole table has fewer records than the limit.
+        if self.meta.exemptions < limit as u64 {
+            return Ok(());
+        }
 
-        check(&keys::exemptions_of_device(device), limits::MAX_DEVICE_USERS)?;
-        check(keys::DEVICE_EXEMPTION_PREFIX, limits::MAX_DEVICE_EXEMPTION_REQUESTS)
+        let open_requests = exemptions_from(&self.txn, prefix)?
+            .iter()
+            .filter(|exemption| is_device(&exemption.by) && exemption.until > self.meta.time)
+            .count();
+        if open_requests >= limit {
+            return Err(Rejection::TooManyExemptionRequests(limit).into());
+        }
+        Ok(())
     }
 
     /// Returns all exemptions of a person: those for all devices, and those for a single device.
@@ -172,25 +183,27 @@ impl Batch<'_> {
         exemptions.extend(exemptions_from(&self.txn, keys::DEVICE_EXEMPTION_PREFIX)?);
 
         let domains = user_domains_from(&self.txn)?;
-        let is_same_person =
-            |other: &User| other.is_same(user) || domains.is_same_person(user, other);
-        exemptions.retain(|exemption| exemption.subject.user().is_some_and(is_same_person));
+        exemptions.retain(|exemption| {
+            exemption
+                .subject
+                .user()
+                .is_some_and(|other| other.is_same(user) || domains.is_same_person(user, other))
+        });
         Ok(exemptions)
     }
 
     fn check_device_user(&mut self, device: DeviceId, user: &User) -> RuleResult<()> {
         let domains = user_domains_from(&self.txn)?;
-        let is_same_person =
-            |known: &User| known.is_same(user) || domains.is_same_person(user, known);
+        let device = self.device(device)?.ok_or(Rejection::UnknownUser)?;
 
-        let device = self.device(device)?;
-        if device.is_some_and(|device| {
-            device.users.iter().any(is_same_person) || self.meta.unconfirmed_restore().is_some()
-        }) {
-            return Ok(());
+        let has_user = device
+            .users
+            .iter()
+            .any(|other| other.is_same(user) || domains.is_same_person(user, other));
+        if !has_user && self.meta.unconfirmed_restore().is_none() {
+            return Err(Rejection::UnknownUser.into());
         }
-
-        Err(Rejection::UnknownUser.into())
+        Ok(())
     }
 
     /// Approves or refuses an exemption from the compliance policy, whether or not one was
@@ -204,20 +217,30 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let replaced = match decide.subject.user() {
+        let old_exemptions = match decide.subject.user() {
             Some(user) => self.exemptions_of_person(user)?,
-            None => Vec::from_iter(self.find_device_exemption(decide.device, &decide.subject)?),
+            None => match self.find_device_exemption(decide.device, &decide.subject)? {
+                Some(exemption) => vec![exemption],
+                None => Vec::new(),
+            },
         };
 
-        // A newer request is no conflict, because a device could otherwise prevent its denial.
-        let mut decided = replaced.iter().filter(|exemption| {
-            exemption.state != ExemptionState::Requested && exemption.until > self.meta.time
-        });
-        if decide.seen.is_some_and(|seen| decided.any(|exemption| exemption.sequence > seen)) {
+        // Reject the command if someone else has decided since the caller read the exemption. A
+        // newer request is not a conflict: otherwise a device could block a refusal by sending new
+        // requests.
+        let has_unseen_decision = old_exemptions
+            .iter()
+            .filter(|exemption| {
+                exemption.state != ExemptionState::Requested && exemption.until > self.meta.time
+            })
+            .any(|exemption| decide.seen.is_some_and(|seen| exemption.sequence > seen));
+        if has_unseen_decision {
             return Err(Rejection::ExemptionDecided.into());
         }
 
-        let answered = replaced
+        // Find the record that this decision answers, among those that the caller has seen. Prefer
+        // a waiting request, then an operator's record over a device's, then the newest.
+        let answered_exemption = old_exemptions
             .iter()
             .filter(|exemption| decide.seen.is_none_or(|seen| exemption.sequence <= seen))
             .max_by_key(|exemption| {
@@ -227,7 +250,7 @@ impl Batch<'_> {
                     exemption.sequence,
                 )
             });
-        let device = decide.device.or_else(|| answered?.device);
+        let device = decide.device.or_else(|| answered_exemption?.device);
         let (state, days) = if decide.approve {
             (ExemptionState::Approved, decide.days.min(limits::MAX_EXEMPTION_DAYS))
         } else {
@@ -243,11 +266,11 @@ impl Batch<'_> {
             reason: decide.reason.clone(),
             device,
             device_only: decide.subject.user().is_none(),
-            request: answered.and_then(ExemptionRecord::requested),
+            request: answered_exemption.and_then(ExemptionRecord::requested),
             sequence: self.meta.audit.sequence + 1,
         })?;
 
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     /// Stores the leader's compliance totals for one day, and prunes totals past their retention. A
@@ -265,10 +288,13 @@ impl Batch<'_> {
         if changed {
             self.txn.put(Table::Totals, &key, codec::encode(total))?;
 
-            let old = self.txn.range(Table::Totals, &[], &[], 2)?;
-            let kept_from = keys::day(total.day.saturating_sub(limits::TOTALS_RETENTION_DAYS));
-            for (old, _) in old.into_iter().filter(|(old, _)| *old < kept_from) {
-                self.txn.remove(Table::Totals, &old)?;
+            // Each call adds one total and removes up to two, so a backlog of old totals shrinks.
+            let oldest_totals = self.txn.range(Table::Totals, &[], &[], 2)?;
+            let first_kept_key = keys::day(total.day.saturating_sub(limits::TOTALS_RETENTION_DAYS));
+            for (old_key, _) in oldest_totals {
+                if old_key < first_kept_key {
+                    self.txn.remove(Table::Totals, &old_key)?;
+                }
             }
         }
 
@@ -280,25 +306,28 @@ impl Batch<'_> {
         Timestamp::from_millis(self.meta.time.as_millis().saturating_add(ms))
     }
 
-    /// Stores an exemption. An exemption for all devices replaces all others of the same
-    /// person. If the table is full, expired records are deleted; if the actor is an operator, so
-    /// are refusals.
+    /// Stores an exemption. An exemption for all devices replaces all other exemptions of the same
+    /// person. If the table is full, expired records are deleted to make room. If the actor is an
+    /// operator, refusals are deleted too.
     pub(super) fn put_exemption(&mut self, exemption: &ExemptionRecord) -> RuleResult<()> {
-        if let Some(user) = exemption.subject.user().filter(|_| !exemption.device_only) {
+        if !exemption.device_only
+            && let Some(user) = exemption.subject.user()
+        {
             let domains = user_domains_from(&self.txn)?;
             if user.domain().is_empty() && domains.is_bare_name_ambiguous() {
                 return Err(Rejection::AmbiguousUser.into());
             }
 
-            for replaced in self.exemptions_of_person(user)? {
-                self.remove_exemption(&replaced)?;
+            for old_exemption in self.exemptions_of_person(user)? {
+                self.remove_exemption(&old_exemption)?;
             }
         }
 
         let key = keys::scoped_exemption(exemption.scope(), &exemption.subject);
         if self.txn.get(Table::Exemptions, &key)?.is_none() {
             if self.meta.exemptions >= limits::MAX_EXEMPTIONS {
-                self.prune_exemptions(!is_device(&exemption.by))?;
+                let also_refused = !is_device(&exemption.by);
+                self.prune_exemptions(also_refused)?;
             }
             if self.meta.exemptions >= limits::MAX_EXEMPTIONS {
                 return Err(Rejection::TooManyExemptions(self.meta.exemptions).into());

@@ -1,8 +1,9 @@
 //! Enrolment: agent CAs, one-time tokens, and the certificates issued to each device.
 //!
-//! A certificate is signed before its command is proposed, and is returned to the device only after
-//! the command is applied, so a certificate that no log entry names is unusable. The certificate is
-//! stored with the device, so that a retry receives the same, valid certificate.
+//! A certificate is signed before its command is proposed, but is returned to the device only after
+//! the command is applied. A device therefore never receives a certificate that the log does not
+//! record. The certificate is stored with the device, so that a retry receives the same
+//! certificate.
 
 mod expired_renewal;
 mod placement;
@@ -35,8 +36,9 @@ impl Batch<'_> {
         let ca = &new.ca;
         let count = agent_ca_count(&self.txn)?;
         if self.is_remembered(context) {
-            // A retry has generated a different key, so its body differs. The caller only needs to
-            // know that the CA exists.
+            // A retry has generated a new CA key, so its body differs from that of the first
+            // attempt and cannot be compared with it. The caller only needs to know that the CA
+            // exists.
             if (1..=count).contains(&ca.number) {
                 return Ok(Accepted::Done { changed: false });
             }
@@ -57,17 +59,19 @@ impl Batch<'_> {
             return Err(Rejection::AgentCaNumber(next).into());
         }
 
-        let mut in_use = 0;
+        let mut active_cas = 0_u32;
         for number in 1..=count {
-            in_use += u32::from(!agent_ca_withdrawn(&self.txn, number)?);
+            if !agent_ca_withdrawn(&self.txn, number)? {
+                active_cas += 1;
+            }
         }
-        if in_use >= limits::MAX_AGENT_CAS {
-            return Err(Rejection::TooManyAgentCas(in_use).into());
+        if active_cas >= limits::MAX_AGENT_CAS {
+            return Err(Rejection::TooManyAgentCas(active_cas).into());
         }
 
         let value = codec::encode(ca);
         self.txn.put(Table::Keyring, &keys::agent_ca(ca.number), value)?;
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     pub(super) fn issue_token(
@@ -105,7 +109,7 @@ impl Batch<'_> {
         self.put_token(&token)?;
         self.meta.tokens += 1;
 
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     /// Revokes an enrolment token. The token stays listed until the tokens table is full.
@@ -159,29 +163,29 @@ impl Batch<'_> {
             return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
         }
 
-        let token = token_from(&self.txn, enrol.token)?;
-        let token = token.filter(|token| token.digest == enrol.token_digest);
-        let token = token.ok_or(Rejection::UnknownToken)?;
+        let token = token_from(&self.txn, enrol.token)?
+            .filter(|token| token.digest == enrol.token_digest)
+            .ok_or(Rejection::UnknownToken)?;
 
         let device = Actor::Agent(enrol.device);
         if self.is_denied(&device)? {
             return Err(Rejection::CertificateDenied(device).into());
         }
 
-        let known = enrolment_from(&self.txn, enrol.device)?;
-        if let Some(known) = &known
-            && known.was_enrolled_with(enrol.token, &enrol.certificate)
+        let old_enrolment = enrolment_from(&self.txn, enrol.device)?;
+        if let Some(old_enrolment) = &old_enrolment
+            && old_enrolment.was_enrolled_with(enrol.token, &enrol.certificate)
         {
-            let issued = Fingerprint::of(&known.certificate.der);
-            if self.denial_of(&device, Some(issued.into()))?.is_some() {
+            let fingerprint = Fingerprint::of(&old_enrolment.certificate.der);
+            if self.denial_of(&device, Some(fingerprint.into()))?.is_some() {
                 return Err(Rejection::CertificateDenied(device).into());
             }
-            return Ok(self.repeat_enrolment(context, AuditAction::Enrol, known));
+            return Ok(self.repeat_enrolment(context, AuditAction::Enrol, old_enrolment));
         }
 
         let now = self.meta.time;
         token.admits(now)?;
-        if known.is_some() || self.device(enrol.device)?.is_some() {
+        if old_enrolment.is_some() || self.device(enrol.device)?.is_some() {
             return Err(Rejection::DeviceIdTaken.into());
         }
         self.check_agent_ca(&enrol.certificate)?;
@@ -196,7 +200,7 @@ impl Batch<'_> {
             earlier: Vec::new(),
         };
 
-        let details = issued(&enrol.certificate)
+        let details = certificate_details(&enrol.certificate)
             .with(Detail::Token, enrol.token)
             .with(Detail::Group, &token.binding.group)
             .with_all(Detail::FirmwareUuid, enrol.firmware_uuid);
@@ -210,23 +214,23 @@ impl Batch<'_> {
         self.put_enrolment(&enrolment)?;
         self.meta.enrolled += 1;
 
-        Ok(Accepted::Enrolled(enrolment_response(&enrolment, false)))
+        Ok(Accepted::Enrolled(enrolment_response(&enrolment)))
     }
 
-    /// Renews a device's certificate. The device may present a certificate older than its newest,
-    /// because a response may have been lost. The audit record notes this, because the certificate
-    /// may also be a stolen copy.
+    /// Renews a device's certificate. The device may present an older certificate than its newest,
+    /// because the response to an earlier renewal may have been lost. The audit record notes the
+    /// use of an older certificate, because it may also be a stolen copy.
     pub(super) fn renew(&mut self, context: &Context<'_>, renew: &Renew) -> RuleResult<Accepted> {
         require_own_device(context, renew.device)?;
 
-        let known = enrolment_from(&self.txn, renew.device)?;
-        if let Some(known) = &known
-            && known.was_issued_for(context.command.request_id, &renew.certificate)
+        let old_enrolment = enrolment_from(&self.txn, renew.device)?;
+        if let Some(old_enrolment) = &old_enrolment
+            && old_enrolment.was_issued_for(context.command.request_id, &renew.certificate)
         {
-            return Ok(self.repeat_enrolment(context, AuditAction::Renew, known));
+            return Ok(self.repeat_enrolment(context, AuditAction::Renew, old_enrolment));
         }
 
-        if !may_renew(context, known.as_ref()) && !self.is_adopted(context, renew.device)? {
+        if !may_renew(context, old_enrolment.as_ref()) && !self.is_adopted(context, renew.device)? {
             return Err(Rejection::UnknownCertificate.into());
         }
         let renewable_from = renew.old_not_before.two_thirds_to(renew.old_not_after);
@@ -236,7 +240,7 @@ impl Batch<'_> {
             return Err(Rejection::RenewalTooEarly(renewable_from).into());
         }
 
-        self.store_renewal(context, renew, known)
+        self.store_renewal(context, renew, old_enrolment)
     }
 
     /// Stores the certificate of a permitted renewal.
@@ -244,19 +248,20 @@ impl Batch<'_> {
         &mut self,
         context: &Context<'_>,
         renew: &Renew,
-        known: Option<Enrolment>,
+        old_enrolment: Option<Enrolment>,
     ) -> RuleResult<Accepted> {
         self.check_agent_ca(&renew.certificate)?;
 
-        let newest = known.as_ref().map(|known| Fingerprint::of(&known.certificate.der));
-        if known.is_none() {
+        let newest = old_enrolment.as_ref().map(|old| Fingerprint::of(&old.certificate.der));
+        if old_enrolment.is_none() {
             self.meta.enrolled += 1;
         }
 
+        // Keep the presented certificate renewable, in case this response is lost.
         let presented = context.command.certificate.map(|presented| presented.fingerprint);
-        let mut earlier = known.as_ref().map(earlier_certificates).unwrap_or_default();
+        let mut earlier = old_enrolment.as_ref().map(earlier_certificates).unwrap_or_default();
         if let Some(presented) = presented
-            && !known.as_ref().is_some_and(|known| known.lists(&presented))
+            && !old_enrolment.as_ref().is_some_and(|old| old.lists(&presented))
         {
             earlier.insert(0, presented);
             earlier.truncate(limits::MAX_EARLIER_CERTIFICATES);
@@ -265,8 +270,8 @@ impl Batch<'_> {
         let enrolment = Enrolment {
             device: renew.device,
             certificate: renew.certificate.clone(),
-            token: known.as_ref().and_then(|known| known.token),
-            enrolled_at: known.map(|known| known.enrolled_at).unwrap_or_default(),
+            token: old_enrolment.as_ref().and_then(|old| old.token),
+            enrolled_at: old_enrolment.map(|old| old.enrolled_at).unwrap_or_default(),
             issued_at: self.meta.time,
             request_id: context.command.request_id,
             earlier,
@@ -274,7 +279,7 @@ impl Batch<'_> {
 
         let details = if self.is_adopted(context, renew.device)? {
             self.end_adoption(renew.device)?;
-            issued(&renew.certificate)
+            certificate_details(&renew.certificate)
                 .with_all(Detail::PresentedCertificate, presented)
                 .with(Detail::Cause, AuditCode::Restore)
         } else {
@@ -284,23 +289,25 @@ impl Batch<'_> {
 
         let action = context.command.body.audit_action();
         self.record(context, action, AuditOutcome::Ok, (renew.device, details).into());
-        Ok(Accepted::Enrolled(enrolment_response(&enrolment, false)))
+        Ok(Accepted::Enrolled(enrolment_response(&enrolment)))
     }
 
     /// Returns true if the device's record comes from an enrolment with a token.
     pub(super) fn has_enrolled(&self, device: DeviceId) -> Result<bool, StoreError> {
         Ok(enrolment_from(&self.txn, device)?
-            .is_some_and(|known| known.enrolled_at != Timestamp::default()))
+            .is_some_and(|enrolment| enrolment.enrolled_at != Timestamp::default()))
     }
 
-    /// Rejects any command of an agent whose record may be that of another machine: a shared record
-    /// of 0.1.0, or the id of an enrolment in a certificate of the configured agent CA.
+    /// Rejects any command of an agent whose device record may belong to another machine. That is
+    /// the case if several machines shared the record under version 0.1.0, or if a certificate of
+    /// the configured agent CA names the id of an enrolled device.
     pub(super) fn refuse_foreign_record(&mut self, context: &Context<'_>) -> RuleResult<()> {
         let Actor::Agent(id) = context.command.actor else { return Ok(()) };
         if self.device(id)?.is_some_and(|device| device.is_shared) {
             return Err(Rejection::DeviceIdShared.into());
         }
 
+        // The CA number 0 stands for the configured agent CA.
         let is_configured =
             context.command.certificate.is_some_and(|presented| presented.agent_ca == Some(0));
         if is_configured && (id.is_assigned() || self.has_enrolled(id)?) {
@@ -314,8 +321,8 @@ impl Batch<'_> {
     /// yet have learnt of the newest CA, or of the withdrawal of this one.
     pub(super) fn check_agent_ca(&mut self, certificate: &DeviceCertificate) -> RuleResult<()> {
         let number = certificate.agent_ca;
-        let known = self.txn.get(Table::Keyring, &keys::agent_ca(number))?.is_some();
-        if known && !agent_ca_withdrawn(&self.txn, number)? {
+        let exists = self.txn.get(Table::Keyring, &keys::agent_ca(number))?.is_some();
+        if exists && !agent_ca_withdrawn(&self.txn, number)? {
             Ok(())
         } else {
             Err(Rejection::UnknownAgentCa(number).into())
@@ -326,11 +333,11 @@ impl Batch<'_> {
         &mut self,
         context: &Context<'_>,
         action: AuditAction,
-        known: &Enrolment,
+        enrolment: &Enrolment,
     ) -> Accepted {
-        let details = issued(&known.certificate);
-        self.record(context, action, AuditOutcome::Repeated, (known.device, details).into());
-        Accepted::Enrolled(enrolment_response(known, true))
+        let details = certificate_details(&enrolment.certificate);
+        self.record(context, action, AuditOutcome::Repeated, (enrolment.device, details).into());
+        Accepted::Enrolled(Enrolled { repeated: true, ..enrolment_response(enrolment) })
     }
 
     fn put_token(&mut self, token: &Token) -> Result<(), StoreError> {
@@ -361,33 +368,37 @@ impl Batch<'_> {
     }
 }
 
-/// Returns true if a device may renew with the certificate that it presents: one that its enrolment
-/// lists, or one of the configured CA. An unlisted certificate of the cluster's own CA was signed
-/// with a stolen CA key, or lost by a restore.
-fn may_renew(context: &Context<'_>, known: Option<&Enrolment>) -> bool {
-    cluster_issued_certificate(context)
-        .is_none_or(|presented| known.is_some_and(|known| known.lists(&presented)))
+/// Returns true if a device may renew with the certificate that it presents. The certificate must
+/// be listed in the device's enrolment, or come from the configured CA. An unlisted certificate of
+/// the cluster's own CA is refused: either it was signed with a stolen CA key, or a restore has
+/// lost its record.
+fn may_renew(context: &Context<'_>, enrolment: Option<&Enrolment>) -> bool {
+    let Some(presented) = cluster_issued_certificate(context) else { return true };
+    enrolment.is_some_and(|enrolment| enrolment.lists(&presented))
 }
 
 /// Returns the certificates with which the device can still renew after its next certificate is
-/// issued, in case that response and its private key are lost.
-pub(super) fn earlier_certificates(known: &Enrolment) -> Vec<Fingerprint> {
-    let newest = Fingerprint::of(&known.certificate.der);
-    let earlier_certificates = std::iter::once(newest).chain(known.earlier.iter().copied());
-    earlier_certificates.take(limits::MAX_EARLIER_CERTIFICATES).collect()
+/// issued. The device needs them if the response with the new certificate, or its new private key,
+/// is lost.
+pub(super) fn earlier_certificates(enrolment: &Enrolment) -> Vec<Fingerprint> {
+    let newest = Fingerprint::of(&enrolment.certificate.der);
+    std::iter::once(newest)
+        .chain(enrolment.earlier.iter().copied())
+        .take(limits::MAX_EARLIER_CERTIFICATES)
+        .collect()
 }
 
-pub(super) fn enrolment_response(enrolment: &Enrolment, repeated: bool) -> Enrolled {
+pub(super) fn enrolment_response(enrolment: &Enrolment) -> Enrolled {
     Enrolled {
         certificate: enrolment.certificate.der.clone(),
         not_after: enrolment.certificate.not_after,
         agent_ca: enrolment.certificate.agent_ca,
-        repeated,
+        repeated: false,
     }
 }
 
 /// Returns the audit details that name an issued certificate.
-pub(super) fn issued(certificate: &DeviceCertificate) -> AuditDetails {
+pub(super) fn certificate_details(certificate: &DeviceCertificate) -> AuditDetails {
     AuditDetails::of(Detail::Certificate, Fingerprint::of(&certificate.der))
 }
 
@@ -399,9 +410,11 @@ fn renewal_details(
     presented: Option<Fingerprint>,
 ) -> AuditDetails {
     let Some(presented) = presented.filter(|presented| newest != Some(*presented)) else {
-        return issued(certificate);
+        return certificate_details(certificate);
     };
 
     let cause = if newest.is_some() { AuditCode::OlderCertificate } else { AuditCode::OtherCa };
-    issued(certificate).with(Detail::PresentedCertificate, presented).with(Detail::Cause, cause)
+    certificate_details(certificate)
+        .with(Detail::PresentedCertificate, presented)
+        .with(Detail::Cause, cause)
 }

@@ -35,7 +35,8 @@ impl Batch<'_> {
         let imported_by = self.authorize_escrow(context, escrow.device)?;
         let digest = sealed_digest(&escrow.key, escrow.package.as_ref());
         if imported_by.is_none()
-            && let Some(version) = escrow.expected_version.next().filter(|next| next.is_foreign())
+            && let Some(version) = escrow.expected_version.next()
+            && version.is_foreign()
         {
             return self.escrow_foreign(context, escrow, version, digest);
         }
@@ -51,10 +52,10 @@ impl Batch<'_> {
         }
 
         if self.earlier_request(context)?.is_some() {
-            // An accepted request with this body would have been found as identical, unless its key
-            // was deleted since.
-            if let Some(deleted) = deleted_key_from(&self.txn, escrow.protector)? {
-                return Err(Rejection::KeyDeleted(deleted.audit_sequence).into());
+            // This request was accepted before, so its key should have been found above. Either the
+            // key has been deleted since, or the state is corrupt.
+            if let Some(deleted_key) = deleted_key_from(&self.txn, escrow.protector)? {
+                return Err(Rejection::KeyDeleted(deleted_key.audit_sequence).into());
             }
 
             let table = Table::Keys;
@@ -62,9 +63,7 @@ impl Batch<'_> {
             return Err(RuleError::Fault(StoreError::Corrupt { table, problem }));
         }
 
-        for sealed in [Some(&escrow.key), escrow.package.as_ref()].into_iter().flatten() {
-            self.check_epoch(sealed)?;
-        }
+        self.check_escrow_epochs(escrow)?;
         let is_own = imported_by.is_none();
         if newest_of_id.is_some_and(|key| !is_same_volume(&key, escrow)) {
             return Err(Rejection::ForeignVolume.into());
@@ -81,19 +80,21 @@ impl Batch<'_> {
             return Err(Rejection::EscrowedByDevice.into());
         }
 
+        // A restore may have lost versions, so the device's own key may skip some.
         let may_skip = is_own && self.meta.restored.is_some();
-        let at = next_key(&device, volume.as_deref(), escrow, may_skip)?;
+        let key_ref = next_key(&device, volume.as_deref(), escrow, may_skip)?;
 
         self.mark_if_unknown(context, escrow.device)?;
         if !is_own {
             self.retain_key(context, escrow.device, AuditCode::KeyImported)?;
         }
         let device = if is_own { self.end_retirement(context, device) } else { device };
-        self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by })
+        self.store_key(context, escrow, device, KeyToStore { key_ref, digest, imported_by })
     }
 
-    /// Stores a recovery password that another tool has added to a known volume of the device. The
-    /// first copy is kept, and its receipt answers every later one.
+    /// Stores a recovery password that another tool has added to a known volume of the device. If
+    /// the device has already escrowed this password, the first copy is kept and its receipt is
+    /// returned.
     fn escrow_foreign(
         &mut self,
         context: &Context<'_>,
@@ -101,33 +102,43 @@ impl Batch<'_> {
         version: KeyVersion,
         digest: [u8; 32],
     ) -> RuleResult<Accepted> {
-        let at = KeyRef { protector: escrow.protector, version };
-        let copies = foreign_copies(&self.txn, at.protector)?;
+        let key_ref = KeyRef { protector: escrow.protector, version };
+        let copies = foreign_copies(&self.txn, key_ref.protector)?;
         if let Some(key) = copies.iter().find(|key| key.device == escrow.device) {
             return Ok(Accepted::Escrowed(key.receipt()));
         }
 
-        // The agent's next attempt has another version.
-        if copies.iter().any(|key| key.at == at) {
+        // Another device has stored this key id under the same version. The agent will retry with a
+        // different version.
+        if copies.iter().any(|key| key.at == key_ref) {
             return Err(Rejection::ForeignVolume.into());
         }
-        // The key of that request was deleted since.
+        // This request was accepted before, but the device has no copy, so its key has been deleted
+        // since.
         if self.earlier_request(context)?.is_some() {
             return Err(Rejection::UnknownKey.into());
         }
 
-        for sealed in [Some(&escrow.key), escrow.package.as_ref()].into_iter().flatten() {
-            self.check_epoch(sealed)?;
-        }
+        self.check_escrow_epochs(escrow)?;
         check_users(&escrow.users)?;
 
-        let device =
-            self.device(escrow.device)?.filter(|known| known.volume(escrow.volume).is_some());
-        let device = device.ok_or(Rejection::UnknownVolume)?;
+        let device = self
+            .device(escrow.device)?
+            .filter(|device| device.volume(escrow.volume).is_some())
+            .ok_or(Rejection::UnknownVolume)?;
 
         self.mark_if_unknown(context, escrow.device)?;
         let device = self.end_retirement(context, device);
-        self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by: None })
+        self.store_key(context, escrow, device, KeyToStore { key_ref, digest, imported_by: None })
+    }
+
+    /// Checks the epochs of an escrow's key and of its key package.
+    fn check_escrow_epochs(&mut self, escrow: &Escrow) -> RuleResult<()> {
+        self.check_epoch(&escrow.key)?;
+        if let Some(package) = &escrow.package {
+            self.check_epoch(package)?;
+        }
+        Ok(())
     }
 
     /// Authorises an escrow, which only the device itself or an operator who may import keys for it
@@ -138,11 +149,12 @@ impl Batch<'_> {
         device: DeviceId,
     ) -> RuleResult<Option<Grantee>> {
         let Some(importer) = Grantee::of(&context.command.actor) else {
-            return require_own_device(context, device).map(|()| None);
+            require_own_device(context, device)?;
+            return Ok(None);
         };
 
-        let permitted = self.authorize(context, Right::ImportKeys)?;
-        self.check_device_scope(&permitted, device)?;
+        let authorization = self.authorize(context, Right::ImportKeys)?;
+        self.check_device_scope(&authorization, device)?;
         Ok(Some(importer))
     }
 
@@ -174,9 +186,12 @@ impl Batch<'_> {
         context: &Context<'_>,
         escrow: &Escrow,
         device: Arc<Device>,
-        KeyToStore { at, digest, imported_by }: KeyToStore,
+        new_key: KeyToStore,
     ) -> RuleResult<Accepted> {
-        // The record precedes the device's update, because the key stores the record's position.
+        let KeyToStore { key_ref, digest, imported_by } = new_key;
+
+        // Write the audit record before the key, because the key record stores the audit record's
+        // position.
         let is_own = imported_by.is_none();
         let has_checked_in = device.last_contact != Timestamp::default();
         let describes =
@@ -187,20 +202,22 @@ impl Batch<'_> {
             host_name: renames.then(|| escrow.host_name.clone()),
             volume: Some(escrow.volume),
             protector: Some(escrow.protector),
-            version: at.version,
-            // After a restore, a person needs the kinds to repeat the escrow. An agent does not.
-            details: imported_by.as_ref().map(|_| kinds(escrow)).unwrap_or_default(),
+            version: key_ref.version,
+            // To repeat an operator's escrow after a restore, a person needs the kinds of the key
+            // and the volume. An agent knows them itself.
+            details: if is_own { Default::default() } else { kinds(escrow) },
             ..AuditFields::default()
         };
 
-        // First, because the receipt refers to the last audit record, which must be the escrow's.
+        // Claim the volume first, because that may write an audit record. The receipt refers to the
+        // last audit record, which must be the escrow's.
         self.claim_volume(context, &device, escrow.volume, escrow.volume_kind)?;
         self.record(context, AuditAction::Escrow, AuditOutcome::Ok, audit_fields);
 
         if is_own && describes {
             self.count_check_in_after_restore(&device);
         }
-        if is_own && !at.version.is_foreign() {
+        if is_own && !key_ref.version.is_foreign() {
             self.count_new_key_after_restore(&device)?;
         }
 
@@ -215,8 +232,14 @@ impl Batch<'_> {
         let host_name = device.host_name.clone();
         let users = device.users.clone();
         self.restore_volume(&mut device, escrow.volume)?;
+        let previous = link_key(&mut device, escrow, key_ref, is_own, is_due);
+
+        let certificate = match context.command.certificate {
+            Some(presented) if is_own => Some(presented.fingerprint),
+            _ => None,
+        };
         let key = KeyRecord {
-            at,
+            at: key_ref,
             device: escrow.device,
             volume: escrow.volume,
             protector_kind: escrow.protector_kind,
@@ -230,7 +253,7 @@ impl Batch<'_> {
             request_id: context.command.request_id,
             first_disclosed_at: None,
             disclosed_at: None,
-            previous: link_key(&mut device, escrow, at, is_own, is_due),
+            previous,
             imported_by,
             sealed_for: None,
             corrected_to: None,
@@ -241,31 +264,27 @@ impl Batch<'_> {
             is_replaced: false,
             is_undated: false,
             source_volume: None,
-            certificate: context
-                .command
-                .certificate
-                .filter(|_| is_own)
-                .map(|presented| presented.fingerprint),
+            certificate,
             host_name,
             users,
         };
         self.put_device(device);
 
-        // The version is later than the volume's, and the id belongs only to this volume, so the
-        // record cannot exist yet.
-        self.txn.insert(Table::Keys, keys::key(at), codec::encode(&key));
+        // `insert` requires a new record. That is guaranteed, because the version is later than the
+        // volume's current one, and no other volume has this key id.
+        self.txn.insert(Table::Keys, keys::key(key_ref), codec::encode(&key));
         if let Some(package) = &escrow.package {
-            self.txn.insert(Table::Packages, keys::key(at), codec::encode(package));
+            self.txn.insert(Table::Packages, keys::key(key_ref), codec::encode(package));
         }
 
-        self.remember(context, RememberedResponse::Key(at))?;
+        self.remember(context, RememberedResponse::Key(key_ref))?;
         Ok(Accepted::Escrowed(key.receipt()))
     }
 }
 
 /// The values computed while validating an escrow that are needed to store its key.
 struct KeyToStore {
-    at: KeyRef,
+    key_ref: KeyRef,
     digest: [u8; 32],
     imported_by: Option<Grantee>,
 }
@@ -275,17 +294,18 @@ struct KeyToStore {
 fn link_key(
     device: &mut Device,
     escrow: &Escrow,
-    at: KeyRef,
+    key_ref: KeyRef,
     is_own: bool,
     is_due: bool,
 ) -> Option<KeyRef> {
-    if at.version.is_foreign() {
-        return device.foreign_key.replace(at);
+    if key_ref.version.is_foreign() {
+        return device.foreign_key.replace(key_ref);
     }
 
-    let new_volume = || Volume::new(escrow.volume, escrow.volume_kind);
-    let volume = device.volume_or_insert(escrow.volume, new_volume);
-    // The signed evidence states what the device has reported, which an importer must not change.
+    let volume =
+        device.volume_or_insert(escrow.volume, || Volume::new(escrow.volume, escrow.volume_kind));
+    // An import must not overwrite what the device has reported about the volume, because the
+    // signed evidence quotes it.
     if is_own || volume.compliance.is_none() {
         volume.kind = escrow.volume_kind;
         volume.gone = false;
@@ -294,7 +314,7 @@ fn link_key(
     volume.set_rotation_due(is_due);
     volume.key_imported = !is_own;
     volume.key_missing = false;
-    volume.key.replace(at)
+    volume.key.replace(key_ref)
 }
 
 /// Updates the device's host name from an escrow. An escrow is mainly about a key, so
@@ -317,9 +337,10 @@ fn is_same_volume(key: &KeyRecord, escrow: &Escrow) -> bool {
 /// Returns the reference of the key that an escrow creates. Rejects the escrow if its expected
 /// version is not the volume's current version, or if the device has too many present volumes.
 ///
-/// With `may_skip`, the expected version may be ahead. A device that sends a key again after a
-/// restore cannot change its version, which the encryption authenticates, and no longer has the
-/// keys in between. The limit keeps one request from using up a volume's versions.
+/// With `may_skip`, the expected version may be ahead of the current one. After a restore, a device
+/// sends its key again, but it no longer has the lost keys in between, and it cannot change the
+/// version, which the encryption authenticates. The gap is limited, so that one request cannot use
+/// up a volume's versions.
 fn next_key(
     device: &Device,
     volume: Option<&Volume>,
@@ -329,13 +350,19 @@ fn next_key(
     let current = volume.map_or(KeyVersion::NONE, Volume::key_version);
     let expected = escrow.expected_version;
     let max_skipped = if may_skip { limits::MAX_SKIPPED_KEY_VERSIONS } else { 0 };
-    let skipped = expected.get().checked_sub(current.get());
-    let next = expected.next().filter(|_| skipped.is_some_and(|count| count <= max_skipped));
-    let next = next.filter(|next| next.get() < KeyVersion::FOREIGN.start);
-    let version = next.ok_or(Rejection::StaleVersion { expected, current })?;
+    let is_acceptable_gap =
+        expected.get().checked_sub(current.get()).is_some_and(|gap| gap <= max_skipped);
+    let version = match expected.next() {
+        Some(next) if is_acceptable_gap && next.get() < KeyVersion::FOREIGN.start => next,
+        _ => return Err(Rejection::StaleVersion { expected, current }.into()),
+    };
 
-    let counts = |other: &&Volume| other.key.is_some() && !other.gone && other.id != escrow.volume;
-    if device.volumes.iter().filter(counts).count() >= limits::MAX_DEVICE_VOLUMES {
+    let other_volumes = device
+        .volumes
+        .iter()
+        .filter(|other| other.key.is_some() && !other.gone && other.id != escrow.volume)
+        .count();
+    if other_volumes >= limits::MAX_DEVICE_VOLUMES {
         return Err(Rejection::TooManyVolumes(limits::MAX_DEVICE_VOLUMES + 1).into());
     }
 

@@ -31,8 +31,8 @@ impl Batch<'_> {
         if self.meta.cluster.is_some() {
             return match self.earlier_request(context) {
                 Ok(Some(_)) => Ok(Accepted::Bootstrapped),
-                // A retry has generated new keys, so its body differs. The caller only needs to
-                // know that the cluster exists.
+                // A retry has generated new keys, so its body differs and it is not recognised as a
+                // repeat. It is rejected too, which tells the caller that the cluster exists.
                 Ok(None) | Err(RuleError::Refused(_) | RuleError::OutOfScope(_)) => {
                     Err(Rejection::AlreadyBootstrapped.into())
                 }
@@ -82,36 +82,41 @@ impl Batch<'_> {
         let follows_rollback =
             matches!(context.command.actor, Actor::Node(_)) && !self.meta.rollbacks.is_empty();
         if follows_rollback {
-            // Every server that has the root key proposes an epoch, and the first one counts.
+            // After a rollback, every server that has the root key proposes an epoch. Only the
+            // first proposal is applied.
             if !self.meta.needs_epoch {
                 return Ok(Accepted::Done { changed: false });
             }
         } else if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeKeyring)? {
             return Ok(accepted);
         } else if self.meta.sealed && self.meta.unconfirmed_restore().is_none() {
-            // A restore adds its epoch to a state that may be sealed, and that cannot be unsealed
-            // before the restore is confirmed.
+            // A sealed cluster refuses a rotation, except during an unconfirmed restore. A restore
+            // must add an epoch, but its state may be sealed and cannot be unsealed before the
+            // confirmation.
             return Err(Rejection::Sealed.into());
         }
 
-        let next = rotate.epoch.epoch;
+        let next_epoch = rotate.epoch.epoch;
         // An epoch key wrapped with a different root key could never be decrypted.
-        let keyring =
-            keyring_from(&self.txn)?.filter(|keyring| keyring.root_check == rotate.root_check);
-        let last = keyring.and_then(|mut keyring| keyring.epochs.pop());
-        let last = last.filter(|last| last.epoch < next).ok_or(Rejection::KeyringChanged)?;
+        let last_epoch = keyring_from(&self.txn)?
+            .filter(|keyring| keyring.root_check == rotate.root_check)
+            .and_then(|mut keyring| keyring.epochs.pop())
+            .filter(|last| last.epoch < next_epoch)
+            .ok_or(Rejection::KeyringChanged)?;
 
-        // The proposer cannot decide this, because a concurrent rotation may have changed the
-        // suite.
+        // Check for a downgrade here and not on the proposing node, because a concurrent rotation
+        // may have changed the suite since the proposal.
         let suite = rotate.epoch.public_key.suite();
-        if suite.is_downgrade_from(last.public_key.suite()) && !rotate.allow_downgrade {
+        if suite.is_downgrade_from(last_epoch.public_key.suite()) && !rotate.allow_downgrade {
             return Err(Rejection::SuiteDowngrade.into());
         }
 
         let epoch = codec::encode(&rotate.epoch);
-        self.txn.put(Table::Keyring, &keys::epoch(next), epoch)?;
-        self.meta.needs_epoch &= !follows_rollback;
-        self.finish_change(context, true)
+        self.txn.put(Table::Keyring, &keys::epoch(next_epoch), epoch)?;
+        if follows_rollback {
+            self.meta.needs_epoch = false;
+        }
+        self.finish_effective_change(context)
     }
 
     /// Atomically rewraps the whole keyring with a new root key. The command is rejected if an
@@ -125,12 +130,13 @@ impl Batch<'_> {
             return Err(Rejection::Sealed.into());
         }
 
-        let keyring = keyring_from(&self.txn)?.filter(|keyring| {
-            keyring.root_check == rekey.replaces
-                && keyring.epochs.len() == rekey.epochs.len()
-                && keyring.agent_cas.len() == rekey.agent_cas.len()
-        });
-        let keyring = keyring.ok_or(Rejection::KeyringChanged)?;
+        let keyring = keyring_from(&self.txn)?.ok_or(Rejection::KeyringChanged)?;
+        let is_unchanged = keyring.root_check == rekey.replaces
+            && keyring.epochs.len() == rekey.epochs.len()
+            && keyring.agent_cas.len() == rekey.agent_cas.len();
+        if !is_unchanged {
+            return Err(Rejection::KeyringChanged.into());
+        }
 
         let root = codec::encode(&(keyring.cluster, rekey.root_check));
         self.txn.put(Table::Keyring, &keys::ROOT.into(), root)?;
@@ -156,7 +162,7 @@ impl Batch<'_> {
             None => self.txn.remove(Table::Keyring, &keys::SHARES.into())?,
         }
 
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     /// Replaces the escrow signer's certificate. The signing key and its signatures stay valid. The
@@ -173,7 +179,7 @@ impl Batch<'_> {
 
         let signer = self.signer()?.ok_or(Rejection::KeyringChanged)?;
         if signer.chain == renew.chain {
-            return self.finish_change(context, false);
+            return self.finish_ineffective_change(context);
         }
 
         // If the current certificate is not the expected one, its key may not match the new
@@ -184,7 +190,7 @@ impl Batch<'_> {
 
         let signer = Signer { chain: renew.chain.clone(), ..signer };
         self.txn.put(Table::Keyring, &keys::SIGNER.into(), codec::encode(&signer))?;
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     fn signer(&mut self) -> Result<Option<Signer>, StoreError> {

@@ -32,14 +32,14 @@ impl NetworkUnlock {
     }
 
     pub(super) fn audit_fields(&self) -> AuditFields {
-        let named =
+        let binding_details =
             |binding: Option<BindingId>| AuditDetails::default().with_all(Detail::Binding, binding);
         match self {
             Self::Create { device, key } => binding_fields(*device, key, AuditDetails::default()),
             Self::Report { device, binding, .. } | Self::Request { device, binding } => {
-                (*device, named(Some(*binding))).into()
+                (*device, binding_details(Some(*binding))).into()
             }
-            Self::Revoke { device, binding } => (*device, named(*binding)).into(),
+            Self::Revoke { device, binding } => (*device, binding_details(*binding)).into(),
             Self::Announce(address) => {
                 event(AuditCode::UnlockAddress).with(Detail::Host, address).into()
             }
@@ -95,34 +95,42 @@ impl Batch<'_> {
             return Err(Rejection::Sealed.into());
         }
 
-        let device = self.sole_machine(context, id)?;
-        // A removable volume can have restrictions that its device lacks.
+        let device = self.require_sole_machine(context, id)?;
+        // A removable volume cannot be bound, because it can have restrictions that its device
+        // lacks.
         let is_bindable = device.volume(key.volume).is_some_and(|volume| {
             volume.has_own_key()
                 && matches!(volume.key_status(), Some(KeyStatus::Verified(_)))
                 && !volume.gone
                 && volume.kind != VolumeKind::RemovableData
         });
-        // With too many links, the loss of any device in the cluster would stop this machine's
-        // boot.
+        // Refuse a device that has too many links to check them all. It would have to be treated as
+        // lost whenever any device in the cluster is lost, which would stop its boot.
         if !is_bindable || device_restrictions(&self.txn, id)?.truncated {
             return Err(Rejection::NotBindable.into());
         }
 
         let mut stored = bindings_from(&self.txn, id)?;
-        let revoked = stored.bindings.iter().filter(|binding| binding.revoked_at.is_some()).count();
-        if stored.bindings.len() - revoked >= limits::MAX_DEVICE_BINDINGS {
-            return Err(Rejection::TooManyBindings(stored.bindings.len() - revoked).into());
+        let revoked_count =
+            stored.bindings.iter().filter(|binding| binding.revoked_at.is_some()).count();
+        if stored.bindings.len() - revoked_count >= limits::MAX_DEVICE_BINDINGS {
+            return Err(Rejection::TooManyBindings(stored.bindings.len() - revoked_count).into());
         }
 
-        // A device must not be able to remove its last answer from its evidence.
-        let answer =
+        // Remove the oldest revoked bindings beyond the limit. Keep the binding with the most
+        // recent answered request, so that a device cannot remove that answer from its evidence by
+        // creating new bindings.
+        let answer_sequence =
             |binding: &NetworkBinding| binding.last_answer().map(|answer| answer.audit_sequence);
-        let last = stored.bindings.iter().filter_map(answer).max().unwrap_or_default();
-        let oldest = stored.bindings.extract_if(.., |binding| {
-            binding.revoked_at.is_some() && answer(binding) != Some(last)
-        });
-        oldest.take(revoked.saturating_sub(MAX_REVOKED_BINDINGS)).for_each(drop);
+        let last_sequence =
+            stored.bindings.iter().filter_map(answer_sequence).max().unwrap_or_default();
+        stored
+            .bindings
+            .extract_if(.., |binding| {
+                binding.revoked_at.is_some() && answer_sequence(binding) != Some(last_sequence)
+            })
+            .take(revoked_count.saturating_sub(MAX_REVOKED_BINDINGS))
+            .for_each(drop);
 
         let mut servers = unlock_addresses_from(&self.txn, &self.meta)?;
         servers.truncate(limits::MAX_BINDING_SERVERS);
@@ -139,7 +147,7 @@ impl Batch<'_> {
         });
 
         self.put_bindings(id, &stored)?;
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     /// Stores the agent's report. A passed test revokes the volume's older bindings, and a removal
@@ -153,14 +161,19 @@ impl Batch<'_> {
         cause: &Text,
     ) -> RuleResult<Accepted> {
         require_own_device(context, device)?;
-        self.sole_machine(context, device)?;
+        self.require_sole_machine(context, device)?;
 
         let mut stored = bindings_from(&self.txn, device)?;
-        let ids = stored.bindings.iter().map(|binding| binding.key.id);
-        let older: Vec<_> = ids.take_while(|other| *other != id).collect();
+        let older_ids: Vec<_> = stored
+            .bindings
+            .iter()
+            .map(|binding| binding.key.id)
+            .take_while(|other| *other != id)
+            .collect();
         let binding = stored.get_mut(id).ok_or(Rejection::UnknownBinding)?;
 
-        // The agent removes the previous key slot once a passed test is accepted.
+        // Refuse a test of a revoked binding. The agent removes its previous key slot once a passed
+        // test is accepted, and would be left with only the revoked binding.
         if binding.revoked_at.is_some() && status != BindingStatus::Removed {
             return Err(Rejection::BindingRevoked.into());
         }
@@ -183,7 +196,7 @@ impl Batch<'_> {
             self.revoke_bindings(context, device, Some(AuditCode::BindingReplaced), |candidate| {
                 status.is_tested()
                     && candidate.volume == key.volume
-                    && older.contains(&candidate.id)
+                    && older_ids.contains(&candidate.id)
             })?;
         }
 
@@ -205,14 +218,15 @@ impl Batch<'_> {
             bindings_from(&self.txn, device)?.get(id).ok_or(Rejection::UnknownBinding)?;
         }
 
-        let is_named = |key: &BindingKey| binding.is_none_or(|id| id == key.id);
-        let changed = self.revoke_bindings(context, device, None, is_named)?;
+        let changed = self
+            .revoke_bindings(context, device, None, |key| binding.is_none_or(|id| id == key.id))?;
         self.remember(context, RememberedResponse::GrantedChanged(changed))?;
         Ok(Accepted::Done { changed })
     }
 
-    /// Writes the audit record of a request, unless a recent record covers it. A refusal is not
-    /// returned as a rejection, which would always get a record of its own.
+    /// Writes the audit record of an unlock request, unless a recent record covers it. A refused
+    /// request is not returned as a rejection, because every rejection gets an audit record of its
+    /// own.
     fn audit_unlock_request(
         &mut self,
         context: &Context<'_>,
@@ -240,9 +254,9 @@ impl Batch<'_> {
             outcome: decision.outcome(),
             audit_sequence: self.meta.audit.sequence,
         });
-        let last = binding.last_answer().map(|answer| answer.audit_sequence);
+        let last_sequence = binding.last_answer().map(|answer| answer.audit_sequence);
         binding.requests.retain(|request| {
-            request.is_recent(&self.meta) || Some(request.audit_sequence) == last
+            request.is_recent(&self.meta) || Some(request.audit_sequence) == last_sequence
         });
 
         let servers = unlock_addresses_from(&self.txn, &self.meta)?;
@@ -257,14 +271,14 @@ impl Batch<'_> {
     }
 
     fn announce_address(&mut self, context: &Context<'_>, address: &Text) -> RuleResult<Accepted> {
-        let announced = UnlockAddress { node: require_node(context)?, address: address.clone() };
+        let own_server = UnlockAddress { node: require_node(context)?, address: address.clone() };
         let mut servers = unlock_addresses_from(&self.txn, &self.meta)?;
-        if servers.contains(&announced) || !self.meta.members.contains(&announced.node) {
+        if servers.contains(&own_server) || !self.meta.members.contains(&own_server.node) {
             return Ok(Accepted::Done { changed: false });
         }
 
-        servers.retain(|server| server.node != announced.node);
-        servers.push(announced);
+        servers.retain(|server| server.node != own_server.node);
+        servers.push(own_server);
         servers.sort_by_key(|server| server.node);
         let value = codec::encode(&UnlockAddresses { servers });
         self.txn.put(Table::Controls, &keys::UNLOCK_ADDRESSES.into(), value)?;
@@ -274,8 +288,10 @@ impl Batch<'_> {
         Ok(Accepted::Done { changed: true })
     }
 
-    /// Revokes the bindings of a lost machine's merged records, and of a record that has claimed
-    /// one of its disks. A claim restricts only the claimant, so earlier holders are left alone.
+    /// Revokes the bindings of a lost device and of the records that are merged with it. If one of
+    /// its volumes has moved to another device, also revokes that device's bindings of the volume.
+    /// Earlier holders of the volumes keep their bindings, because a claim restricts only the
+    /// claimant.
     pub(super) fn revoke_lost_bindings(
         &mut self,
         context: &Context<'_>,
@@ -319,7 +335,11 @@ impl Batch<'_> {
 
     /// Rejects a change of bindings while several machines may act as the device, because they
     /// would revoke each other's bindings. Returns the device's record.
-    fn sole_machine(&mut self, context: &Context<'_>, id: DeviceId) -> RuleResult<Arc<Device>> {
+    fn require_sole_machine(
+        &mut self,
+        context: &Context<'_>,
+        id: DeviceId,
+    ) -> RuleResult<Arc<Device>> {
         let device = self.device(id)?.ok_or(Rejection::UnknownDevice)?;
         if device.has_clones() || self.may_be_other_machine(context, &device)? {
             return Err(Rejection::NotBindable.into());
@@ -352,8 +372,8 @@ impl Batch<'_> {
         Ok(changed)
     }
 
-    /// Stores a device's bindings, and marks their volumes, because a verdict reads only the
-    /// device.
+    /// Stores a device's bindings, and updates the `is_bound` flags of its volumes. The flags are
+    /// needed because the compliance verdict reads only the device's record.
     fn put_bindings(
         &mut self,
         device: DeviceId,
@@ -363,21 +383,25 @@ impl Batch<'_> {
             return Ok(());
         }
 
-        let is_bound = |id| {
-            stored
-                .bindings
-                .iter()
-                .any(|binding| binding.key.volume == id && binding.revoked_at.is_none())
-        };
-        if let Some(known) = self.device(device)?
-            && known.volumes.iter().any(|volume| volume.is_bound != is_bound(volume.id))
+        if let Some(record) = self.device(device)?
+            && record.volumes.iter().any(|volume| volume.is_bound != is_bound(stored, volume.id))
         {
-            let mut changed = self.take_device(known);
-            changed.volumes.iter_mut().for_each(|volume| volume.is_bound = is_bound(volume.id));
-            self.put_device(changed);
+            let mut record = self.take_device(record);
+            for volume in &mut record.volumes {
+                volume.is_bound = is_bound(stored, volume.id);
+            }
+            self.put_device(record);
             self.flush_devices()?;
         }
 
         self.txn.put(Table::Bindings, &keys::device(device), codec::encode(stored))
     }
+}
+
+/// Returns true if the volume has a binding that is not revoked.
+fn is_bound(stored: &DeviceBindings, volume: VolumeId) -> bool {
+    stored
+        .bindings
+        .iter()
+        .any(|binding| binding.key.volume == volume && binding.revoked_at.is_none())
 }

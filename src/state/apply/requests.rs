@@ -1,9 +1,10 @@
 //! Request deduplication: remembers requests so that retries are recognised.
 //!
-//! Every accepted command is remembered, scoped to its actor. Rejected commands are not, so that
-//! rejections cannot evict accepted requests. Only the newest requests are kept, so an old retry
-//! counts as a new request. An identical escrow is idempotent even then (see the escrow rule); a
-//! disclosure would be a new one, with its own quota charge and audit record.
+//! An accepted request is remembered, separately for each actor. Rejected commands are not
+//! remembered, so that rejections cannot evict accepted requests. Only the newest requests are
+//! kept, so a late retry counts as a new request. An identical escrow is idempotent even then (see
+//! the escrow rule). A late retry of a disclosure is a new disclosure, with its own quota charge
+//! and audit record.
 
 use holdfast_core::bug_injection::{self, InjectedBug};
 
@@ -47,7 +48,8 @@ impl Batch<'_> {
         context: &Context<'_>,
         answer: RememberedResponse,
     ) -> Result<(), StoreError> {
-        // A released command is remembered as held. A dry run could not restore the index.
+        // A released command was already remembered when it was held. A dry run must not remember
+        // anything, because its changes to the in-memory index could not be undone.
         if context.is_released || context.is_dry_run {
             return Ok(());
         }
@@ -85,8 +87,9 @@ impl Batch<'_> {
     /// Returns the remembered request with this sequence number, which the state metadata or the
     /// index lists. A missing record is corruption.
     fn request(&mut self, sequence: u64) -> Result<RequestRecord, StoreError> {
-        let request = self.txn.record(Table::Requests, &keys::sequence(sequence))?;
-        request.ok_or_else(|| missing_request_error(sequence))
+        self.txn
+            .record(Table::Requests, &keys::sequence(sequence))?
+            .ok_or_else(|| missing_request_error(sequence))
     }
 }
 

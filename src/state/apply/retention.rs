@@ -20,7 +20,8 @@ impl Batch<'_> {
         step: &RetentionStep,
     ) -> RuleResult<Accepted> {
         require_node(context)?;
-        // A restore undoes the holds and the changes of settings since its backup.
+        // Delete nothing while a restore is unconfirmed. The restore may have undone legal holds
+        // and changes of the retention settings.
         if let Some(restored) = self.meta.unconfirmed_restore() {
             return Err(Rejection::RestoreUnconfirmed(restored.state_time).into());
         }
@@ -43,8 +44,10 @@ impl Batch<'_> {
 
         let now = context.command.time;
         let prefix = droppable_prefix_from(&self.txn, &self.meta, &archive.feeds, now)?;
-        let last = prefix.records.iter().find(|record| record.sequence == archive.last.sequence);
-        let last = last
+        let last = prefix
+            .records
+            .iter()
+            .find(|record| record.sequence == archive.last.sequence)
             .filter(|last| last.head() == archive.last && archive.first == start.sequence + 1)
             .ok_or(Rejection::ArchiveNotDroppable)?;
 

@@ -66,7 +66,10 @@ by_hand! {
     }
     // The newest key of a volume.
     (VolumeId, Option<KeyRef>) = pb::NewestKey {
-        to |newest| pb::NewestKey { volume_id: newest.0.to_stored(), key: newest.1.to_stored() },
+        to |newest| {
+            let (volume, key) = newest;
+            pb::NewestKey { volume_id: volume.to_stored(), key: key.to_stored() }
+        },
         from |newest, _| {
             let volume = VolumeId::from_slice(&newest.volume_id)?;
             Ok((volume, Codec::from_stored(newest.key, "key")?))

@@ -53,7 +53,8 @@ pub fn with_clock_reading(command: &Bytes, reading: ClockReading) -> Bytes {
         wall_ms: Some(reading.wall.as_millis()),
         elapsed_ms: Some(reading.elapsed_ms),
     };
-    [command.clone(), to_bytes(&CommandTrailer { leader_clock: Some(reading) })].concat().into()
+    let trailer = to_bytes(&CommandTrailer { leader_clock: Some(reading) });
+    [command.clone(), trailer].concat().into()
 }
 
 /// The part of a command that the leader appends.
@@ -63,7 +64,8 @@ struct CommandTrailer {
     leader_clock: Option<ExplicitReading>,
 }
 
-/// A clock reading that also encodes zeros, which would otherwise not replace earlier values.
+/// A clock reading that is encoded even if its values are zero. Protobuf normally omits zeros, and
+/// an omitted value would not replace an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 struct ExplicitReading {
     #[prost(uint64, optional, tag = "1")]
@@ -81,7 +83,8 @@ struct CommandHeader {
 
 /// Returns the time of a log entry without decoding the rest, or `None` if it cannot be decoded.
 pub fn command_time(bytes: &Bytes) -> Option<Timestamp> {
-    from_bytes::<CommandHeader>(bytes).ok().map(|header| Timestamp::from_millis(header.time_ms))
+    let header: CommandHeader = from_bytes(bytes).ok()?;
+    Some(Timestamp::from_millis(header.time_ms))
 }
 
 /// The content of a log entry.
@@ -94,8 +97,8 @@ pub(crate) struct DecodedEntry {
 }
 
 /// Checks that a state of the version `active` can apply a log entry. The leader proposes only
-/// entries that pass, and the state machine stops at none of them. Returns the version to which
-/// the entry would raise the state, if any.
+/// entries that pass this check, so the state machine never has to stop at an entry that it cannot
+/// decode. Returns the version to which the entry would raise the state, if any.
 ///
 /// # Errors
 /// Fails if any part of the command is invalid, unknown, or of a later state version.
@@ -130,7 +133,7 @@ pub(crate) fn decode_entry(
 fn decode_parts(bytes: &Bytes) -> Result<DecodedEntry, CodecError> {
     let command: pb::Command = from_bytes(bytes)?;
     let reading = Codec::from_stored(command.leader_clock, "leader_clock")?;
-    let body_digest = sha256(&command.body);
+    let mut body_digest = sha256(&command.body);
     let command = Command {
         actor: Codec::from_stored(command.actor, "actor")?,
         request_id: Codec::from_stored(command.request_id, "request_id")?,
@@ -142,14 +145,14 @@ fn decode_parts(bytes: &Bytes) -> Result<DecodedEntry, CodecError> {
         body: Codec::from_stored(from_bytes::<pb::CommandBody>(&command.body)?, "body")?,
     };
 
-    // The portal fetches a key package by repeating the disclosure, which must not use a second
-    // approval or count against the quota again.
+    // Compute the digest without the `with_package` flag. The portal fetches a key package by
+    // repeating the disclosure with this flag set. That must count as a retry, so that it neither
+    // uses a second approval nor counts against the quota again.
     if let CommandBody::Disclose(disclose) = &command.body
         && disclose.with_package
     {
         let key_only = CommandBody::Disclose(Disclose { with_package: false, ..disclose.clone() });
-        let body_digest = sha256(&to_bytes::<pb::CommandBody>(&key_only.to_stored()));
-        return Ok(DecodedEntry { command, body_digest, reading });
+        body_digest = sha256(&to_bytes::<pb::CommandBody>(&key_only.to_stored()));
     }
 
     Ok(DecodedEntry { command, body_digest, reading })
@@ -279,8 +282,10 @@ choice! { FindQuery = find_keys::Query in FindKeys.query {
 } }
 
 message! {
-    TokenBinding = TokenGroup { count; group: name }
-        check |binding| TokenBinding::group(binding.group.clone(), binding.count).map(drop);
+    TokenBinding = TokenGroup { count; group: name } check |binding| {
+        TokenBinding::group(binding.group.clone(), binding.count)?;
+        Ok(())
+    };
     Registration = Registration {
         group, certificate, firmware_uuid, key_ids, host_name; device: device_id,
     };

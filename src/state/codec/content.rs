@@ -1,8 +1,8 @@
-//! The content of an encoded command, from which its state version follows.
+//! Determines the state version that an encoded command requires, from the fields and values in it.
 //!
-//! The bytes are read along the schema of store.proto, and not from the decoded command. No field
-//! can therefore be overlooked, however deeply it is nested, and a field that the protobuf decoder
-//! would skip is an error.
+//! The encoded bytes are walked with the schema of store.proto, instead of inspecting the decoded
+//! command. That way no field is overlooked, however deeply it is nested. An unknown field, which
+//! the protobuf decoder would skip, is an error.
 
 use holdfast_core::domain::{CompliancePolicy, Detail, DetailKind, FieldError, SettingDefinition};
 use holdfast_proto::store::schema::{self, Field, Kind, Message};
@@ -20,9 +20,9 @@ pub(crate) fn check_content(
     active: StateVersion,
     additions: &Additions,
 ) -> Result<(), CodecError> {
-    let inactive = additions.partition_point(|(version, _)| *version <= active);
-    let mut content = Content { additions: additions.split_at(inactive).1, needs: active };
-    content.message(&schema::COMMAND, command)?;
+    let first_inactive = additions.partition_point(|(version, _)| *version <= active);
+    let mut content = Content { additions: additions.split_at(first_inactive).1, needs: active };
+    content.read_message(&schema::COMMAND, command)?;
 
     if content.needs > active {
         return Err(CodecError::NewerState { needs: content.needs, has: active });
@@ -37,40 +37,41 @@ struct Content<'a> {
 }
 
 impl Content<'_> {
-    fn note(&mut self, item: Item<'_>) {
+    fn raise_needed_version(&mut self, item: Item<'_>) {
         self.needs = self.needs.max(item.version(self.additions));
     }
 
-    fn message(&mut self, message: &Message, mut bytes: &[u8]) -> Result<(), CodecError> {
+    fn read_message(&mut self, message: &Message, mut bytes: &[u8]) -> Result<(), CodecError> {
         while !bytes.is_empty() {
             let (number, wire_type) = decode_key(&mut bytes).map_err(CodecError::Malformed)?;
             let Some(field) = message.fields.iter().find(|field| field.number == number) else {
                 return Err(CodecError::UnknownField { message: message.name, number });
             };
-            self.note(Item::Field(field.name));
+            self.raise_needed_version(Item::Field(field.name));
 
             let length = match wire_type {
                 WireType::Varint => {
-                    self.number(field, varint(&mut bytes)?)?;
+                    self.read_number(field, read_varint(&mut bytes)?)?;
                     continue;
                 }
                 WireType::ThirtyTwoBit => Some(4),
                 WireType::SixtyFourBit => Some(8),
-                WireType::LengthDelimited => usize::try_from(varint(&mut bytes)?).ok(),
+                WireType::LengthDelimited => usize::try_from(read_varint(&mut bytes)?).ok(),
                 WireType::StartGroup | WireType::EndGroup => None,
             };
 
-            let parts = length.and_then(|length| bytes.split_at_checked(length));
-            let (value, rest) = parts.ok_or_else(|| FieldError::new(field.name, "is malformed"))?;
-            self.value(field, value)?;
+            let (value, rest) = length
+                .and_then(|length| bytes.split_at_checked(length))
+                .ok_or_else(|| FieldError::new(field.name, "is malformed"))?;
+            self.read_value(field, value)?;
             bytes = rest;
         }
         Ok(())
     }
 
-    fn number(&mut self, field: &Field, number: u64) -> Result<(), CodecError> {
+    fn read_number(&mut self, field: &Field, number: u64) -> Result<(), CodecError> {
         let Kind::Enum(values) = field.kind else {
-            self.note(Item::Number(field.name, number));
+            self.raise_needed_version(Item::Number(field.name, number));
             return Ok(());
         };
 
@@ -78,73 +79,78 @@ impl Content<'_> {
         let Some(&(_, name)) = values.iter().find(|(known, _)| *known == value) else {
             return Err(CodecError::UnknownEnum { field: field.name, value });
         };
-        self.note(Item::Value(name));
+        self.raise_needed_version(Item::Value(name));
         Ok(())
     }
 
-    fn value(&mut self, field: &Field, mut bytes: &[u8]) -> Result<(), CodecError> {
+    fn read_value(&mut self, field: &Field, mut bytes: &[u8]) -> Result<(), CodecError> {
         match field.kind {
             Kind::Message(message) => {
-                self.message(message, bytes)?;
+                self.read_message(message, bytes)?;
                 if std::ptr::eq(message, &schema::SETTING) {
-                    self.setting(&pb::Setting::decode(bytes).map_err(CodecError::Malformed)?)?;
+                    self.read_setting(&pb::Setting::decode(bytes).map_err(CodecError::Malformed)?)?;
                 } else if std::ptr::eq(message, &schema::AUDIT_DETAIL) {
-                    self.detail(&pb::AuditDetail::decode(bytes).map_err(CodecError::Malformed)?);
+                    self.read_detail(
+                        &pb::AuditDetail::decode(bytes).map_err(CodecError::Malformed)?,
+                    );
                 }
             }
             // The numbers of a repeated field are packed.
             Kind::Enum(_) | Kind::Number => {
                 while !bytes.is_empty() {
-                    self.number(field, varint(&mut bytes)?)?;
+                    self.read_number(field, read_varint(&mut bytes)?)?;
                 }
             }
             Kind::Text => {
-                let text = std::str::from_utf8(bytes);
-                let text = text.map_err(|_| FieldError::new(field.name, "must be UTF-8"))?;
-                self.note(Item::Text(field.name, text));
+                let text = std::str::from_utf8(bytes)
+                    .map_err(|_| FieldError::new(field.name, "must be UTF-8"))?;
+                self.raise_needed_version(Item::Text(field.name, text));
 
-                // Only the leader refuses an invalid policy. No rule reads the text, and a server
-                // must not stop because it has another version of the TOML parser.
+                // An invalid policy is ignored here, and refused only by the leader in
+                // `check_entry`. No rule reads the text, and a server must not stop because its
+                // version of the TOML parser rejects it.
                 if field.name == "SetCompliancePolicy.text"
                     && let Ok(policy) = CompliancePolicy::parse(text)
                 {
-                    self.policy(&policy);
+                    self.read_policy(&policy);
                 }
             }
             Kind::Other if field.name == "Command.body" => {
-                self.message(&schema::COMMAND_BODY, bytes)?;
+                self.read_message(&schema::COMMAND_BODY, bytes)?;
             }
             Kind::Other => {}
         }
         Ok(())
     }
 
-    fn setting(&mut self, setting: &pb::Setting) -> Result<(), CodecError> {
+    fn read_setting(&mut self, setting: &pb::Setting) -> Result<(), CodecError> {
         let definition = SettingDefinition::of(&setting.key).ok_or(CodecError::UnknownSetting)?;
-        self.note(Item::Setting(definition.name));
-        self.note(Item::Choice(definition.name, &setting.value));
+        self.raise_needed_version(Item::Setting(definition.name));
+        self.raise_needed_version(Item::Choice(definition.name, &setting.value));
         Ok(())
     }
 
-    /// Other kinds of details can have the text of a later code, which an older leader accepts.
-    fn detail(&mut self, detail: &pb::AuditDetail) {
-        let is_code =
-            |known: &Detail| known.kind() == DetailKind::Code && known.name() == detail.name;
-        if Detail::ALL.iter().any(is_code) {
-            self.note(Item::Code(&detail.value));
+    /// Records the version of an audit detail if it holds a code. Other details are free text,
+    /// which an older leader accepts even if it happens to equal a newer code.
+    fn read_detail(&mut self, detail: &pb::AuditDetail) {
+        let is_code = Detail::ALL
+            .iter()
+            .any(|known| known.kind() == DetailKind::Code && known.name() == detail.name);
+        if is_code {
+            self.raise_needed_version(Item::Code(&detail.value));
         }
     }
 
-    fn policy(&mut self, policy: &CompliancePolicy) {
+    fn read_policy(&mut self, policy: &CompliancePolicy) {
         for (rule, word) in policy.sections().flat_map(|(_, rules)| rules.words()) {
             if let Some(word) = word {
-                self.note(Item::PolicyRule(&rule));
-                self.note(Item::Choice(&rule, &word));
+                self.raise_needed_version(Item::PolicyRule(&rule));
+                self.raise_needed_version(Item::Choice(&rule, &word));
             }
         }
     }
 }
 
-fn varint(bytes: &mut &[u8]) -> Result<u64, CodecError> {
+fn read_varint(bytes: &mut &[u8]) -> Result<u64, CodecError> {
     decode_varint(bytes).map_err(CodecError::Malformed)
 }

@@ -15,7 +15,7 @@ message! {
 }
 
 keyed! {
-    Erasure[number: erasure_number] = Erasure {
+    Erasure[number: parse_erasure_number] = Erasure {
         person, stage, read, erased, held, privileged;
         begun_at: begun_at_ms, finished_at: finished_at_ms,
     } check |erasure| {
@@ -47,14 +47,15 @@ by_hand! {
     }
     // The code and the text of an audit record's reason, whose text may have been erased.
     Option<Reason> = (String, String) {
-        to |reason| {
-            let texts = |reason: &Reason| (reason.code().to_owned(), reason.text().to_owned());
-            reason.as_ref().map(texts).unwrap_or_default()
+        to |reason| match reason {
+            Some(reason) => (reason.code().to_owned(), reason.text().to_owned()),
+            None => Default::default(),
         },
         from |(code, text), _| Ok(Reason::recorded(&code, text)?),
     }
 }
 
-fn erasure_number(key: &[u8]) -> Result<u64, CodecError> {
-    sequence_from(key.strip_prefix(keys::ERASURE_PREFIX).ok_or(CodecError::Missing("number"))?)
+fn parse_erasure_number(key: &[u8]) -> Result<u64, CodecError> {
+    let number = key.strip_prefix(keys::ERASURE_PREFIX).ok_or(CodecError::Missing("number"))?;
+    sequence_from(number)
 }

@@ -282,8 +282,10 @@ macro_rules! empty_is_none {
             }
 
             fn from_stored(stored: $stored, field: &'static str) -> Result<Self, CodecError> {
-                let present = Some(stored).filter(|stored| *stored != <$stored>::default());
-                present.map(|stored| T::from_stored(stored, field)).transpose()
+                if stored == <$stored>::default() {
+                    return Ok(None);
+                }
+                T::from_stored(stored, field).map(Some)
             }
         }
     )+};
@@ -296,14 +298,17 @@ empty_is_none!(Bytes, String, u64);
 impl<T: Codec<S>, S> Codec<(Option<S>, u64)> for Option<(T, Timestamp)> {
     fn to_stored(&self) -> (Option<S>, u64) {
         match self {
-            Some((event, at)) => (Some(event.to_stored()), at.as_millis()),
+            Some((event, time)) => (Some(event.to_stored()), time.as_millis()),
             None => (None, 0),
         }
     }
 
-    fn from_stored((event, at): (Option<S>, u64), field: &'static str) -> Result<Self, CodecError> {
+    fn from_stored(
+        (event, time): (Option<S>, u64),
+        field: &'static str,
+    ) -> Result<Self, CodecError> {
         let Some(event) = event else { return Ok(None) };
-        Ok(Some((T::from_stored(event, field)?, Timestamp::from_millis(at))))
+        Ok(Some((T::from_stored(event, field)?, Timestamp::from_millis(time))))
     }
 }
 

@@ -63,7 +63,7 @@ keyed! {
         first_seen: first_seen_ms, last_contact: last_contact_ms,
         merged_into: merged_into_id, merged_from: merged_from_ids, merged_at: merged_at_ms,
     };
-    KeyRecord[at: key_ref] = Key {
+    KeyRecord[at: parse_key_ref] = Key {
         protector_kind, volume_kind, sealed, has_package, sealed_digest, position, audit,
         request_id, previous, imported_by, sealed_for, source_volume, certificate,
         corrected_to, former_devices, former_host_names, former_volumes, other_id,
@@ -98,10 +98,10 @@ keyed! {
         begun_at: begun_at_ms, renewed_at: renewed_at_ms,
     };
     PolicyVersion[version: sequence_from] = CompliancePolicy { text, set_by; set_at: set_at_ms };
-    PendingChange[id: change_id] = PendingChange {
+    PendingChange[id: parse_change_id] = PendingChange {
         command, approver; proposed_at: proposed_at_ms, waiting_since: waiting_since_ms,
     } check |change| ensure(change.command.body.can_wait(), "command", "can't be a pending change");
-    Approval[id: approval_id] = Approval {
+    Approval[id: parse_approval_id] = Approval {
         key, other_keys, requester, reason, user, ticket;
         device: device_id, volume: volume_id, requested_at: requested_at_ms,
         expires_at: expires_at_ms, lost_at: lost_at_ms, state: (state, used_at_ms),
@@ -227,14 +227,18 @@ fn check_counter_bounds(meta: &StateMeta) -> Result<(), FieldError> {
         ("waiting_days", meta.waiting_days),
     ];
 
-    counts.into_iter().try_for_each(|(field, count)| {
-        ensure(count <= u64::MAX / 2, field, "is more than any state comes to")
-    })
+    for (field, count) in counts {
+        ensure(count <= u64::MAX / 2, field, "is more than any state comes to")?;
+    }
+    Ok(())
 }
 
 by_hand! {
     (ClusterId, [u8; 32]) = pb::Root {
-        to |root| pb::Root { cluster_id: root.0.to_stored(), check: root.1.to_stored() },
+        to |root| {
+            let (cluster, check) = root;
+            pb::Root { cluster_id: cluster.to_stored(), check: check.to_stored() }
+        },
         from |root, _| {
             let cluster = ClusterId::from_slice(&root.cluster_id)?;
             Ok((cluster, Codec::from_stored(root.check, "check")?))
@@ -242,8 +246,7 @@ by_hand! {
     }
     Tally = Vec<pb::Tally> {
         to |tally| {
-            let spans = tally.0.iter();
-            spans.map(|(span, count)| pb::Tally { span: *span, count: *count }).collect()
+            tally.0.iter().map(|&(span, count)| pb::Tally { span, count }).collect()
         },
         from |stored, _| {
             let spans = stored.into_iter().map(|tally| (tally.span, tally.count)).collect();
@@ -303,7 +306,7 @@ by_hand! {
     }
 }
 
-fn key_ref(key: &[u8]) -> Result<KeyRef, CodecError> {
+fn parse_key_ref(key: &[u8]) -> Result<KeyRef, CodecError> {
     keys::key_ref(key).ok_or(CodecError::Missing("protector_id and version"))
 }
 
@@ -311,12 +314,13 @@ fn parse_denial_key(key: &[u8]) -> Result<DenialSubject, CodecError> {
     keys::denial_subject(key).ok_or(CodecError::Missing("subject"))
 }
 
-fn approval_id(key: &[u8]) -> Result<ApprovalId, CodecError> {
+fn parse_approval_id(key: &[u8]) -> Result<ApprovalId, CodecError> {
     Ok(ApprovalId::new(sequence_from(key)?)?)
 }
 
-fn change_id(key: &[u8]) -> Result<u64, CodecError> {
-    sequence_from(key.strip_prefix(keys::CHANGE_PREFIX).ok_or(CodecError::Missing("change_id"))?)
+fn parse_change_id(key: &[u8]) -> Result<u64, CodecError> {
+    let id = key.strip_prefix(keys::CHANGE_PREFIX).ok_or(CodecError::Missing("change_id"))?;
+    sequence_from(id)
 }
 
 /// Parses the sequence number from a key of a sequential table.
@@ -328,7 +332,8 @@ pub(crate) fn sequence_from(key: &[u8]) -> Result<u64, CodecError> {
 /// Returns the record key of a grant: the grantee, a zero byte and the role's number.
 pub(crate) fn grant_key(grantee: &Grantee, role: Role) -> Bytes {
     let mut key = keys::grants_of(grantee);
-    // Role numbers are small. One that did not fit would be rejected on decoding.
+    // Every role number fits into a byte. If one did not, the fallback of 0 would be rejected on
+    // decoding.
     key.push(u8::try_from(Codec::<i32>::to_stored(&role)).unwrap_or(0));
     key.into()
 }

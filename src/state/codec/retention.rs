@@ -17,7 +17,7 @@ keyless! {
 }
 
 keyed! {
-    Deletion[device: deleted_device] = Deletion {
+    Deletion[device: parse_deletion_key] = Deletion {
         administrators, certificate, reason, due_day;
         scheduled_at: scheduled_at_ms,
     };
@@ -39,7 +39,8 @@ choice! { RetentionStep = retention_step::Step in RetentionStep.step {
     DropAudit(archive) = DropAudit,
 } }
 
-fn deleted_device(key: &[u8]) -> Result<DeviceId, FieldError> {
+fn parse_deletion_key(key: &[u8]) -> Result<DeviceId, FieldError> {
+    // A key without the prefix yields an empty slice, which `from_slice` rejects.
     DeviceId::from_slice(key.strip_prefix(keys::DELETION_PREFIX).unwrap_or_default())
 }
 
@@ -49,14 +50,17 @@ pub(crate) fn has_removed_setting(record: &Bytes) -> Result<bool, CodecError> {
     Ok(stored.values.iter().any(|setting| setting.key == REMOVED_SETTING))
 }
 
-/// Decodes settings without [`REMOVED_SETTING`], which a preview's backup may contain, in force or
-/// in a pending change. The result may therefore be empty.
-fn current_settings(
+/// Decodes settings, and drops [`REMOVED_SETTING`]. A backup from a preview release may contain
+/// that setting, either in force or in a pending change. The result may therefore be empty.
+fn decode_current_settings(
     stored: Vec<pb::Setting>,
     field: &'static str,
 ) -> Result<Vec<SettingEdit>, CodecError> {
-    let current = stored.into_iter().filter(|setting| setting.key != REMOVED_SETTING);
-    current.map(|setting| Codec::from_stored(setting, field)).collect()
+    stored
+        .into_iter()
+        .filter(|setting| setting.key != REMOVED_SETTING)
+        .map(|setting| Codec::from_stored(setting, field))
+        .collect()
 }
 
 by_hand! {
@@ -72,7 +76,7 @@ by_hand! {
     }
     GroupSettings = pb::Settings {
         to |group| pb::Settings { values: group.values.iter().map(Codec::to_stored).collect() },
-        from |stored, field| Ok(Self { values: current_settings(stored.values, field)? }),
+        from |stored, field| Ok(Self { values: decode_current_settings(stored.values, field)? }),
     }
     SettingEdits = pb::EditSettings {
         to |edits| pb::EditSettings {
@@ -81,7 +85,7 @@ by_hand! {
         },
         from |stored, field| {
             ensure(stored.values.len() <= limits::MAX_SETTING_EDITS, field, "are too many")?;
-            let values = current_settings(stored.values, field)?;
+            let values = decode_current_settings(stored.values, field)?;
             Ok(Self { values, based_on: stored.based_on.parse()? })
         },
     }

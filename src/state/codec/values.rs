@@ -118,8 +118,8 @@ by_hand! {
             let stored = mirror!(*status, KeyStatus => store::v1::KeyStatus);
             (stored.into(), status.verified_at().map_or(0, Timestamp::as_millis))
         },
-        from |(value, at), _| match pb::KeyStatus::try_from(value) {
-            Ok(pb::KeyStatus::Verified) => Ok(Self::Verified(Timestamp::from_millis(at))),
+        from |(value, time_ms), _| match pb::KeyStatus::try_from(value) {
+            Ok(pb::KeyStatus::Verified) => Ok(Self::Verified(Timestamp::from_millis(time_ms))),
             Ok(pb::KeyStatus::NotVerified) => Ok(Self::NotVerified),
             Ok(pb::KeyStatus::Superseded) => Ok(Self::Superseded),
             Ok(pb::KeyStatus::NotOnVolume) => Ok(Self::NotOnVolume),
@@ -176,7 +176,10 @@ by_hand! {
     Option<DeviceScope> = (bool, Vec<String>) {
         to |scope| (scope.is_some(), scope.as_ref().map(Codec::to_stored).unwrap_or_default()),
         from |(is_some, groups), field| {
-            is_some.then(|| DeviceScope::from_stored(groups, field)).transpose()
+            if !is_some {
+                return Ok(None);
+            }
+            DeviceScope::from_stored(groups, field).map(Some)
         },
     }
     SearchTerm = String {
@@ -198,10 +201,13 @@ by_hand! {
     IpAddr = Bytes {
         to |address| address_bytes(*address).into(),
         from |bytes, field| {
-            let v4 = <[u8; 4]>::try_from(bytes.as_ref()).map(Self::from);
-            let v6 = || <[u8; 16]>::try_from(bytes.as_ref()).map(Self::from);
-            let invalid = |_| FieldError::new(field, "must have 4 or 16 bytes");
-            Ok(v4.or_else(|_| v6()).map_err(invalid)?)
+            if let Ok(v4) = <[u8; 4]>::try_from(bytes.as_ref()) {
+                return Ok(Self::from(v4));
+            }
+            if let Ok(v6) = <[u8; 16]>::try_from(bytes.as_ref()) {
+                return Ok(Self::from(v6));
+            }
+            Err(FieldError::new(field, "must have 4 or 16 bytes").into())
         },
     }
     KemPublicKey = (i32, Bytes) {
@@ -223,14 +229,20 @@ by_hand! {
     }
     // The term and index of a log entry.
     (u64, u64) = Option<pb::Position> {
-        to |entry| Some(pb::Position { term: entry.0, index: entry.1 }),
+        to |entry| {
+            let (term, index) = *entry;
+            Some(pb::Position { term, index })
+        },
         from |position, field| {
             let pb::Position { term, index } = required(position, field)?;
             Ok((term, index))
         },
     }
     (ProtectorId, KeyVersion) = Option<pb::KeyRef> {
-        to |key| KeyRef { protector: key.0, version: key.1 }.to_stored(),
+        to |key| {
+            let (protector, version) = *key;
+            KeyRef { protector, version }.to_stored()
+        },
         from |key, field| KeyRef::from_stored(key, field).map(|key| (key.protector, key.version)),
     }
     User = pb::User {
@@ -253,16 +265,21 @@ by_hand! {
     }
     // The field is absent from the commands of devices, so that their reports stay small.
     LoginClaims = Option<pb::LoginClaims> {
-        to |claims| (*claims != Self::default()).then(|| pb::LoginClaims {
-            groups: claims.groups.to_stored(),
-            account_name: claims.account_name.to_string(),
-            display_name: claims.display_name.to_string(),
-            lacks_second_factor: claims.lacks_second_factor,
-            is_self_service_only: claims.is_self_service_only,
-            is_from_login_link: claims.is_from_login_link,
-            service_token: claims.service_token.to_stored(),
-            login_digest: claims.login_digest.to_stored(),
-        }),
+        to |claims| {
+            if *claims == Self::default() {
+                return None;
+            }
+            Some(pb::LoginClaims {
+                groups: claims.groups.to_stored(),
+                account_name: claims.account_name.to_string(),
+                display_name: claims.display_name.to_string(),
+                lacks_second_factor: claims.lacks_second_factor,
+                is_self_service_only: claims.is_self_service_only,
+                is_from_login_link: claims.is_from_login_link,
+                service_token: claims.service_token.to_stored(),
+                login_digest: claims.login_digest.to_stored(),
+            })
+        },
         from |claims, field| {
             let claims = claims.unwrap_or_default();
             Ok(Self {
@@ -318,8 +335,8 @@ impl<const N: usize> Codec<Bytes> for [u8; N] {
     }
 
     fn from_stored(bytes: Bytes, field: &'static str) -> Result<Self, CodecError> {
-        let invalid = |_| FieldError::new(field, format!("must have {N} bytes"));
-        Ok(bytes.as_ref().try_into().map_err(invalid)?)
+        Self::try_from(bytes.as_ref())
+            .map_err(|_| FieldError::new(field, format!("must have {N} bytes")).into())
     }
 }
 

@@ -62,7 +62,8 @@ pub struct DecideExemption {
     /// The duration of an approved exemption, in days.
     pub days: u32,
     pub reason: Text,
-    /// The sequence number of the newest audit record when the decider read the exemption. A later
-    /// decision is not replaced. `None` replaces any decision.
+    /// The sequence number of the newest audit record at the time when the decider read the
+    /// exemption. The command is rejected if another decision was made after that. With `None`, it
+    /// replaces any decision.
     pub seen: Option<u64>,
 }

@@ -69,7 +69,8 @@ pub struct DecideApproval {
     pub approval: ApprovalId,
     /// True to approve the disclosure request, false to deny it.
     pub approve: bool,
-    /// Whether the decider saw the request undecided, so that a denial must not revoke an approval.
+    /// Whether the command applies only to an undecided request. It is set if the decider saw the
+    /// request undecided, so that a denial does not revoke an approval given in the meantime.
     pub only_if_waiting: bool,
     /// The reason for approving or denying the disclosure request; may be empty.
     pub reason: Text,

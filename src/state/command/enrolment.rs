@@ -88,7 +88,8 @@ pub struct Registration {
 impl Registration {
     /// Returns true if the registration only adds claims, which restrict keys and give no access.
     pub(crate) fn only_adds_claims(&self) -> bool {
-        !(self.key_ids.is_empty() && self.host_name.is_empty())
+        let has_claims = !self.key_ids.is_empty() || !self.host_name.is_empty();
+        has_claims
             && self.group.is_none()
             && self.certificate.is_none()
             && self.firmware_uuid.is_none()

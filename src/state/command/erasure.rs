@@ -68,37 +68,48 @@ impl DataSubject {
     pub(crate) fn is_subject(&self, record: &AuditRecord, domains: &UserDomains) -> bool {
         let reason = record.reason.as_ref().map_or("", Reason::text);
         self.is_named_by(record.user.as_ref(), &record.details, domains)
-            || record.is_self_service() && self.is_caller(record)
+            || (record.is_self_service() && self.is_caller(record))
             || [reason, record.ticket.as_str()].iter().any(|text| self.is_named_in(text, domains))
     }
 
-    /// Returns true if the person is the user whom `record` concerns, or is named in its typed
-    /// text. A person who only took part in the action, as an approver or a grantee, is not.
+    /// Returns true if the person is the user whom `record` concerns, or is named in its free text.
+    /// Returns false for a person who only took part in the action, for example as an approver or a
+    /// grantee.
     pub(crate) fn is_concerned(&self, record: &AuditRecord, domains: &UserDomains) -> bool {
         let reason = record.reason.as_ref().map_or("", Reason::text);
-        let typed = searched_values(&record.details)
-            .filter(|(detail, _)| detail.kind() == DetailKind::Text);
-        let mut texts = typed.map(|(_, text)| text).chain([reason, record.ticket.as_str()]);
 
         record.user.as_ref().is_some_and(|user| self.has_account(user, domains))
-            || texts.any(|text| self.is_named_in(text, domains))
+            || searched_values(&record.details).any(|(detail, text)| {
+                detail.kind() == DetailKind::Text && self.is_named_in(text, domains)
+            })
+            || self.is_named_in(reason, domains)
+            || self.is_named_in(record.ticket.as_str(), domains)
     }
 
-    /// Returns true if the user or a personal detail of a record names the person. A name must
-    /// match as a whole. Only text that a person typed is searched for words.
+    /// Returns true if the user or a personal detail of a record names the person. A detail that
+    /// holds a name must match as a whole. Only free text is searched for the name as a word.
     pub(crate) fn is_named_by(
         &self,
         user: Option<&User>,
         details: &AuditDetails,
         domains: &UserDomains,
     ) -> bool {
+        user.is_some_and(|user| self.has_account(user, domains))
+            || self.logins.iter().any(|login| has_login_in_details(details, login))
+            || searched_values(details)
+                .any(|(detail, value)| self.has_account_in_detail(detail, value, domains))
+    }
+
+    /// Returns true if the value of a detail names the person's account.
+    fn has_account_in_detail(&self, detail: Detail, value: &str, domains: &UserDomains) -> bool {
         let is_account =
             |name: &str| name.parse().is_ok_and(|user| self.has_account(&user, domains));
 
-        let has_account = |(detail, value): (Detail, &str)| match detail.kind() {
+        match detail.kind() {
             DetailKind::Operator => is_account(value),
             DetailKind::Login => match value.parse() {
-                // An operator with the same bare name may be another person.
+                // Only a name with a domain counts. An operator with the same bare name may be
+                // another person.
                 Ok(Actor::Operator(name)) => {
                     name.as_str().contains('@') && is_account(name.as_str())
                 }
@@ -107,11 +118,7 @@ impl DataSubject {
             },
             DetailKind::Text => self.has_account_in(&value.to_ascii_lowercase(), domains),
             DetailKind::Number | DetailKind::Flag | DetailKind::Code | DetailKind::Name => false,
-        };
-
-        user.is_some_and(|user| self.has_account(user, domains))
-            || self.logins.iter().any(|login| has_login_in_details(details, login))
-            || searched_values(details).any(has_account)
+        }
     }
 
     /// Returns true if `text` has the account or one of the logins as a whole word.
@@ -129,31 +136,26 @@ impl DataSubject {
     /// Returns true if the lower-case `text` has the account as `name`, `domain\name` or
     /// `name@domain`.
     fn has_account_in(&self, text: &str, domains: &UserDomains) -> bool {
-        let is_in_domain = |c: char| is_letter_or_digit(c) || matches!(c, '.' | '-' | '_');
         let name = self.user.name().to_ascii_lowercase();
+        for occurrence in occurrences(text, &name) {
+            if let Some(domain) = occurrence.account_domain()
+                && let Ok(user) = User::new(domain, name.as_str())
+                && self.has_account(&user, domains)
+            {
+                return true;
+            }
+        }
 
-        let is_own = |(before, after): (&str, &str)| {
-            let domain = match (before.strip_suffix('\\'), after.strip_prefix('@')) {
-                (Some(before), _) => before.rsplit(|c| !is_in_domain(c)).next(),
-                (None, Some(after)) => after.split(|c| !is_in_domain(c)).next(),
-                // An operator of the same name may be another person.
-                (None, None) if before.ends_with("operator/") => return false,
-                (None, None) => None,
-            };
-
-            let domain = domain.unwrap_or_default().trim_end_matches('.');
-            User::new(domain, name.as_str()).is_ok_and(|user| self.has_account(&user, domains))
-        };
-
-        // A domain may contain characters, such as a space, that otherwise end a word.
+        // Also search for the whole qualified name. The loop above misses a domain that contains a
+        // character which ends a word, such as a space.
         let has_domain = !self.user.domain().is_empty();
-        occurrences(text, &name).any(is_own)
-            || has_domain && has_word(text, &self.user.to_string().to_ascii_lowercase())
+        has_domain && has_word(text, &self.user.to_string().to_ascii_lowercase())
     }
 }
 
-/// Returns the details that may name a person. Of a setting, only what a person typed freely can:
-/// not its name, its default, one of its fixed words, or the marker of a secret or a file.
+/// Returns the details that may name a person. For a setting, only freely typed text can do so. The
+/// setting's name, its default, its fixed choices, and the markers of secrets and files are left
+/// out.
 fn searched_values(details: &AuditDetails) -> impl Iterator<Item = (Detail, &str)> {
     let setting = details.get(Detail::Setting).and_then(SettingDefinition::of);
     details.pairs().into_iter().filter(move |(detail, value)| match (setting, detail) {
@@ -188,8 +190,9 @@ pub(crate) fn has_login_in_details(details: &AuditDetails, login: &Actor) -> boo
 /// prefix `operator/`.
 pub(crate) fn has_login(text: &str, login: &Actor) -> bool {
     match login {
+        // A name with a domain before or after it is an account, and not the operator.
         Actor::Operator(name) => occurrences(text, name.as_str())
-            .any(|(before, after)| !before.ends_with('\\') && !after.starts_with('@')),
+            .any(|word| !word.before.ends_with('\\') && !word.after.starts_with('@')),
         Actor::Oidc(subject) => has_word(text, &subject.to_string()),
         Actor::Node(_) | Actor::Agent(_) | Actor::Service(_) => false,
     }
@@ -199,18 +202,42 @@ fn has_word(text: &str, word: &str) -> bool {
     occurrences(text, word).next().is_some()
 }
 
-/// Returns the text before and after each occurrence of `word` that is not part of a longer name.
-fn occurrences<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+/// The text on either side of a word.
+struct Occurrence<'a> {
+    before: &'a str,
+    after: &'a str,
+}
+
+impl Occurrence<'_> {
+    /// Returns the domain that qualifies the word, which is empty for a bare name. Returns `None`
+    /// if the word is the name of an operator.
+    fn account_domain(&self) -> Option<&str> {
+        let is_in_domain = |c: char| is_letter_or_digit(c) || matches!(c, '.' | '-' | '_');
+        let domain = match (self.before.strip_suffix('\\'), self.after.strip_prefix('@')) {
+            (Some(before), _) => before.rsplit(|c| !is_in_domain(c)).next(),
+            (None, Some(after)) => after.split(|c| !is_in_domain(c)).next(),
+            // An operator of the same name may be another person.
+            (None, None) if self.before.ends_with("operator/") => return None,
+            (None, None) => None,
+        };
+
+        Some(domain.unwrap_or_default().trim_end_matches('.'))
+    }
+}
+
+/// Returns each occurrence of `word` that is not part of a longer name.
+fn occurrences<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = Occurrence<'a>> {
     text.match_indices(word).filter_map(move |(start, _)| {
         let before = text.get(..start)?;
         let after = text.get(start + word.len()..)?;
         let is_longer = continues_name(before.chars().rev()) || continues_name(after.chars());
-        (!is_longer).then_some((before, after))
+        (!is_longer).then_some(Occurrence { before, after })
     })
 }
 
-/// Returns true if the characters next to a word extend it, as in `ivana` and `ivan.petrov` but not
-/// at the end of a sentence.
+/// Returns true if the characters next to a word make it part of a longer name. For the word
+/// `ivan`, that is true in `ivana` and `ivan.petrov`, but not before the full stop that ends a
+/// sentence.
 fn continues_name(mut neighbours: impl Iterator<Item = char>) -> bool {
     match neighbours.next() {
         Some('.' | '-' | '_') => neighbours.next().is_some_and(is_letter_or_digit),

@@ -33,13 +33,14 @@ pub struct ImportedKey {
     pub source_volume: Option<VolumeId>,
     /// The device's user in the source system, who is shown and notified but gains no access.
     pub user: Option<User>,
-    /// The derived id under which the proposing server has found the same password. The new copy
-    /// gets the restrictions of that one.
+    /// The derived id of an already imported key with the same password, as found by the proposing
+    /// server. The new key gets the restrictions of the key with that id.
     pub derived_id: Option<ProtectorId>,
 }
 
-/// What a repeated import states about a stored key. The proposing server has verified that the
-/// import has that key's password. Fields that are not described are as in [`ImportedKey`].
+/// The metadata that a repeated import provides for a stored key. The proposing server has verified
+/// that the import has the same password as the stored key. Undocumented fields have the same
+/// meaning as in [`ImportedKey`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportAmendment {
     /// The id of the stored key.
@@ -56,7 +57,8 @@ pub struct ImportAmendment {
     pub user: Option<User>,
     /// A key package that is encrypted for the same device as the stored key.
     pub package: Option<Sealed>,
-    /// The key's real id, if the stored key has a derived one and was now stored under both.
+    /// The key's real id, if the stored key has a derived id and the key is now stored under both
+    /// ids.
     pub real_id: Option<ProtectorId>,
 }
 

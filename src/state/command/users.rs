@@ -49,7 +49,7 @@ impl KeyAssignment {
 /// An administrator's decision to remove a user from a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserRemoval {
-    /// The device. The removal also covers the devices that have its restrictions.
+    /// The device. The removal also covers the devices that inherit this device's restrictions.
     pub device: DeviceId,
     /// The user to remove. A name without a domain covers that name in every domain.
     pub user: User,

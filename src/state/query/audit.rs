@@ -14,7 +14,9 @@ pub fn audit_span(
     period: Range<Timestamp>,
     last: u64,
 ) -> Result<Range<u64>, StoreError> {
-    // Times do not decrease within a run, so each run is searched separately.
+    // A run is a sequence of records whose times never decrease. Binary search works only within a
+    // run, so each run is searched separately. `bounds` holds the start of each run, followed by
+    // the end of the last run.
     let mut bounds = vec![1];
     for (_, value) in store.range(Table::Controls, keys::AUDIT_RUN_PREFIX, &[], usize::MAX)? {
         bounds.push(codec::sequence_from(&value).map_err(corruption_error(Table::Controls))?);
@@ -24,8 +26,8 @@ pub fn audit_span(
 
     let mut span = 0..0;
     for (start, end) in bounds.iter().zip(bounds.iter().skip(1)) {
-        let first = |time| first_record_since(store, time, *start..*end);
-        let run_span = first(period.start)?..first(period.end)?;
+        let first = first_record_since(store, period.start, *start..*end)?;
+        let run_span = first..first_record_since(store, period.end, *start..*end)?;
         if span.is_empty() {
             span = run_span;
         } else if !run_span.is_empty() {
@@ -87,13 +89,20 @@ pub fn audit_records(
         usize::try_from(to.saturating_sub(from).saturating_add(1)).unwrap_or(usize::MAX);
     let records = store.scan(Table::Audit, &[], &from.to_be_bytes(), limit.min(range_len))?;
 
-    let stored = records.first().map(|(key, _)| codec::sequence_from(key)).transpose();
-    let from = match stored.map_err(corruption_error(Table::Audit))? {
+    let first_sequence = records
+        .first()
+        .map(|(key, _)| codec::sequence_from(key))
+        .transpose()
+        .map_err(corruption_error(Table::Audit))?;
+
+    // If the start of the range was archived, the scan begins at a later record. Expect that record
+    // first. Any other gap is reported as corruption below.
+    let from = match first_sequence {
         Some(first) if first > from && is_archived(store, first - 1)? => first,
         Some(_) | None => from,
     };
 
-    let mut decoded = Vec::with_capacity(records.len());
+    let mut page = Vec::with_capacity(records.len());
     for (expected, (key, value)) in (from..=to).zip(&records) {
         let record: AuditRecord =
             codec::decode(key, value).map_err(corruption_error(Table::Audit))?;
@@ -101,10 +110,10 @@ pub fn audit_records(
             let problem = format!("record {expected} is missing");
             return Err(StoreError::Corrupt { table: Table::Audit, problem });
         }
-        decoded.push(record);
+        page.push(record);
     }
 
-    Ok(decoded)
+    Ok(page)
 }
 
 fn is_archived(store: &impl Store, sequence: u64) -> Result<bool, StoreError> {

@@ -47,8 +47,9 @@ pub(crate) fn policy_version_from(
 /// Returns the current compliance policy and its version. If no policy has been set, returns the
 /// default policy as version 0.
 pub fn compliance_policy(store: &impl Store) -> Result<(u64, CompliancePolicy), StoreError> {
-    let newest = compliance_policies(store, None, 1)?.pop();
-    let Some(newest) = newest else { return Ok((0, CompliancePolicy::built_in())) };
+    let Some(newest) = compliance_policies(store, None, 1)?.pop() else {
+        return Ok((0, CompliancePolicy::built_in()));
+    };
     Ok((newest.version, parsed_policy(&newest)?))
 }
 
@@ -60,47 +61,50 @@ pub fn device_rules(store: &impl Store, device: DeviceId) -> Result<Rules, Store
 
 /// Parses a stored version of the compliance policy.
 pub fn parsed_policy(version: &PolicyVersion) -> Result<CompliancePolicy, StoreError> {
-    let policy = CompliancePolicy::parse(version.text.as_str());
-    policy.map_err(|error| corruption_error(Table::Policies)(CodecError::Invalid(error)))
+    CompliancePolicy::parse(version.text.as_str())
+        .map_err(CodecError::Invalid)
+        .map_err(corruption_error(Table::Policies))
 }
 
 /// Returns the stored daily compliance totals from `from_day` onwards, oldest first.
 pub fn totals(store: &impl Store, from_day: u32) -> Result<Vec<DayTotal>, StoreError> {
     let from = keys::day(from_day);
     let max_records = limits::TOTALS_RETENTION_DAYS as usize + 2;
-    decode_records(Table::Totals, &store.scan(Table::Totals, &[], &from, max_records)?)
+    let records = store.scan(Table::Totals, &[], &from, max_records)?;
+    decode_records(Table::Totals, &records)
 }
 
-/// Returns a person's exemption on one device, or on all devices if `scope` is `None`. Of several
-/// under different spellings, the newest applies.
+/// Returns a person's exemption on one device, or on all devices if `scope` is `None`. If there are
+/// several exemptions under different spellings of the person's name, the newest applies.
 pub(crate) fn exemption_from(
     source: &impl Source,
     scope: Option<DeviceId>,
     user: &User,
 ) -> Result<Option<ExemptionRecord>, StoreError> {
-    let named = exemptions_from(source, &keys::exemptions_of_name(scope, user))?;
-    if named.is_empty() {
+    let candidates = exemptions_from(source, &keys::exemptions_of_name(scope, user))?;
+    if candidates.is_empty() {
         return Ok(None);
     }
 
     let domains = super::user_domains_from(source)?;
-    Ok(named
+    Ok(candidates
         .into_iter()
         .filter(|exemption| exemption.is_for(user, &domains))
         .max_by_key(|exemption| exemption.at))
 }
 
-/// Returns at most `limit` exemptions, from the first or after the one with this scope and subject.
-/// Those for all devices come first, by user; then the others, by device and user.
+/// Returns at most `limit` exemptions, starting after the scope and subject in `after_exemption` if
+/// given. The exemptions for all devices come first, ordered by user. The other exemptions follow,
+/// ordered by device and user.
 pub fn exemptions(
     store: &impl Store,
     after_exemption: Option<&(Option<DeviceId>, ExemptionSubject)>,
     limit: usize,
 ) -> Result<Vec<ExemptionRecord>, StoreError> {
     let start = after_exemption
-        .map(|(scope, subject)| key_successor(&keys::scoped_exemption(*scope, subject)));
-    let records =
-        store.scan(Table::Exemptions, &[], start.as_deref().unwrap_or_default(), limit)?;
+        .map(|(scope, subject)| key_successor(&keys::scoped_exemption(*scope, subject)))
+        .unwrap_or_default();
+    let records = store.scan(Table::Exemptions, &[], &start, limit)?;
     decode_records(Table::Exemptions, &records)
 }
 
@@ -131,10 +135,13 @@ pub fn exemption_of(
 ) -> Result<Exemption, StoreError> {
     let mut weakest = None;
     for user in users {
+        // For each user the stronger of the two exemptions counts. The device then gets the weakest
+        // result among its users.
         let records =
             [exemption_from(store, None, user)?, exemption_from(store, Some(device), user)?];
-        let exemption = records.iter().flatten().map(|record| record.grants(now)).max();
-        weakest = Some(weakest.unwrap_or(Exemption::Granted).min(exemption.unwrap_or_default()));
+        let exemption =
+            records.iter().flatten().map(|record| record.grants(now)).max().unwrap_or_default();
+        weakest = Some(weakest.unwrap_or(Exemption::Granted).min(exemption));
     }
 
     Ok(weakest.unwrap_or_default())
@@ -175,27 +182,29 @@ impl DeviceEvaluation {
         own_exemptions: &DeviceExemptions,
         now: Timestamp,
     ) -> Result<Self, StoreError> {
-        let ids = || device.reported().map(|volume| volume.id);
+        let reported_volume_ids = || device.reported().map(|volume| volume.id);
         let reported = super::reported_drives(store, device)?;
-        let covered = device
+        let covered_codes: Vec<_> = device
             .reported()
-            .map(|volume| own_exemptions.covered(volume.id, &volume.present_findings(), now));
+            .map(|volume| own_exemptions.covered(volume.id, &volume.present_findings(), now))
+            .collect();
 
         let posture = DevicePosture {
             drives: &reported.drives,
             notes: &reported.notes,
-            covered: &covered.collect::<Vec<_>>(),
+            covered: &covered_codes,
             has_tpm: device.has_tpm,
             first_seen: device.first_seen,
             last_report: device.last_report(),
             is_lost: device.lost.is_some(),
             has_id_conflict: device.has_id_conflict(),
             exemption: user_exemption.max(own_exemptions.of(&ExemptionSubject::Device, now)),
-            volume_exemptions: &own_exemptions.of_volumes(ids(), now),
+            volume_exemptions: &own_exemptions.of_volumes(reported_volume_ids(), now),
         };
 
         let verdict = posture.evaluate(policy, now);
-        let volumes = ids().zip(posture.evaluate_volumes(&policy.rules, now)).collect();
+        let volumes =
+            reported_volume_ids().zip(posture.evaluate_volumes(&policy.rules, now)).collect();
         Ok(Self { verdict, exemption: verdict.exemption(posture.exemption), volumes })
     }
 }
@@ -203,8 +212,11 @@ impl DeviceEvaluation {
 impl ExemptionRecord {
     /// Returns the level of exemption that this record gives at `now`, within its scope.
     pub fn grants(&self, now: Timestamp) -> Exemption {
+        if self.until <= now {
+            return Exemption::None;
+        }
+
         match self.state {
-            _ if self.until <= now => Exemption::None,
             ExemptionState::Requested => Exemption::Temporary,
             ExemptionState::Approved => Exemption::Granted,
             ExemptionState::Refused => Exemption::None,
@@ -223,8 +235,11 @@ impl Device {
 
     /// Returns the time of the device's last report; zero if that report has no volume.
     pub fn last_report(&self) -> Timestamp {
-        let times = self.reported().filter_map(|volume| Some(volume.compliance.as_ref()?.1));
-        times.max().unwrap_or_default()
+        self.reported()
+            .filter_map(|volume| volume.compliance.as_ref())
+            .map(|(_, reported_at)| *reported_at)
+            .max()
+            .unwrap_or_default()
     }
 
     /// Returns true if several running machines act as the device, and it is not retired.

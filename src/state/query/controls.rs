@@ -58,9 +58,8 @@ pub(crate) fn approvals_from(
     after_approval: Option<ApprovalId>,
     limit: usize,
 ) -> Result<Vec<Approval>, StoreError> {
-    let start = after_approval.map(|id| key_successor(&keys::approval(id)));
-    let start = start.as_deref().unwrap_or_default();
-    let records = source.range(Table::Approvals, &[], start, limit)?;
+    let start = after_approval.map(|id| key_successor(&keys::approval(id))).unwrap_or_default();
+    let records = source.range(Table::Approvals, &[], &start, limit)?;
     decode_records(Table::Approvals, &records)
 }
 
@@ -89,8 +88,8 @@ pub fn pending_changes(
 /// Returns true if the device has reported the user, in any spelling.
 pub(super) fn is_reported(source: &impl Source, change: &UserChange) -> Result<bool, StoreError> {
     let domains = user_domains_from(source)?;
-    let mut entries = claims_from(source, change.device)?.users.entries.into_iter();
-    Ok(entries.any(|entry| {
+    let claims = claims_from(source, change.device)?;
+    Ok(claims.users.entries.iter().any(|entry| {
         (entry.is_configured || entry.last_login.is_some())
             && (entry.user.is_same(&change.user)
                 || domains.is_same_person(&change.user, &entry.user))
@@ -103,8 +102,6 @@ pub(crate) fn pending_changes_from(
     limit: usize,
 ) -> Result<Vec<PendingChange>, StoreError> {
     let start = key_successor(&keys::pending_change(after_id));
-    decode_records(
-        Table::Controls,
-        &source.range(Table::Controls, keys::CHANGE_PREFIX, &start, limit)?,
-    )
+    let records = source.range(Table::Controls, keys::CHANGE_PREFIX, &start, limit)?;
+    decode_records(Table::Controls, &records)
 }

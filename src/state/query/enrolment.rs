@@ -19,8 +19,8 @@ pub(crate) fn agent_cas_from(source: &impl Source) -> Result<Vec<AgentCa>, Store
     decode_records(Table::Keyring, &records)
 }
 
-/// Returns true if the device's certificate was issued by a CA other than the newest. Such a device
-/// may renew at any time, so that the older CA can be withdrawn.
+/// Returns true if the device's certificate was issued by a CA other than the newest. The device
+/// may then renew at any time, so that the older CA can be withdrawn.
 pub fn needs_ca_migration(
     store: &impl Store,
     presented: Option<PresentedCertificate>,
@@ -32,11 +32,11 @@ pub(crate) fn needs_ca_migration_from(
     source: &impl Source,
     presented: Option<PresentedCertificate>,
 ) -> Result<bool, StoreError> {
-    let Some(signed_by) = presented.and_then(|presented| presented.agent_ca) else {
+    let Some(issuer_number) = presented.and_then(|presented| presented.agent_ca) else {
         return Ok(false);
     };
     let newest = agent_cas_from(source)?.pop();
-    Ok(newest.is_some_and(|newest| signed_by != newest.number))
+    Ok(newest.is_some_and(|newest| issuer_number != newest.number))
 }
 
 /// Returns the number of agent CAs that the cluster has created, including withdrawn ones.
@@ -65,13 +65,13 @@ pub fn tokens(
 
 /// Returns all enrolment tokens in id order. There are at most `limits::MAX_TOKENS`.
 pub fn all_tokens(store: &impl Store) -> Result<Vec<Token>, StoreError> {
-    let mut collected: Vec<Token> = Vec::new();
+    let mut all_pages: Vec<Token> = Vec::new();
     loop {
-        let page = tokens(store, collected.last().map(|token| token.id), SCAN_RECORDS)?;
+        let page = tokens(store, all_pages.last().map(|token| token.id), SCAN_RECORDS)?;
         if page.is_empty() {
-            return Ok(collected);
+            return Ok(all_pages);
         }
-        collected.extend(page);
+        all_pages.extend(page);
     }
 }
 
@@ -80,8 +80,8 @@ pub(crate) fn tokens_from(
     after_token: Option<TokenId>,
     limit: usize,
 ) -> Result<Vec<Token>, StoreError> {
-    let start = after_token.map(|id| key_successor(&keys::token(id)));
-    let records = source.range(Table::Tokens, &[], start.as_deref().unwrap_or_default(), limit)?;
+    let start = after_token.map(|id| key_successor(&keys::token(id))).unwrap_or_default();
+    let records = source.range(Table::Tokens, &[], &start, limit)?;
     decode_records(Table::Tokens, &records)
 }
 

@@ -18,24 +18,25 @@ pub(crate) fn keyring_from(source: &impl Source) -> Result<Option<Keyring>, Stor
         return Ok(None);
     };
 
-    let missing = || StoreError::Corrupt {
+    let missing_record_error = || StoreError::Corrupt {
         table: Table::Keyring,
         problem: "the signer or the first epoch is missing".to_owned(),
     };
-    let signer = read_record(source, Table::Keyring, keys::SIGNER)?.ok_or_else(missing)?;
+    let signer =
+        read_record(source, Table::Keyring, keys::SIGNER)?.ok_or_else(missing_record_error)?;
 
     let mut epochs = Vec::new();
-    let mut from = Vec::new();
+    let mut start = Vec::new();
     loop {
-        let records = source.range(Table::Keyring, keys::EPOCH_PREFIX, &from, SCAN_RECORDS)?;
+        let records = source.range(Table::Keyring, keys::EPOCH_PREFIX, &start, SCAN_RECORDS)?;
         epochs.extend(decode_records::<EpochRecord>(Table::Keyring, &records)?);
         match records.last() {
-            Some((key, _)) if records.len() == SCAN_RECORDS => from = key_successor(key),
+            Some((key, _)) if records.len() == SCAN_RECORDS => start = key_successor(key),
             _ => break,
         }
     }
     if epochs.is_empty() {
-        return Err(missing());
+        return Err(missing_record_error());
     }
 
     let shares = read_record(source, Table::Keyring, keys::SHARES)?;

@@ -39,9 +39,8 @@ pub fn unlock_decision(
     address: IpAddr,
 ) -> Result<Option<UnlockDecision>, StoreError> {
     let device_bindings = bindings_from(store, device)?;
-    let decide =
-        |binding| decide_unlock(store, meta, device, &device_bindings, binding, Some(address));
-    device_bindings.get(binding).map(decide).transpose()
+    let Some(binding) = device_bindings.get(binding) else { return Ok(None) };
+    decide_unlock(store, meta, device, &device_bindings, binding, Some(address)).map(Some)
 }
 
 pub(crate) fn decide_unlock(
@@ -55,20 +54,27 @@ pub(crate) fn decide_unlock(
     let scope = unlock_scope_from(source)?;
     let is_inside = address.is_some_and(|address| scope.admits(address));
 
-    // The seal comes last, because the servers hold a request that only the seal prevents. A
-    // restore seals the cluster until it is confirmed.
-    let refusal = binding_refusal(source, meta.time, &scope, device, binding)?
-        .or((!is_inside).then_some(Rejection::OutsideNetworks))
-        .or(meta.sealed.then_some(Rejection::Sealed));
+    // The seal is checked last, because the servers keep a request waiting if the seal is its only
+    // obstacle. A restore needs no separate check: it seals the cluster until it is confirmed.
+    let result = if let Some(refusal) = binding_refusal(source, meta.time, &scope, device, binding)?
+    {
+        Err(refusal)
+    } else if !is_inside {
+        Err(Rejection::OutsideNetworks)
+    } else if meta.sealed {
+        Err(Rejection::Sealed)
+    } else {
+        Ok(binding.key)
+    };
 
-    let mut decision =
-        UnlockDecision { result: refusal.map_or(Ok(binding.key), Err), is_audited: false };
+    let mut decision = UnlockDecision { result, is_audited: false };
     decision.is_audited = is_audited(meta, device_bindings, binding, address, &decision.outcome());
     Ok(decision)
 }
 
-/// Returns true if a request shares an earlier audit record: one for the same binding and address,
-/// or any of the device's once those have reached their limit.
+/// Returns true if an earlier audit record with the same outcome covers this request. Normally that
+/// must be a recent record of the same binding and address. Once the device has reached
+/// [`limits::MAX_UNLOCK_RECORDS`] recent records, the address is no longer compared.
 fn is_audited(
     meta: &StateMeta,
     device_bindings: &DeviceBindings,
@@ -76,13 +82,16 @@ fn is_audited(
     address: Option<IpAddr>,
     outcome: &AuditOutcome,
 ) -> bool {
-    let device_requests = device_bindings.bindings.iter().flat_map(|other| &other.requests);
-    let recent =
-        device_requests.filter(|request| request.outcome == *outcome && request.is_recent(meta));
+    let recent_count = device_bindings
+        .bindings
+        .iter()
+        .flat_map(|other| &other.requests)
+        .filter(|request| request.outcome == *outcome && request.is_recent(meta))
+        .count();
     let mut binding_requests =
         binding.requests.iter().filter(|request| request.outcome == *outcome);
 
-    if recent.count() < limits::MAX_UNLOCK_RECORDS {
+    if recent_count < limits::MAX_UNLOCK_RECORDS {
         binding_requests.any(|request| request.address == address && request.is_recent(meta))
     } else {
         // Each binding still gets a record, so that the evidence shows which volumes were unlocked.
@@ -106,15 +115,16 @@ pub(crate) fn device_unlock_refusal(
     scope: &NetworkUnlockScope,
     device: DeviceId,
 ) -> Result<Option<Rejection>, StoreError> {
-    Ok(if !scope.is_enabled() || scope.groups.is_disjoint(&groups_from(source, device)?) {
-        Some(Rejection::NetworkUnlockOff)
-    } else if needs_approval(source, &device_restrictions(source, device)?)? {
-        Some(Rejection::DeviceRestricted)
-    } else if source.device(device)?.is_none_or(|record| record.state() != DeviceState::Active) {
-        Some(Rejection::DeviceInactive)
-    } else {
-        None
-    })
+    if !scope.is_enabled() || scope.groups.is_disjoint(&groups_from(source, device)?) {
+        return Ok(Some(Rejection::NetworkUnlockOff));
+    }
+    if needs_approval(source, &device_restrictions(source, device)?)? {
+        return Ok(Some(Rejection::DeviceRestricted));
+    }
+    if source.device(device)?.is_none_or(|record| record.state() != DeviceState::Active) {
+        return Ok(Some(Rejection::DeviceInactive));
+    }
+    Ok(None)
 }
 
 /// Returns why a binding gets no answer from any address, even while the cluster is unsealed.
@@ -132,7 +142,8 @@ fn binding_refusal(
         return Ok(Some(Rejection::BindingExpired));
     }
 
-    // The newest certificate counts, so that withdrawing a replaced CA stops no boot.
+    // Check the device's newest certificate rather than the one that created the binding.
+    // Otherwise, withdrawing a CA that has been replaced would stop machines from booting.
     let agent = Actor::Agent(device);
     let newest = issued_certificate(source, device)?;
     if denied_by(source, &agent, newest.or(binding.certificate))?.is_some() {
@@ -181,6 +192,14 @@ pub fn device_unlock(
     Ok((!is_off).then_some(DeviceUnlock { refusal, bindings }))
 }
 
+/// A binding that an agent has to keep or to replace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BindingOrder {
+    pub binding: NetworkBinding,
+    /// Whether the agent must replace the binding.
+    pub is_outdated: bool,
+}
+
 /// What an agent needs in order to maintain its bindings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnlockOrders {
@@ -188,8 +207,8 @@ pub struct UnlockOrders {
     pub is_allowed: bool,
     /// The servers' addresses; empty unless the device may use network unlock.
     pub servers: Vec<UnlockAddress>,
-    /// The bindings that are not revoked, oldest first, each with whether it must be replaced.
-    pub bindings: Vec<(NetworkBinding, bool)>,
+    /// The bindings that are not revoked, oldest first.
+    pub bindings: Vec<BindingOrder>,
 }
 
 /// Returns the orders for the agent of `device`, which has presented `certificate`.
@@ -208,11 +227,13 @@ pub fn unlock_orders(
         }
 
         let newest = keyring_from(store)?.and_then(|mut keyring| keyring.epochs.pop());
-        // The deny-list check knows a certificate of the configured CA only from the binding.
+        // A device without an enrolment has a certificate of the configured CA, which the deny-list
+        // check knows only from the binding. Its binding must therefore be replaced when the
+        // certificate changes.
         let is_outdated = binding.expires_at.is_some()
             || newest.is_some_and(|newest| binding.key.epoch < newest.epoch)
-            || binding.certificate != certificate && enrolment_from(store, device)?.is_none();
-        bindings.push((binding, is_outdated));
+            || (binding.certificate != certificate && enrolment_from(store, device)?.is_none());
+        bindings.push(BindingOrder { binding, is_outdated });
     }
 
     Ok(UnlockOrders { is_allowed, servers, bindings })
@@ -249,8 +270,8 @@ pub(crate) fn bindings_from(
     read_record(source, Table::Bindings, &keys::device(device)).map(Option::unwrap_or_default)
 }
 
-/// Returns true if a group has network unlock, or a pending change would give it that. The
-/// approver of such a change has judged the group by its present devices.
+/// Returns true if a group has network unlock, or if a pending change would enable it for the
+/// group. Pending changes count because their approver judges the group by its present devices.
 pub(crate) fn is_unlock_group(source: &impl Source, group: &GroupName) -> Result<bool, StoreError> {
     let mut groups = unlock_scope_from(source)?.groups;
     for change in pending_changes_from(source, 0, usize::MAX)? {

@@ -31,8 +31,9 @@ pub struct BackupFailure {
 }
 
 impl BackupRecord {
-    /// Returns true if the backup is presumed to be still running. It times out, because its node
-    /// may have stopped. A start in the future times out too, because a clock was wrong.
+    /// Returns true if the backup is presumed to be still running. A backup times out, because its
+    /// node may have stopped. A start time that is far in the future also counts as timed out,
+    /// because it comes from a wrong clock.
     pub fn is_running(&self, now: Timestamp) -> bool {
         self.running && self.age_ms(now) < limits::BACKUP_TIMEOUT_MS
     }

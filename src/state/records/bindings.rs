@@ -25,8 +25,8 @@ pub struct NetworkBinding {
     pub expires_at: Option<Timestamp>,
     /// When the binding was revoked, which is permanent.
     pub revoked_at: Option<Timestamp>,
-    /// The audited requests with which later ones may be coalesced, and the last answered one,
-    /// oldest first.
+    /// The audited requests whose audit records later requests may share, and the last answered
+    /// request, oldest first.
     pub(crate) requests: Vec<AuditedRequest>,
     /// The servers that the binding is known to reach, oldest first: those whose addresses the
     /// agent was given for it, and those that have answered it since.
@@ -49,9 +49,10 @@ pub struct AuditedRequest {
 impl AuditedRequest {
     /// Returns true while further requests with the same outcome can share the audit record.
     pub(crate) fn is_recent(&self, meta: &StateMeta) -> bool {
-        let window_ms = match self.outcome == AuditOutcome::Ok {
-            true => limits::UNLOCK_ANSWER_WINDOW_MS,
-            false => limits::UNLOCK_REFUSAL_WINDOW_MS,
+        let window_ms = if self.outcome == AuditOutcome::Ok {
+            limits::UNLOCK_ANSWER_WINDOW_MS
+        } else {
+            limits::UNLOCK_REFUSAL_WINDOW_MS
         };
         self.is_younger_than(window_ms, meta)
     }
@@ -70,10 +71,11 @@ impl NetworkBinding {
         self.requests.iter().rfind(|request| request.outcome == AuditOutcome::Ok)
     }
 
-    /// Records that a request has reached `server`. The header does not change when a server is
-    /// replaced at the same IP address, so only a request shows that the binding still works.
+    /// Records that a request has reached `server`. The volume's header does not change when a
+    /// server is replaced at the same IP address, so only a request shows that the binding reaches
+    /// the new server.
     pub(crate) fn record_reached_server(&mut self, server: UnlockAddress) {
-        self.servers.retain(|known| known.node != server.node);
+        self.servers.retain(|other| other.node != server.node);
         self.servers.push(server);
 
         if self.servers.len() > MAX_REACHED_SERVERS {
@@ -86,8 +88,12 @@ impl Volume {
     /// Returns the unlock methods for the policy and the reports. The agent does not report this
     /// cluster's bindings, so that they can be distinguished from those of other servers.
     pub fn unlock_methods(&self) -> BTreeSet<UnlockMethod> {
-        let reported = self.compliance.iter().flat_map(|(report, _)| &report.unlocks).copied();
-        reported.chain(self.is_bound.then_some(UnlockMethod::Network)).collect()
+        let mut methods: BTreeSet<_> =
+            self.compliance.iter().flat_map(|(report, _)| &report.unlocks).copied().collect();
+        if self.is_bound {
+            methods.insert(UnlockMethod::Network);
+        }
+        methods
     }
 }
 

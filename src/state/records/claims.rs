@@ -48,9 +48,9 @@ impl DeviceClaims {
     pub(crate) fn claims(&self) -> BTreeSet<Claim> {
         let users = self.users.entries.iter().map(|entry| Claim::user(&entry.user));
         let keys = self.recovery_keys.iter().copied().map(Claim::key);
-        let kept = self.kept_claims.iter().copied();
+        let kept_claims = self.kept_claims.iter().copied();
 
-        users.chain(keys).chain(Claim::host_name(&self.host_name)).chain(kept).collect()
+        users.chain(keys).chain(Claim::host_name(&self.host_name)).chain(kept_claims).collect()
     }
 
     /// Returns true until reports have added [`MAX_KEPT_CLAIMS`] claims to the kept ones.
@@ -91,18 +91,21 @@ impl Claim {
     /// found. It starts with the id's first eight digits, so that a search by prefix finds it too.
     pub(crate) fn key(id: ProtectorId) -> Self {
         let mut claim = Self::new(b"key ", id.as_bytes());
-        claim.0.iter_mut().zip(id.prefix().as_bytes()).for_each(|(byte, digits)| *byte = *digits);
+        for (byte, digits) in claim.0.iter_mut().zip(id.prefix().as_bytes()) {
+            *byte = *digits;
+        }
         claim
     }
 
-    /// Returns the index hash of the devices whose claims to a key an administrator has ended. It
-    /// covers one stored copy, because an importer can add a copy of any id to any record.
-    pub(crate) fn ended(at: KeyRef) -> Self {
-        Self::new(b"end ", &keys::key(at))
+    /// Returns the index hash of the devices whose claims to a key an administrator has ended. The
+    /// hash covers only one stored copy of the key, and not its id, because an importer can add a
+    /// copy of any id to any record.
+    pub(crate) fn ended(key_ref: KeyRef) -> Self {
+        Self::new(b"end ", &keys::key(key_ref))
     }
 
-    /// Returns the index hash of the imported records of which an administrator has declared that
-    /// they do not describe the disks of `device`.
+    /// Returns the index hash of the imported records that, according to an administrator, do not
+    /// describe the disks of `device`.
     pub(crate) fn unrelated_to(device: DeviceId) -> Self {
         Self::new(b"not ", device.as_bytes())
     }
@@ -119,8 +122,8 @@ impl Claim {
         Self::host_name(name).map(Self::import_of_claimed_name)
     }
 
-    /// Returns [`Self::import_of_name`] for the name of a claim. No record has the result if the
-    /// claim is not that of a host name.
+    /// Returns [`Self::import_of_name`] for the host name that this claim stands for. If this is
+    /// not the claim of a host name, the result matches no record.
     pub(crate) fn import_of_claimed_name(self) -> Self {
         Self::new(b"name", &self.0)
     }
@@ -133,13 +136,16 @@ impl Claim {
     /// Returns the index hash under which a search finds the devices that have this host name or
     /// serial number. It ignores case, and everything from the first dot on.
     pub(crate) fn search(text: &str) -> Self {
+        // The fallback is unreachable, because `split` always yields at least one part.
         Self::new(b"find", lower_case(text.split('.').next().unwrap_or_default()).as_bytes())
     }
 
     fn new(kind: &[u8; 4], value: &[u8]) -> Self {
         let hash = Sha256::new().chain_update(kind).chain_update(value).finalize();
         let mut bytes = [0; 16];
-        bytes.iter_mut().zip(hash).for_each(|(byte, hashed)| *byte = hashed);
+        for (byte, hash_byte) in bytes.iter_mut().zip(hash) {
+            *byte = hash_byte;
+        }
         Self(bytes)
     }
 }

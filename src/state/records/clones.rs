@@ -28,15 +28,16 @@ impl RunKey {
 }
 
 impl Device {
-    /// Returns true if several running machines report under this device id. The conflict of a
-    /// merged record is with another device id, whose keys are separate.
+    /// Returns true if several running machines report under this device id. A merged record never
+    /// has clones: its conflict is with another device id, whose keys are stored separately.
     pub const fn has_clones(&self) -> bool {
         self.id_conflict_at.is_some() && self.merged_into.is_none()
     }
 }
 
-/// Updates the keys of other runs when `report` from `run` replaces the report that verified
-/// `previous`. Outside a conflict, a key is forgotten after [`CONFLICT_DAYS`].
+/// Updates the keys of other runs when `report`, which `run` has sent, replaces an earlier report.
+/// `previous` is the key that the earlier report verified. Unless the device has clones, a key is
+/// forgotten after [`CONFLICT_DAYS`].
 pub(crate) fn record_run_key(
     keys: &mut Vec<RunKey>,
     previous: Option<RunKey>,
@@ -56,6 +57,8 @@ pub(crate) fn record_run_key(
         let age_ms = now.as_millis().saturating_sub(run_key.reported_at.as_millis());
         let is_outdated = !has_clones && age_ms >= CONFLICT_DAYS * DAY_MS;
 
+        // Drop a key if the new report verifies it, if its own run now reports it as absent, or if
+        // it is outdated.
         !(is_verified || (run == Some(run_key.run) && is_absent) || is_outdated)
     });
 

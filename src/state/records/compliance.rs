@@ -71,14 +71,15 @@ impl ExemptionRecord {
     /// Returns the one device to which the exemption applies, or `None` if it applies to all of the
     /// user's devices.
     pub fn scope(&self) -> Option<DeviceId> {
-        self.device.filter(|_| self.device_only)
+        if self.device_only { self.device } else { None }
     }
 
-    /// Returns true if this is an exemption of `user`. A name without a domain that is ambiguous in
-    /// the company is not ambiguous on a single device.
+    /// Returns true if this is an exemption of `user`. For an exemption on a single device, an
+    /// equal name is enough: a name without a domain may be ambiguous in the company, but not on
+    /// one device.
     pub fn is_for(&self, user: &User, domains: &UserDomains) -> bool {
         self.subject.user().is_some_and(|exempted| {
-            domains.is_same_person(exempted, user) || self.device_only && exempted.is_same(user)
+            domains.is_same_person(exempted, user) || (self.device_only && exempted.is_same(user))
         })
     }
 }

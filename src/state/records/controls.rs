@@ -150,8 +150,10 @@ impl QuotaWindow {
 
     /// Returns the time at which a bucket leaves the window.
     fn bucket_expiry(self, span: u64) -> Timestamp {
-        let next = span.saturating_add(self.spans).saturating_add(1);
-        Timestamp::from_millis(next.saturating_mul(self.span_ms))
+        // The window counts the current bucket and `spans` earlier ones, so a bucket leaves it only
+        // `spans + 1` buckets after its own start.
+        let expiry_span = span.saturating_add(self.spans).saturating_add(1);
+        Timestamp::from_millis(expiry_span.saturating_mul(self.span_ms))
     }
 }
 
@@ -160,7 +162,7 @@ impl Tally {
     /// quota window.
     pub(crate) fn add(&mut self, window: QuotaWindow, now: Timestamp) {
         let span = window.span(now);
-        self.0.retain(|(old, _)| old.saturating_add(window.spans) >= span);
+        self.0.retain(|(old_span, _)| old_span.saturating_add(window.spans) >= span);
 
         match self.0.last_mut() {
             Some((last, count)) if *last >= span => *count = count.saturating_add(1),
@@ -176,18 +178,19 @@ impl Tally {
         now: Timestamp,
         shift_ms: impl Fn(Timestamp) -> u64,
     ) {
-        let mut moved = std::collections::BTreeMap::<u64, u32>::new();
+        let mut buckets = std::collections::BTreeMap::<u64, u32>::new();
         for (span, count) in &self.0 {
             let start = Timestamp::from_millis(span.saturating_mul(window.span_ms));
             let span = span.saturating_sub(shift_ms(start) / window.span_ms).min(window.span(now));
-            let sum = moved.entry(span).or_default();
+            let sum = buckets.entry(span).or_default();
             *sum = sum.saturating_add(*count);
         }
 
-        // A clock that is set back repeatedly must not make the record grow.
-        let newest = moved.keys().next_back().copied().unwrap_or_default();
-        moved.retain(|span, _| span.saturating_add(window.spans) >= newest);
-        self.0 = moved.into_iter().collect();
+        // Drop the buckets that are outside the window, so that setting the clock back repeatedly
+        // cannot make the record grow.
+        let newest = buckets.keys().next_back().copied().unwrap_or_default();
+        buckets.retain(|span, _| span.saturating_add(window.spans) >= newest);
+        self.0 = buckets.into_iter().collect();
     }
 
     /// Returns the time at which another disclosure fits within the quota `limit`, or `None` if it
@@ -199,17 +202,20 @@ impl Tally {
         limit: u32,
     ) -> Option<Timestamp> {
         let span = window.span(now);
-        let counted = || self.0.iter().filter(|(old, _)| old.saturating_add(window.spans) >= span);
-        let mut used =
-            counted().fold(0_u64, |sum, (_, count)| sum.saturating_add(u64::from(*count)));
-        if used < u64::from(limit) {
+        let mut buckets = self.0.clone();
+        buckets.retain(|(old_span, _)| old_span.saturating_add(window.spans) >= span);
+        let mut total =
+            buckets.iter().fold(0_u64, |sum, (_, count)| sum.saturating_add(u64::from(*count)));
+        if total < u64::from(limit) {
             return None;
         }
 
-        for (old, count) in counted() {
-            used = used.saturating_sub(u64::from(*count));
-            if used < u64::from(limit) {
-                return Some(window.bucket_expiry(*old));
+        // Subtract the buckets in the order in which they expire, until the rest is below the
+        // limit.
+        for (old_span, count) in buckets {
+            total = total.saturating_sub(u64::from(count));
+            if total < u64::from(limit) {
+                return Some(window.bucket_expiry(old_span));
             }
         }
 

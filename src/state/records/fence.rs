@@ -19,7 +19,8 @@ pub struct FormerServers {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FormerServer {
     pub node: NodeId,
-    /// The server's data directory, which a new server with the same id or address does not have.
+    /// Identifies the server's data directory. A new server with the same id or address has another
+    /// incarnation.
     pub incarnation: Incarnation,
     /// The peer addresses that are watched.
     pub addresses: Vec<Text>,
@@ -63,30 +64,35 @@ impl FormerServer {
 
 impl FormerServers {
     /// Adds unknown servers and addresses up to the limits, and returns true if there were any.
-    /// Nothing is displaced, because the input may come from a former server.
+    /// Existing entries are never evicted to make room, because the input may come from a former
+    /// server.
     pub fn add(&mut self, servers: &[FormerServer]) -> bool {
         let mut changed = false;
-        let offered =
-            servers.iter().flat_map(|new| new.addresses.iter().map(move |address| (new, address)));
-        for (new, address) in offered {
-            let known = self.servers.iter_mut().find(|server| server.is(new.node, new.incarnation));
-            if let Some(FormerServer { addresses, .. }) = known {
-                if addresses.len() < limits::MAX_FORMER_ADDRESSES && !addresses.contains(address) {
-                    addresses.push(address.clone());
-                    changed = true;
-                }
-            } else if self.servers.len() < limits::MAX_FORMER_SERVERS {
-                let addresses = vec![address.clone()];
-                self.servers.push(FormerServer {
-                    addresses,
-                    order: None,
-                    is_fenced: false,
-                    ..*new
-                });
-                changed = true;
+        for server in servers {
+            for address in &server.addresses {
+                changed |= self.add_address(server, address);
             }
         }
-
         changed
+    }
+
+    /// Adds one address of a server, and the server if it is unknown. Returns true if it was added.
+    fn add_address(&mut self, new: &FormerServer, address: &Text) -> bool {
+        let known_server =
+            self.servers.iter_mut().find(|server| server.is(new.node, new.incarnation));
+        if let Some(FormerServer { addresses, .. }) = known_server {
+            if addresses.len() >= limits::MAX_FORMER_ADDRESSES || addresses.contains(address) {
+                return false;
+            }
+            addresses.push(address.clone());
+            return true;
+        }
+
+        if self.servers.len() >= limits::MAX_FORMER_SERVERS {
+            return false;
+        }
+        let addresses = vec![address.clone()];
+        self.servers.push(FormerServer { addresses, order: None, is_fenced: false, ..*new });
+        true
     }
 }

@@ -9,6 +9,9 @@ use holdfast_core::domain::{
 use super::Volume;
 use crate::bounds::MAX_FINDING_RECORDS;
 
+/// The id of a finding for which the report has no id.
+const NO_FINDING_ID: u64 = 0;
+
 /// The unlock methods that are findings.
 const FINDING_METHODS: [UnlockMethod; 3] =
     [UnlockMethod::ExposedKey, UnlockMethod::KnownPassword, UnlockMethod::Other];
@@ -35,7 +38,8 @@ impl FindingRecord {
         self.code == ReasonCodes::SHARED_VOLUME_KEY
     }
 
-    /// Returns true if the finding is the servers' own, or among the `reported` ones.
+    /// Returns true if the finding is among the `reported` ones, or is a shared volume key. The
+    /// servers detect a shared key themselves, so no report lists it.
     fn is_present(&self, reported: &[Finding]) -> bool {
         self.is_shared_key() || reported.iter().any(|finding| self.is_of(finding))
     }
@@ -52,7 +56,8 @@ fn code_of(method: UnlockMethod) -> u32 {
 }
 
 impl Volume {
-    /// Returns the findings of the last report, with one for each method that lacks its details.
+    /// Returns the findings of the last report. If the report lists one of [`FINDING_METHODS`]
+    /// without details, a finding without an id is added for that method.
     fn reported_findings(&self) -> Vec<Finding> {
         let Some((report, _)) = &self.compliance else { return Vec::new() };
 
@@ -60,7 +65,7 @@ impl Volume {
         for method in FINDING_METHODS.into_iter().filter(|method| report.unlocks.contains(method)) {
             if findings.iter().all(|finding| code_of(finding.method) != code_of(method)) {
                 findings.push(Finding {
-                    id: 0,
+                    id: NO_FINDING_ID,
                     method,
                     name: Default::default(),
                     is_remembered: false,
@@ -72,29 +77,52 @@ impl Volume {
 
     /// Returns the records of the findings that have not been repaired, including dismissed ones.
     pub fn present_findings(&self) -> Vec<FindingRecord> {
-        let reported = self.reported_findings();
-        self.findings.iter().filter(|record| record.is_present(&reported)).copied().collect()
+        let reported_findings = self.reported_findings();
+        self.findings
+            .iter()
+            .filter(|record| record.is_present(&reported_findings))
+            .copied()
+            .collect()
     }
 
     /// Stores a report and its findings. `sequence` is the number of the newest audit record.
-    pub(crate) fn set_report(&mut self, report: VolumeCompliance, at: Timestamp, sequence: u64) {
-        // A record of 0.1.0 has no history, so its findings precede its exemptions.
+    pub(crate) fn set_report(
+        &mut self,
+        report: VolumeCompliance,
+        received_at: Timestamp,
+        sequence: u64,
+    ) {
+        // First track the findings of the previous report, because a record written by version
+        // 0.1.0 has no history of them. They get the sequence number 0, so that they count as older
+        // than every exemption.
         self.track_findings(|_| 0);
 
-        // The findings of an agent of 0.1.0 get their ids when that agent is upgraded.
-        let earlier = self.present_findings();
-        let without_id = |code| earlier.iter().find(|record| (record.code, record.id) == (code, 0));
-        self.compliance = Some((report, at));
-        self.track_findings(|code| without_id(code).map_or(sequence, |record| record.since));
+        // An agent of version 0.1.0 reports findings without ids, and adds the ids once it is
+        // upgraded. A new finding therefore keeps the age of an earlier finding with the same code
+        // and no id.
+        let earlier_findings = self.present_findings();
+        self.compliance = Some((report, received_at));
+        self.track_findings(|code| {
+            earlier_findings
+                .iter()
+                .find(|record| record.code == code && record.id == NO_FINDING_ID)
+                .map_or(sequence, |record| record.since)
+        });
     }
 
-    /// Records the findings of the last report. `since` returns the age of a new one, by its code.
+    /// Records the findings of the last report. `since` is called with the code of each new
+    /// finding, and returns its [`FindingRecord::since`].
     fn track_findings(&mut self, since: impl Fn(u32) -> u64) {
-        let reported = self.reported_findings();
-        for finding in &reported {
+        let reported_findings = self.reported_findings();
+        for finding in &reported_findings {
             match self.findings.iter_mut().find(|record| record.is_of(finding)) {
-                // A dismissal ends when the cause can be seen again.
-                Some(record) => record.is_dismissed &= finding.is_remembered,
+                Some(record) => {
+                    // A dismissal ends when the agent sees the cause again, rather than only
+                    // remembering it.
+                    if !finding.is_remembered {
+                        record.is_dismissed = false;
+                    }
+                }
                 None => {
                     let code = code_of(finding.method);
                     let id = finding.id;
@@ -109,7 +137,7 @@ impl Volume {
         }
 
         if self.findings.len() > MAX_FINDING_RECORDS {
-            self.findings.retain(|record| record.is_present(&reported));
+            self.findings.retain(|record| record.is_present(&reported_findings));
         }
     }
 
@@ -122,42 +150,54 @@ impl Volume {
     pub(crate) fn note_shared_key(&mut self, since: u64) {
         if self.shared_key().is_none() {
             let code = ReasonCodes::SHARED_VOLUME_KEY;
-            self.findings.push(FindingRecord { code, id: 0, since, is_dismissed: false });
+            self.findings.push(FindingRecord {
+                code,
+                id: NO_FINDING_ID,
+                since,
+                is_dismissed: false,
+            });
         }
     }
 
-    /// Returns true for an encrypted data volume that a thief can open, or the help desk cannot.
-    /// Neither changes when the volume is closed or detached.
+    /// Returns true for an encrypted data volume that a thief can open, or that the help desk
+    /// cannot open. Both problems persist when the volume is closed or detached.
     pub fn has_lasting_finding(&self) -> bool {
         let Some((report, _)) = &self.compliance else { return false };
+        if report.kind != VolumeKind::FixedData || report.encryption != EncryptionState::Encrypted {
+            return false;
+        }
 
-        // An agent that sends no hash also reports the containers that a user has opened.
-        let is_keyless = report.volume_key_hash != 0
-            && report.recovery_keys_complete
-            && report.recovery_keys.is_empty();
-        let opens_volume = |record: &FindingRecord| {
-            !record.is_dismissed && record.code != ReasonCodes::METHOD_UNEXAMINED
-        };
+        // An agent that sends no hash also reports the containers that a user has opened, which
+        // are not expected to have a recovery key. A volume therefore counts only if it has a hash.
+        let has_key_hash = report.volume_key_hash != 0;
+        let is_keyless =
+            has_key_hash && report.recovery_keys_complete && report.recovery_keys.is_empty();
+        if is_keyless || self.has_lost_its_key() {
+            return true;
+        }
 
-        (report.kind, report.encryption) == (VolumeKind::FixedData, EncryptionState::Encrypted)
-            && (is_keyless
-                || self.has_lost_its_key()
-                || self.present_findings().iter().any(opens_volume))
+        self.present_findings()
+            .iter()
+            .any(|record| !record.is_dismissed && record.code != ReasonCodes::METHOD_UNEXAMINED)
     }
 
-    /// Dismisses the findings that no report can end.
+    /// Dismisses the findings that no report can end: the remembered findings and a shared volume
+    /// key.
     pub(crate) fn dismiss_findings(&mut self) {
-        let mut remembered = self.reported_findings();
-        remembered.retain(|finding| finding.is_remembered);
+        let mut remembered_findings = self.reported_findings();
+        remembered_findings.retain(|finding| finding.is_remembered);
         for record in &mut self.findings {
-            record.is_dismissed |= record.is_present(&remembered);
+            if record.is_present(&remembered_findings) {
+                record.is_dismissed = true;
+            }
         }
 
         self.is_remembered = false;
     }
 
     /// Returns the unlock methods that count for the verdict, given the `reported` ones, and the
-    /// notes for it. A finding that the policy can accept is a note.
+    /// notes for the verdict. A finding that the policy can accept is returned as a note instead of
+    /// a method.
     pub(crate) fn assess_findings(
         &self,
         reported: UnlockMethodSet,
@@ -166,23 +206,34 @@ impl Volume {
         let mut notes = Vec::new();
         for finding in self.reported_findings() {
             if self.findings.iter().any(|record| record.is_dismissed && record.is_of(&finding)) {
-                // The key is no longer exposed, but still unlocks the volume.
+                // After a dismissal the key no longer counts as exposed. It still unlocks the
+                // volume, so it counts as an external key.
                 methods.push(UnlockMethod::ExternalKey);
                 continue;
             }
 
-            notes.extend(finding.is_remembered.then_some(VolumeNote::Remembered));
-            match code_of(finding.method) == ReasonCodes::METHOD_UNEXAMINED {
-                true => notes.push(VolumeNote::Acceptable(finding.name, finding.method)),
-                false => methods.push(finding.method),
+            if finding.is_remembered {
+                notes.push(VolumeNote::Remembered);
+            }
+            if code_of(finding.method) == ReasonCodes::METHOD_UNEXAMINED {
+                notes.push(VolumeNote::Acceptable(finding.name, finding.method));
+            } else {
+                methods.push(finding.method);
             }
         }
 
-        notes.extend(self.gone.then_some(VolumeNote::Remembered));
-        let shared = self.shared_key().filter(|record| !record.is_dismissed);
-        notes.extend(shared.map(|_| VolumeNote::SharedVolumeKey));
+        if self.gone {
+            notes.push(VolumeNote::Remembered);
+        }
+        if self.shared_key().is_some_and(|record| !record.is_dismissed) {
+            notes.push(VolumeNote::SharedVolumeKey);
+        }
 
-        let examined = reported.iter().filter(|method| !FINDING_METHODS.contains(method));
-        (examined.chain(methods).collect(), notes)
+        let counted_methods = reported
+            .iter()
+            .filter(|method| !FINDING_METHODS.contains(method))
+            .chain(methods)
+            .collect();
+        (counted_methods, notes)
     }
 }

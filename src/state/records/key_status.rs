@@ -11,7 +11,8 @@ impl Volume {
     /// Returns the status of a key that was escrowed for this volume.
     pub fn status_of(&self, key: KeyRef) -> KeyStatus {
         let is_newest = self.key == Some(key);
-        // The device's clock may be ahead, but a key cannot be verified after its report arrives.
+        // Cap the time of the verification at the arrival of the report, because the device's clock
+        // may be ahead.
         let verified_at = self.compliance.as_ref().and_then(|(report, received_at)| {
             let verified =
                 report.verified_key.filter(|verified| verified.protector == key.protector)?;
@@ -19,21 +20,34 @@ impl Volume {
         });
 
         let clone_key = self.run_keys.iter().find(|run_key| run_key.key.protector == key.protector);
-        if let Some(at) =
-            verified_at.or(clone_key.map(|run_key| run_key.key.at)).filter(|_| self.has_clones)
+        let clone_verified_at = clone_key.map(|run_key| run_key.key.at);
+        if self.has_clones
+            && let Some(time) = verified_at.or(clone_verified_at)
         {
-            return KeyStatus::Verified(at);
+            return KeyStatus::Verified(time);
         }
 
-        match verified_at {
-            _ if is_newest && self.key_missing => KeyStatus::NotOnVolume,
-            // Another device's claim casts doubt on the key, but cannot prove that it is gone.
-            _ if is_newest && self.moved_to.is_some() => KeyStatus::NotVerified,
-            // A key is escrowed before it is added, and its predecessor is valid until then.
-            Some(at) if is_newest || self.key_missing => KeyStatus::Verified(at),
-            _ if !is_newest => KeyStatus::Superseded,
-            _ if self.key_imported => KeyStatus::Imported,
-            _ => KeyStatus::NotVerified,
+        if is_newest && self.key_missing {
+            return KeyStatus::NotOnVolume;
+        }
+        // Another device's claim casts doubt on the key, but cannot prove that it is gone.
+        if is_newest && self.moved_to.is_some() {
+            return KeyStatus::NotVerified;
+        }
+        // A verified older key counts too while the newest key is missing. A new key is escrowed
+        // before it is added to the volume, and its predecessor remains valid until then.
+        if let Some(time) = verified_at
+            && (is_newest || self.key_missing)
+        {
+            return KeyStatus::Verified(time);
+        }
+
+        if !is_newest {
+            KeyStatus::Superseded
+        } else if self.key_imported {
+            KeyStatus::Imported
+        } else {
+            KeyStatus::NotVerified
         }
     }
 
@@ -47,12 +61,13 @@ impl Volume {
         let newest = self.key?;
         let verified = self.compliance.as_ref()?.0.verified_key?;
         let key = KeyRef { protector: verified.protector, version: verified.version };
-        // A later version is no predecessor: it is a key that a restore has lost.
+        // Only an earlier version is a predecessor. A later version is a key that a restore has
+        // lost.
         (key.version < newest.version && self.status_of(key).is_current()).then_some(key)
     }
 
-    /// Returns true if keys were escrowed for the volume, but none of them is known to be on it and
-    /// the newest is known not to be.
+    /// Returns true if the volume's newest escrowed key is known not to be on it, and no earlier
+    /// key is known to be on it either.
     pub fn has_lost_its_key(&self) -> bool {
         self.key_status() == Some(KeyStatus::NotOnVolume) && self.verified_predecessor().is_none()
     }
@@ -60,11 +75,13 @@ impl Volume {
     /// Returns true if, by the last report, the TPM unlocks the volume only with a PIN.
     pub(crate) fn needs_pin(&self) -> bool {
         use UnlockMethod::{Tpm, TpmPin, TpmPinStartupKey, TpmStartupKey};
-        let has = |method| {
+        let has_method = |method| {
             self.compliance.as_ref().is_some_and(|(report, _)| report.unlocks.contains(&method))
         };
 
-        (has(TpmPin) || has(TpmPinStartupKey)) && !has(Tpm) && !has(TpmStartupKey)
+        (has_method(TpmPin) || has_method(TpmPinStartupKey))
+            && !has_method(Tpm)
+            && !has_method(TpmStartupKey)
     }
 
     /// Returns whether the volume's last report lists a key id; `None` if it cannot tell.
@@ -84,13 +101,15 @@ impl KeyRecord {
 
     /// Returns when the source system received an imported key; `None` if unknown.
     pub(crate) fn source_time(&self) -> Option<Timestamp> {
-        let stored = (!self.is_undated).then_some(self.escrowed_at);
-        self.source_volume.map_or(stored, |volume| volume.created)
+        if let Some(volume) = self.source_volume {
+            return volume.created;
+        }
+        (!self.is_undated).then_some(self.escrowed_at)
     }
 
     /// Returns true if this imported key is a newer key of the source volume of `other`.
     pub(crate) fn supersedes_import(&self, other: &Self) -> bool {
-        // The volumes of cloned machines have the same id.
+        // Compare the devices too, because the volumes of cloned machines have the same id.
         self.imported_as() == other.imported_as()
             && self.source_volume.zip(other.source_volume).is_some_and(|(volume, other)| {
                 volume.id == other.id && other.created.is_some() && volume.created > other.created
@@ -108,15 +127,16 @@ impl KeyRecord {
             return volume.map_or(KeyStatus::Superseded, |volume| volume.status_of(self.at));
         }
 
+        match volume.and_then(|volume| volume.lists(self.at.protector)) {
+            Some(true) => return KeyStatus::Imported,
+            Some(false) if !device.is_shared => return KeyStatus::NotOnVolume,
+            Some(false) | None => {}
+        }
+
         let has_escrowed = device.volumes.iter().any(|volume| volume.key.is_some());
         let is_replaced =
             self.is_replaced || self.source_volume.is_some_and(|volume| volume.superseded);
-        match volume.and_then(|volume| volume.lists(self.at.protector)) {
-            Some(true) => KeyStatus::Imported,
-            Some(false) if !device.is_shared => KeyStatus::NotOnVolume,
-            _ if has_escrowed || is_replaced => KeyStatus::Superseded,
-            _ => KeyStatus::Imported,
-        }
+        if has_escrowed || is_replaced { KeyStatus::Superseded } else { KeyStatus::Imported }
     }
 
     /// Returns true if this is a disclosed imported key that may still unlock its volume.
@@ -135,16 +155,19 @@ impl KeyRecord {
             return true;
         }
 
-        // A volume can have several passwords, so a newer one does not show that this one is gone.
-        // It suffices only after a disclosure by the source system, which rotates its own keys.
+        // A volume can have several passwords, so a newer password does not prove that this one is
+        // gone. If Holdfast disclosed the key, it needs replacing until there is proof. If only the
+        // source system disclosed it, a newer password is enough, because that system rotates its
+        // own keys.
         self.first_disclosed_at.is_some()
             && !self.is_replaced
             && !is_reported_gone
             && !self.is_gone_from_source_volume(device)
     }
 
-    /// Returns true if `device` reports the volume that the key's source names, and not the key.
-    /// The other volumes prove nothing, because the key may unlock a disk that is not attached.
+    /// Returns true if `device` reports the volume that the key's source names, and that report
+    /// lacks the key. The key's absence from other volumes proves nothing, because it may unlock a
+    /// disk that is not attached.
     fn is_gone_from_source_volume(&self, device: &Device) -> bool {
         let volume = self.source_volume.and_then(|source| device.volume(source.id));
         volume.is_some_and(|volume| volume.lists(self.at.protector) == Some(false))
@@ -154,7 +177,8 @@ impl KeyRecord {
     }
 
     /// Returns true if an agent would report this key's id if the key were on a volume. A LUKS2
-    /// header has ids only for the agent's own keys, and an import derives an id if it has none.
+    /// header has ids only for the agent's own keys. An imported key that had no id gets a derived
+    /// one, which no agent reports.
     pub(crate) fn is_reportable(&self) -> bool {
         match self.protector_kind {
             ProtectorKind::BitLockerRecoveryPassword => {

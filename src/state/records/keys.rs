@@ -30,8 +30,8 @@ pub(crate) const USER_ERASURE_CURSOR: &[u8] = b"user-erasure-cursor";
 pub(crate) const AUDIT_RUN_PREFIX: &[u8] = b"audit-run";
 pub(crate) const LOGIN_ATTEMPTS_PREFIX: &[u8] = b"login/";
 pub(crate) const CHANGE_PREFIX: &[u8] = b"change";
-/// The record key of the cluster-wide help-desk disclosure counters. No actor's display form equals
-/// it.
+/// The record key of the cluster-wide help-desk disclosure counters. It cannot collide with an
+/// actor's counters, because no actor is displayed as this text.
 pub(crate) const CLUSTER_TALLIES: &[u8] = b"cluster";
 /// The record key of the cluster-wide self-service disclosure counters.
 pub(crate) const SELF_SERVICE_TALLIES: &[u8] = b"own";
@@ -45,13 +45,16 @@ pub(crate) fn device(id: DeviceId) -> Bytes {
     Bytes::copy_from_slice(id.as_bytes())
 }
 
-pub(crate) fn key(at: KeyRef) -> Bytes {
+pub(crate) fn key(key_ref: KeyRef) -> Bytes {
     let mut key = Vec::with_capacity(20);
-    key.extend_from_slice(at.protector.as_bytes());
+    key.extend_from_slice(key_ref.protector.as_bytes());
 
     // An imported key is older than all keys that the device escrows, so it is stored as version 0,
     // which no other key has.
-    let version = if at.version == KeyVersion::IMPORTED { KeyVersion::NONE } else { at.version };
+    let version =
+        if key_ref.version == KeyVersion::IMPORTED { KeyVersion::NONE } else { key_ref.version };
+
+    // The version is inverted, so that the highest version of an id sorts first.
     key.extend_from_slice(&(!version.get()).to_be_bytes());
 
     key.into()
@@ -115,7 +118,8 @@ pub(crate) fn marked_device(kind: MarkKind, device: DeviceId) -> Bytes {
     [&[kind as u8], device.as_bytes().as_slice()].concat().into()
 }
 
-/// The prefix of the unplaced devices in `Table::MarkedDevices`, which no [`MarkKind`] has.
+/// The prefix of the unplaced devices in `Table::MarkedDevices`. It differs from the first byte of
+/// every [`MarkKind`].
 pub(crate) const UNPLACED_PREFIX: &[u8] = b"u";
 
 /// Returns the record key that marks a device whose enrolment a restore has lost. The value is the
@@ -274,8 +278,7 @@ pub(crate) fn day(day: u32) -> Bytes {
 /// Returns the record key of a user's compliance exemption. It ignores case, as Windows does, but
 /// only for ASCII letters, because programs disagree about the others.
 pub(crate) fn exemption(user: &User) -> Bytes {
-    let key = [user.name().as_bytes(), &[0], user.domain().as_bytes()].concat();
-    key.to_ascii_lowercase().into()
+    [user.name().as_bytes(), &[0], user.domain().as_bytes()].concat().to_ascii_lowercase().into()
 }
 
 /// Returns the common prefix of the record keys of the exemptions of this account name in any
@@ -285,8 +288,8 @@ pub(crate) fn exemptions_of_name(scope: Option<DeviceId>, user: &User) -> Vec<u8
     [&prefix[..], user.name().to_ascii_lowercase().as_bytes(), &[0]].concat()
 }
 
-/// The first byte of the record keys of exemptions that apply to one device only. No UTF-8 text
-/// contains it.
+/// The first byte of the record keys of exemptions that apply to one device only. This byte never
+/// occurs in UTF-8, so these keys cannot collide with a key that starts with a user name.
 pub(crate) const DEVICE_EXEMPTION_PREFIX: &[u8] = &[0xff];
 
 /// Returns the common prefix of the record keys of the exemptions that apply to this device only.
@@ -295,7 +298,8 @@ pub(crate) fn exemptions_of_device(device: DeviceId) -> Vec<u8> {
 }
 
 /// Returns the common prefix of the record keys of the exemptions of this device and its volumes.
-/// No user name contains its last byte, which is not UTF-8.
+/// Its last byte never occurs in UTF-8, so these keys cannot collide with those of the device's
+/// users.
 pub(crate) fn exemptions_of_hardware(device: DeviceId) -> Vec<u8> {
     [exemptions_of_device(device).as_slice(), &[0xfe]].concat()
 }
@@ -312,8 +316,8 @@ pub(crate) fn scoped_exemption(scope: Option<DeviceId>, subject: &ExemptionSubje
     key.into()
 }
 
-/// Returns the record key of an actor's self-service disclosure counters. No actor's display form
-/// equals it.
+/// Returns the record key of an actor's self-service disclosure counters. It cannot collide with a
+/// key of [`quota`], because no actor is displayed with this prefix.
 pub(crate) fn self_service_quota(actor: &Actor) -> Bytes {
     Bytes::from(format!("own/{actor}").into_bytes())
 }

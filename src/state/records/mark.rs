@@ -18,9 +18,10 @@ pub struct Mark {
 impl Mark {
     /// Returns the reason for a reader.
     pub fn shown_reason(&self) -> &str {
-        match matches!(self.by, Actor::Node(_)) && self.reason.is_empty() {
-            true => "no contact within device.retire_after_days",
-            false => self.reason.as_str(),
+        if matches!(self.by, Actor::Node(_)) && self.reason.is_empty() {
+            "no contact within device.retire_after_days"
+        } else {
+            self.reason.as_str()
         }
     }
 }
@@ -71,11 +72,11 @@ impl Device {
         }
     }
 
-    /// Returns true if the device is in this state. The record does not show
-    /// [`DeviceState::Unplaced`].
+    /// Returns true if the device is in this state. Always returns false for
+    /// [`DeviceState::Unplaced`], which is stored outside the device record.
     pub fn is_in(&self, state: DeviceState) -> bool {
         self.state() == state
-            || state == DeviceState::Lost && self.lost.is_some()
-            || state == DeviceState::Hold && self.hold.is_some()
+            || (state == DeviceState::Lost && self.lost.is_some())
+            || (state == DeviceState::Hold && self.hold.is_some())
     }
 }

@@ -29,9 +29,10 @@ impl PendingChange {
     /// Returns whether the proposal has expired, or whether the waiting time has passed both on the
     /// clock and in elapsed time.
     pub fn is_due(&self, meta: &StateMeta) -> bool {
-        let now = match self.needs_approval() {
-            true => meta.time,
-            false => meta.verified_days(meta.time, limits::DESTRUCTION_WAIT_DAYS),
+        let now = if self.needs_approval() {
+            meta.time
+        } else {
+            meta.verified_days(meta.time, limits::DESTRUCTION_WAIT_DAYS)
         };
         self.effective_at() <= now
     }

@@ -27,13 +27,14 @@ impl Grant {
     /// # Errors
     /// Fails if the role cannot be limited to groups, or needs a certificate or a person.
     pub fn check(grantee: &Grantee, role: Role, scope: &DeviceScope) -> Result<(), FieldError> {
-        // The role is for services, whose status is stored under the name in their certificate.
+        // The data-migration role is for sync services. It requires a certificate, because a
+        // service's status is stored under the name in its certificate.
         if role == Role::DataMigration && !matches!(grantee, Grantee::Operator(_)) {
             return Err(FieldError::new("role", "data-migration requires a certificate"));
         }
 
-        // The account could not use the role, and would appear to be an administrator or an
-        // auditor.
+        // A service account could not use these roles, but would still be listed as an
+        // administrator or an auditor.
         if matches!((grantee, role), (Grantee::Service(_), Role::Administrator | Role::Auditor)) {
             let problem =
                 "must be help-desk, advanced-help-desk or report-reader for a service account";
@@ -91,16 +92,21 @@ pub struct KnownLogin {
 impl KnownLogin {
     /// Returns whether `name` is the login's display name, full name, account name with or without
     /// its domain, or one of its device accounts. Case is ignored. The person may have chosen the
-    /// name, so a match selects nobody.
+    /// name, so a match alone must not be used to select a person.
     pub fn is_named(&self, name: &str) -> bool {
         let account = self.account_name.as_str();
-        let wanted = name.to_lowercase();
-        let shown = self.display_name.as_str().to_lowercase();
-        let without_domain = account.split('@').next().unwrap_or_default();
-        let is_account = |user: User| self.accounts.iter().any(|known| known.is_same(&user));
+        let wanted_name = name.to_lowercase();
+        let shown_name = self.display_name.as_str().to_lowercase();
 
-        [account, without_domain, &shown].iter().any(|candidate| candidate.to_lowercase() == wanted)
-            || display_name(name, account).as_str().to_lowercase() == shown
-            || name.parse().is_ok_and(is_account)
+        // The fallback is unreachable, because `split` always yields at least one part.
+        let without_domain = account.split('@').next().unwrap_or_default();
+
+        [account, without_domain, &shown_name]
+            .iter()
+            .any(|candidate| candidate.to_lowercase() == wanted_name)
+            || display_name(name, account).as_str().to_lowercase() == shown_name
+            || name
+                .parse::<User>()
+                .is_ok_and(|user| self.accounts.iter().any(|other| other.is_same(&user)))
     }
 }

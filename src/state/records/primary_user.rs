@@ -21,6 +21,9 @@ impl ActiveDays {
     /// Returns the bits of the window that ends with `today`.
     fn window(self, today: u64) -> u32 {
         let age = u32::try_from(today.saturating_sub(self.newest)).unwrap_or(u32::MAX);
+
+        // Each day that has passed since `newest` moves the bits up by one. The mask drops the days
+        // that have left the window.
         self.bits.checked_shl(age).unwrap_or(0) & Self::WINDOW_MASK
     }
 
@@ -32,16 +35,21 @@ impl ActiveDays {
     /// Marks up to `days` more of the days from `since` to `today` as active, the latest first, and
     /// returns how many it has marked.
     pub(super) fn add(&mut self, days: u32, since: u64, today: u64) -> u32 {
-        let old = self.window(today);
-        let ages = 0..limits::ACTIVITY_WINDOW_DAYS;
-        let ages = ages.filter(|age| u64::from(*age) <= today.saturating_sub(since));
-        let free = ages.map(|age| 1_u32 << age).filter(|bit| old & bit == 0);
-        let added: u32 = free.take(days as usize).sum();
+        let old_bits = self.window(today);
 
-        if added != 0 {
-            *self = Self { newest: today, bits: old | added };
+        // Bit n stands for the day n days before today. Take the lowest unset bits that are not
+        // before `since`. The bits are distinct, so their sum is their union.
+        let new_bits: u32 = (0..limits::ACTIVITY_WINDOW_DAYS)
+            .filter(|age| u64::from(*age) <= today.saturating_sub(since))
+            .map(|age| 1_u32 << age)
+            .filter(|bit| old_bits & bit == 0)
+            .take(days as usize)
+            .sum();
+
+        if new_bits != 0 {
+            *self = Self { newest: today, bits: old_bits | new_bits };
         }
-        added.count_ones()
+        new_bits.count_ones()
     }
 }
 
@@ -51,9 +59,10 @@ pub(crate) type PrimaryUserEvent = (AuditCode, User);
 /// Returns the delay of a change of the primary user, in milliseconds. `has_others` is true if the
 /// device knows another user.
 pub(super) fn delay_ms(has_others: bool) -> u64 {
-    let days = match has_others {
-        true => limits::NEXT_PRIMARY_USER_DELAY_DAYS,
-        false => limits::FIRST_PRIMARY_USER_DELAY_DAYS,
+    let days = if has_others {
+        limits::NEXT_PRIMARY_USER_DELAY_DAYS
+    } else {
+        limits::FIRST_PRIMARY_USER_DELAY_DAYS
     };
     u64::from(days) * DAY_MS
 }
@@ -61,9 +70,10 @@ pub(super) fn delay_ms(has_others: bool) -> u64 {
 /// Returns true if a user with `days` active days qualifies as the primary user, when the most
 /// active other user has `other_days`.
 pub(super) const fn qualifies(days: u32, other_days: u32, has_others: bool) -> bool {
-    let minimum = match has_others {
-        true => limits::MIN_NEXT_PRIMARY_USER_DAYS,
-        false => limits::MIN_FIRST_PRIMARY_USER_DAYS,
+    let minimum = if has_others {
+        limits::MIN_NEXT_PRIMARY_USER_DAYS
+    } else {
+        limits::MIN_FIRST_PRIMARY_USER_DAYS
     };
     days >= minimum && days >= other_days * limits::MIN_PRIMARY_USER_LEAD
 }

@@ -18,18 +18,21 @@ pub(crate) struct RemovedUsers {
 }
 
 impl RemovedUsers {
-    /// Returns the log index of the last removal that may mean `user`. An ambiguous name is
-    /// covered, so that no device can undo a removal by making a name ambiguous.
+    /// Returns the log index of the last removal that may mean `user`. A removal also covers a name
+    /// that only ambiguously matches, so that no device can undo a removal by making a name
+    /// ambiguous.
     pub(crate) fn index_of(&self, user: &User, domains: &UserDomains) -> Option<u64> {
-        let covering =
-            self.entries.iter().filter(|removal| domains.may_be_same_person(&removal.user, user));
-        covering.map(|removal| removal.index).max()
+        self.entries
+            .iter()
+            .filter(|removal| domains.may_be_same_person(&removal.user, user))
+            .map(|removal| removal.index)
+            .max()
     }
 
     /// Adds a removal. Of two removals with the same spelling, the later one is kept.
     pub(crate) fn add(&mut self, removal: &RemovedUser) {
-        match self.entries.iter_mut().find(|known| known.user.is_same(&removal.user)) {
-            Some(known) => known.index = known.index.max(removal.index),
+        match self.entries.iter_mut().find(|entry| entry.user.is_same(&removal.user)) {
+            Some(entry) => entry.index = entry.index.max(removal.index),
             None => self.entries.push(removal.clone()),
         }
     }

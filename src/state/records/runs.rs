@@ -31,14 +31,15 @@ pub(crate) fn record_run(runs: &mut Vec<AgentRun>, id: u64, now: Timestamp) -> b
             runs.retain(is_recent);
         }
 
-        // A new run evicts only from the newer half, so that restarts cannot keep it out. The older
-        // half stays, because many clones would otherwise evict each other before they report
-        // again.
+        // If the list is still full, evict the oldest run of the newer half that has never
+        // alternated. The newer half makes room, so that a list filled by restarts cannot keep a
+        // new run out. The older half is never evicted, because many clones would otherwise evict
+        // each other before they report again.
         if runs.len() >= MAX_RUNS
-            && let Some(evicted) =
+            && let Some(evicted_position) =
                 runs.iter().take(MAX_RUNS / 2).rposition(|run| run.alternations == 0)
         {
-            runs.remove(evicted);
+            runs.remove(evicted_position);
         }
 
         if runs.len() < MAX_RUNS {
@@ -47,9 +48,15 @@ pub(crate) fn record_run(runs: &mut Vec<AgentRun>, id: u64, now: Timestamp) -> b
         return false;
     };
 
-    let alternations = runs.remove(position).alternations.saturating_add(u32::from(position > 0));
+    let previous = runs.remove(position);
+
+    // A position above 0 means that another run has reported since this run's last report.
+    let alternations = previous.alternations.saturating_add(u32::from(position > 0));
     let is_alternating = |run: &AgentRun| run.alternations >= CONFLICT_ALTERNATIONS;
     let run = AgentRun { id, reported_at: now, alternations };
+
+    // There is a conflict if this run and a run that has reported in between have both alternated
+    // often enough.
     let is_conflict = is_alternating(&run) && runs.iter().take(position).any(is_alternating);
 
     if position == 0 {

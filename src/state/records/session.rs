@@ -26,7 +26,7 @@ pub struct Session {
     pub renewed_at: Timestamp,
     /// The certificate that created the login link; `None` for any other login.
     pub certificate: Option<UserCertificate>,
-    /// Whether the record is a login link that has not been used. Such a record is no session.
+    /// Whether the record is a login link that has not been used. An unused link is not a session.
     pub is_unused_link: bool,
     /// Whether the user has changed the settings of the login since the last check.
     pub has_changed_login: bool,
@@ -46,9 +46,10 @@ impl Session {
 pub(crate) struct LoginAttempts {
     pub(crate) internal: AttemptCounter,
     pub(crate) self_service: AttemptCounter,
-    /// The attempts at both ports. As in the domain, an attempt at either port keeps all earlier
-    /// ones counted. A controller's own count is not enough, because it omits the passwords that
-    /// are in flight and those that other controllers have received.
+    /// The attempts at both ports. As in the domain, an attempt at either port extends the period
+    /// for which all earlier attempts stay counted. The domain controller's own count is not
+    /// enough, because it omits the attempts that are in flight and those that other controllers
+    /// have received.
     pub(crate) domain: AttemptCounter,
     /// The time until which an administrator's unlock lets the self-service port use the reserve
     /// of the internal port, except for one attempt.
@@ -64,22 +65,30 @@ pub(crate) struct AttemptCounter {
 }
 
 impl AttemptCounter {
-    fn at(self, now: Timestamp) -> u32 {
+    fn count_at(self, now: Timestamp) -> u32 {
         if now < self.until { self.count } else { 0 }
     }
 }
 
 impl LoginAttempts {
     /// Returns the counts with one more attempt, or `None` if a limit forbids the attempt.
-    pub(crate) fn with(mut self, attempt: &LoginAttempt, now: Timestamp) -> Option<Self> {
-        let (port, reserve) = match attempt.is_self_service {
-            false => (&mut self.internal, 0),
-            true if now < self.unlocked_until => (&mut self.self_service, 1),
-            true => (&mut self.self_service, attempt.reserve),
+    pub(crate) fn try_add_attempt(
+        mut self,
+        attempt: &LoginAttempt,
+        now: Timestamp,
+    ) -> Option<Self> {
+        // `reserve` is the number of the domain's attempts that this port must leave for the
+        // internal port.
+        let (port, reserve) = if !attempt.is_self_service {
+            (&mut self.internal, 0)
+        } else if now < self.unlocked_until {
+            (&mut self.self_service, 1)
+        } else {
+            (&mut self.self_service, attempt.reserve)
         };
 
-        let port_count = port.at(now);
-        let domain_count = self.domain.at(now).max(attempt.domain_count);
+        let port_count = port.count_at(now);
+        let domain_count = self.domain.count_at(now).max(attempt.domain_count);
         if port_count >= attempt.limit
             || domain_count >= attempt.domain_limit.saturating_sub(reserve)
         {

@@ -56,14 +56,17 @@ pub struct SyncStatus {
 impl SyncStatus {
     /// Returns true if no pass has succeeded for [`limits::SYNC_OVERDUE_MS`].
     pub fn is_overdue(&self, now: Timestamp) -> bool {
-        let since = self.succeeded_at.unwrap_or(self.first_reported_at);
-        now.as_millis().saturating_sub(since.as_millis()) >= limits::SYNC_OVERDUE_MS
+        let waiting_since = self.succeeded_at.unwrap_or(self.first_reported_at);
+        now.as_millis().saturating_sub(waiting_since.as_millis()) >= limits::SYNC_OVERDUE_MS
     }
 
     /// Returns the numbers of the source's computers; `None` if they were not counted, or are
     /// outdated because the source is overdue.
     pub fn computers(&self, now: Timestamp) -> Option<ComputerCounts> {
-        self.report.computers.filter(|_| !self.is_overdue(now))
+        if self.is_overdue(now) {
+            return None;
+        }
+        self.report.computers
     }
 }
 

@@ -17,7 +17,8 @@ use super::removed_users::RemovedUsers;
 /// The domains of the accounts that devices have reported or that have logged in to the portal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ObservedDomains {
-    /// The first three domains. One domain has at most two names, so three are always ambiguous.
+    /// The first three domains. No more are needed: one domain has at most two names, so three
+    /// names always make a name without a domain ambiguous.
     pub(crate) domains: Vec<Text>,
     /// Whether a device has reported an account whose domain is the device's own name.
     pub(crate) has_local_accounts: bool,
@@ -91,8 +92,9 @@ impl DeviceUser {
         !self.is_removed || !self.assigned_keys.is_empty()
     }
 
-    /// Returns the number of assignments that the entry counts as. An entry that no report has
-    /// caused counts even after its keys have moved, so that the number of entries stays bounded.
+    /// Returns the number of assignments that the entry counts as. An entry that exists only
+    /// because of an assignment counts as at least one, even after its keys have moved. This keeps
+    /// the number of entries bounded.
     fn assignments(&self) -> usize {
         let count = usize::from(self.assigned_index.is_some()) + self.assigned_keys.len();
         let is_reported = self.is_configured || self.last_login.is_some();
@@ -108,21 +110,27 @@ impl DeviceUser {
     /// Returns true if a day was counted.
     fn note_login(&mut self, login: &Login, since: u64, input: &ReportInput<'_>) -> bool {
         let now = input.now;
-        if self.reported_login.replace(login.last_login) != Some(login.last_login) {
-            // A login that was recorded while the clocks were ahead must not stay the newest.
-            let at = login.last_login.min(now);
-            self.last_login = self.last_login.filter(|last| *last <= now).max(Some(at));
+        if self.reported_login != Some(login.last_login) {
+            self.reported_login = Some(login.last_login);
+
+            // Cap the new login time at `now`, and discard a stored time in the future. A login
+            // that was recorded while the clocks were ahead would otherwise remain the newest.
+            let login_time = login.last_login.min(now);
+            self.last_login = self.last_login.filter(|last| *last <= now).max(Some(login_time));
         }
 
-        let claimed = login.active_days.saturating_sub(self.reported_days);
-        let counted = self.active_days.add(claimed, since, input.today());
+        let claimed_days = login.active_days.saturating_sub(self.reported_days);
+        let counted_days = self.active_days.add(claimed_days, since, input.today());
 
-        // Two days of the device can be reported on one day of the cluster, so one day that does
-        // not fit is kept for the next report. Any others are dropped.
-        self.reported_days = login.active_days.saturating_sub(u32::from(counted < claimed));
-        self.last_active = if counted > 0 { Some(now) } else { self.last_active.min(Some(now)) };
+        // The device can report two of its days on one day of the cluster, and then only one can be
+        // counted. In that case `reported_days` stays one short, so that the next report claims the
+        // day again. Any further uncounted days are dropped.
+        self.reported_days =
+            login.active_days.saturating_sub(u32::from(counted_days < claimed_days));
+        self.last_active =
+            if counted_days > 0 { Some(now) } else { self.last_active.min(Some(now)) };
 
-        counted > 0
+        counted_days > 0
     }
 }
 
@@ -156,18 +164,35 @@ pub(crate) struct UsersUpdate {
     pub(crate) needs_rotation: bool,
 }
 
+/// The users to show for a device.
+pub(crate) struct ListedUsers {
+    /// Each person once, the main users first.
+    pub(crate) users: Vec<User>,
+    /// The number of users after the main users.
+    pub(crate) occasional_count: u32,
+}
+
+/// An announced change of the primary user.
+pub(crate) struct Announcement<'a> {
+    /// The next primary user.
+    pub(crate) user: &'a User,
+    /// The verified time of the change, in milliseconds.
+    pub(crate) due_ms: u64,
+}
+
 /// The users of one device: at most [`limits::MAX_DEVICE_USERS`] each that are configured,
 /// that an administrator assigned, and that have only logged in.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DeviceUsers {
     pub(crate) entries: Vec<DeviceUser>,
-    /// Whether only assigned users are main users. This is set by the first assignment, and when
-    /// the last main user is erased, because that user could not be notified of a successor.
+    /// Whether only assigned users are main users. The first assignment sets this. Erasing the last
+    /// main user sets it too, because the erased user could not be notified of a successor.
     pub(crate) requires_assignment: bool,
     /// Whether a device whose restrictions this one has requires an assignment. It is derived
     /// whenever the users are read.
     pub(crate) inherits_assignment: bool,
-    /// Whether too many devices are linked to read all their removals. It is derived likewise.
+    /// Whether too many devices are linked to read all their removals. It is derived whenever the
+    /// users are read.
     pub(crate) may_lack_removals: bool,
     /// The time up to which logins of unknown users are ignored, because a user was erased.
     pub(crate) erased_until: Option<Timestamp>,
@@ -188,43 +213,45 @@ impl DeviceUsers {
     /// that the device knows: no key can then belong to another user.
     pub(crate) fn update(&mut self, input: &ReportInput<'_>) -> UsersUpdate {
         let is_first_report = self.counted_until_day.is_none();
-        let entitled = |users: &Self| -> Vec<User> {
-            users
-                .with_self_service(input.selection, input.now)
-                .map(|entry| entry.user.clone())
-                .collect()
-        };
-
-        let entitled_before = entitled(self);
+        let entitled_before = self.entitled_users(input);
         let had_others = self.has_others(input);
 
-        let active = self.merge(input);
+        let active_users = self.merge_report(input);
         let has_others = self.has_others(input);
         self.mark_removed(input.removals, input.domains);
 
         let mut events = Vec::new();
-        // An announcement under the shorter rule has notified nobody.
-        for entry in self.entries.iter_mut().filter(|_| has_others && !had_others) {
-            if entry.primary_due_ms.take().is_some() {
-                events.push((AuditCode::PrimaryUserWithdrawn, entry.user.clone()));
+        // If the device has just learned of another user, withdraw any announced change. It was
+        // announced with the shorter delay for a sole user, and the other users were not notified.
+        if has_others && !had_others {
+            for entry in &mut self.entries {
+                if entry.primary_due_ms.take().is_some() {
+                    events.push((AuditCode::PrimaryUserWithdrawn, entry.user.clone()));
+                }
             }
         }
-        events.extend(self.advance_primary_user(&active, has_others, input));
-        self.evict(input.today());
+        let change_events = self.advance_primary_user(&active_users, has_others, input);
+        events.extend(change_events);
+        self.evict_entries(input.today());
 
         let has_event = |code: AuditCode| events.iter().any(|(event, _)| *event == code);
         let gets_existing_keys =
-            is_first_report || !has_others && has_event(AuditCode::PrimaryUserBegan);
+            is_first_report || (!has_others && has_event(AuditCode::PrimaryUserBegan));
         let mut needs_rotation = has_event(AuditCode::PrimaryUserEnded);
-        for user in entitled(self) {
+        for user in self.entitled_users(input) {
             self.has_had_self_service = true;
             if !gets_existing_keys && !entitled_before.contains(&user) {
-                self.change(&user, false, |entry| entry.keys_after_index = input.index);
+                self.update_entry(&user, |entry| entry.keys_after_index = input.index);
                 needs_rotation = true;
             }
         }
 
         UsersUpdate { events, needs_rotation }
+    }
+
+    /// Returns the users who have self-service at the time of a report.
+    fn entitled_users(&self, input: &ReportInput<'_>) -> Vec<User> {
+        self.with_self_service(input.selection, input.now).map(|entry| entry.user.clone()).collect()
     }
 
     /// Returns true if a new primary user would not be the only person that the device knows. A
@@ -239,40 +266,55 @@ impl DeviceUsers {
     }
 
     /// Merges the configured users and the logins, and returns the users with a new active day.
-    fn merge(&mut self, input: &ReportInput<'_>) -> Vec<User> {
+    fn merge_report(&mut self, input: &ReportInput<'_>) -> Vec<User> {
         let ReportInput { configured, logins, .. } = *input;
 
         self.erased_names.retain(|name| configured.iter().any(|user| Claim::user(user) == *name));
-        self.entries.iter_mut().for_each(|entry| entry.is_configured = false);
+        for entry in &mut self.entries {
+            entry.is_configured = false;
+        }
         for user in configured {
-            let may_add = !self.erased_names.contains(&Claim::user(user));
-            self.change(user, may_add, |entry| entry.is_configured = true);
+            if !self.erased_names.contains(&Claim::user(user)) {
+                self.add_if_missing(user);
+            }
+            self.update_entry(user, |entry| entry.is_configured = true);
         }
 
         let since = *self.counted_until_day.get_or_insert(input.today());
-        let mut active = vec![];
+        let mut active_users = vec![];
         for (position, login) in logins.iter().enumerate() {
-            // A second login of one account would count as a new login in every report.
-            if logins.iter().take(position).all(|newer| !newer.user.is_same(&login.user)) {
-                let may_add = self.erased_until.is_none_or(|until| login.last_login > until);
-                self.change(&login.user, may_add, |entry| {
-                    if entry.note_login(login, since, input) {
-                        active.push(entry.user.clone());
-                    }
-                });
+            // Use only the first login of each account. Two logins would overwrite each other's
+            // `reported_login`, and so count as new logins in every report.
+            if logins.iter().take(position).any(|newer| newer.user.is_same(&login.user)) {
+                continue;
             }
+
+            if self.erased_until.is_none_or(|until| login.last_login > until) {
+                self.add_if_missing(&login.user);
+            }
+            self.update_entry(&login.user, |entry| {
+                let has_new_day = entry.note_login(login, since, input);
+                if has_new_day {
+                    active_users.push(entry.user.clone());
+                }
+            });
         }
 
-        if !active.is_empty() {
+        if !active_users.is_empty() {
             self.counted_until_day = Some(input.today());
         }
-        active
+        active_users
     }
 
-    fn change(&mut self, user: &User, may_add: bool, change: impl FnOnce(&mut DeviceUser)) {
-        if may_add && !self.entries.iter().any(|entry| entry.user.is_same(user)) {
+    /// Adds an entry for a user who has none.
+    fn add_if_missing(&mut self, user: &User) {
+        if !self.entries.iter().any(|entry| entry.user.is_same(user)) {
             self.entries.push(DeviceUser::new(user.clone()));
         }
+    }
+
+    /// Changes the entry of a user, if there is one.
+    fn update_entry(&mut self, user: &User, change: impl FnOnce(&mut DeviceUser)) {
         if let Some(entry) = self.entries.iter_mut().find(|entry| entry.user.is_same(user)) {
             change(entry);
         }
@@ -282,7 +324,7 @@ impl DeviceUsers {
     /// successor announces a change, which limits the audit records and mails that a device causes.
     fn advance_primary_user(
         &mut self,
-        active: &[User],
+        active_users: &[User],
         has_others: bool,
         input: &ReportInput<'_>,
     ) -> Vec<PrimaryUserEvent> {
@@ -293,7 +335,7 @@ impl DeviceUsers {
         for entry in &mut self.entries {
             let is_successor = successor.as_ref() == Some(&entry.user);
             let (event, event_of_replaced) = match entry.primary_due_ms {
-                None if is_successor && active.contains(&entry.user) => {
+                None if is_successor && active_users.contains(&entry.user) => {
                     let delay_ms = delay_ms(has_others);
                     entry.primary_due_ms = Some(input.verified_ms.saturating_add(delay_ms));
                     (AuditCode::PrimaryUserAnnounced, Some(AuditCode::PrimaryUserEnding))
@@ -314,27 +356,41 @@ impl DeviceUsers {
             events.extend(event_of_replaced.zip(primary.clone()));
         }
 
+        // If the first primary user is announced, there is no predecessor to notify, so all other
+        // users of the device get a notice.
         let is_announced = events.iter().any(|(code, _)| *code == AuditCode::PrimaryUserAnnounced);
-        if let Some(first) = successor.filter(|_| is_announced && primary.is_none()) {
-            let others = self.entries.iter().filter(|entry| !entry.is_named(&first, input.domains));
-            events.extend(others.map(|entry| (AuditCode::PrimaryUserNotice, entry.user.clone())));
+        if is_announced
+            && primary.is_none()
+            && let Some(first) = successor
+        {
+            for entry in &self.entries {
+                if !entry.is_named(&first, input.domains) {
+                    events.push((AuditCode::PrimaryUserNotice, entry.user.clone()));
+                }
+            }
         }
 
         for (_, user) in events.iter().filter(|(code, _)| *code == AuditCode::PrimaryUserEnded) {
-            self.change(user, false, |entry| entry.is_primary = false);
+            self.update_entry(user, |entry| entry.is_primary = false);
         }
 
         events
     }
 
-    /// Returns the user who qualifies as the next primary user. The days of removed users count
-    /// against the others, so that an administrator cannot gain the lead by a removal.
+    /// Returns the user who qualifies as the next primary user. Removed users still compete with
+    /// their active days, so that an administrator cannot put someone in the lead by removing a
+    /// user.
     fn successor(&self, today: u64, has_others: bool) -> Option<&DeviceUser> {
-        let days = |entry: &DeviceUser| entry.active_days.count(today);
-        let leader = self.entries.iter().max_by_key(|entry| days(entry))?;
-        let others = self.entries.iter().filter(|entry| entry.user != leader.user);
-        let other_days = others.map(days).max().unwrap_or(0);
-        let is_qualified = qualifies(days(leader), other_days, has_others);
+        let count_active_days = |entry: &DeviceUser| entry.active_days.count(today);
+        let leader = self.entries.iter().max_by_key(|entry| count_active_days(entry))?;
+        let other_days = self
+            .entries
+            .iter()
+            .filter(|entry| entry.user != leader.user)
+            .map(count_active_days)
+            .max()
+            .unwrap_or(0);
+        let is_qualified = qualifies(count_active_days(leader), other_days, has_others);
         (is_qualified && self.may_become_primary(leader)).then_some(leader)
     }
 
@@ -356,9 +412,10 @@ impl DeviceUsers {
         self.entries.iter().any(|entry| entry.is_configured)
     }
 
-    /// Forgets entries without a source, and the least active users beyond the limit. The primary
-    /// user and an announced successor are never forgotten.
-    fn evict(&mut self, today: u64) {
+    /// Forgets the entries that are neither configured nor assigned and have no login, and the
+    /// least active users beyond the limit. The primary user and an announced successor are never
+    /// forgotten.
+    fn evict_entries(&mut self, today: u64) {
         let is_kept = |entry: &DeviceUser| {
             entry.is_configured || entry.assigned_index.is_some() || !entry.assigned_keys.is_empty()
         };
@@ -370,9 +427,9 @@ impl DeviceUsers {
             Reverse((is_chosen, entry.active_days.count(today), entry.last_login))
         });
 
-        let evicted = others.iter().skip(limits::MAX_DEVICE_USERS);
-        let evicted: Vec<_> = evicted.map(|entry| entry.user.clone()).collect();
-        self.entries.retain(|entry| !evicted.contains(&entry.user));
+        let evicted_users: Vec<_> =
+            others.iter().skip(limits::MAX_DEVICE_USERS).map(|entry| entry.user.clone()).collect();
+        self.entries.retain(|entry| !evicted_users.contains(&entry.user));
     }
 
     /// Returns the primary user, who may have been removed.
@@ -380,33 +437,42 @@ impl DeviceUsers {
         self.entries.iter().find(|entry| entry.is_primary)
     }
 
-    /// Returns the announced next primary user and the verified time of the change, in
-    /// milliseconds, unless an administrator has prevented the change.
-    pub(crate) fn announced(&self) -> Option<(&User, u64)> {
-        let mut possible = self.entries.iter().filter(|entry| self.may_become_primary(entry));
-        possible.find_map(|entry| Some((&entry.user, entry.primary_due_ms?)))
+    /// Returns the announced change of the primary user, unless an administrator has prevented it.
+    pub(crate) fn announced(&self) -> Option<Announcement<'_>> {
+        self.entries.iter().filter(|entry| self.may_become_primary(entry)).find_map(|entry| {
+            Some(Announcement { user: &entry.user, due_ms: entry.primary_due_ms? })
+        })
     }
 
     /// Marks the users that the device's removals cover, unless they were assigned to this
     /// device afterwards, and drops the keys that were assigned before a removal. `domains` is the
     /// setting, without the domains that devices report.
     pub(crate) fn mark_removed(&mut self, removals: &RemovedUsers, domains: &UserDomains) {
-        let is_removed = |entry: &DeviceUser| {
-            removals.index_of(&entry.user, domains).is_some_and(|index| {
-                let mut later =
-                    self.entries.iter().filter(|other| other.assigned_index > Some(index));
-                !later.any(|assigned| entry.is_named(&assigned.user, domains))
-            })
-        };
-
-        let marks: Vec<_> = self.entries.iter().map(is_removed).collect();
-        self.entries.iter_mut().zip(marks).for_each(|(entry, mark)| entry.is_removed = mark);
+        let marks: Vec<_> =
+            self.entries.iter().map(|entry| self.is_covered_by(entry, removals, domains)).collect();
+        for (entry, is_removed) in self.entries.iter_mut().zip(marks) {
+            entry.is_removed = is_removed;
+        }
 
         for entry in &mut self.entries {
             if let Some(removal_index) = removals.index_of(&entry.user, domains) {
                 entry.assigned_keys.retain(|key| key.index > removal_index);
             }
         }
+    }
+
+    /// Returns true if a removal covers the user, who has not been assigned to this device since.
+    fn is_covered_by(
+        &self,
+        entry: &DeviceUser,
+        removals: &RemovedUsers,
+        domains: &UserDomains,
+    ) -> bool {
+        let Some(index) = removals.index_of(&entry.user, domains) else { return false };
+        let is_reassigned = self.entries.iter().any(|other| {
+            other.assigned_index > Some(index) && entry.is_named(&other.user, domains)
+        });
+        !is_reassigned
     }
 
     /// Returns the assigned users if an assignment is required, otherwise the configured users,
@@ -419,7 +485,7 @@ impl DeviceUsers {
         if self.needs_assignment() {
             entry.assigned_index.is_some()
         } else {
-            entry.is_configured || entry.is_primary && !self.has_configured()
+            entry.is_configured || (entry.is_primary && !self.has_configured())
         }
     }
 
@@ -430,8 +496,7 @@ impl DeviceUsers {
         now: Timestamp,
     ) -> impl Iterator<Item = &DeviceUser> {
         let since = now.as_millis().saturating_sub(u64::from(limits::RECENT_LOGIN_DAYS) * DAY_MS);
-        let current = self.entries.iter().filter(|entry| !entry.is_removed);
-        current.filter(move |entry| match selection {
+        self.entries.iter().filter(|entry| !entry.is_removed).filter(move |entry| match selection {
             SelfServiceUsers::Primary => self.is_main(entry),
             SelfServiceUsers::Recent if self.may_lack_removals => entry.is_assigned(),
             SelfServiceUsers::Recent => {
@@ -441,36 +506,31 @@ impl DeviceUsers {
         })
     }
 
-    /// Returns the users to show, each person once and the main users first, and the number of
-    /// users after the main users.
+    /// Returns the users to show.
     ///
     /// While the device has no main user, its most active user is shown as one, so that the
     /// user's exemption applies from the first login. That gives no self-service.
-    pub(crate) fn listed(&self, domains: &UserDomains) -> (Vec<User>, u32) {
+    pub(crate) fn listed(&self, domains: &UserDomains) -> ListedUsers {
         let mut others: Vec<_> = self.entries.iter().filter(|entry| entry.is_current()).collect();
         others.sort_by_key(|entry| Reverse(entry.last_login));
 
         let mut main: Vec<_> = self.main().collect();
         if main.is_empty() && !self.needs_assignment() {
-            let by_activity = |entry: &&DeviceUser| Reverse(entry.active_days.bits.count_ones());
-            main.extend(others.iter().copied().min_by_key(by_activity));
+            let most_active = others
+                .iter()
+                .copied()
+                .min_by_key(|entry| Reverse(entry.active_days.bits.count_ones()));
+            main.extend(most_active);
         }
-        let main = main.into_iter().filter(|entry| entry.is_current()).map(|entry| (entry, 0));
+        main.retain(|entry| entry.is_current());
 
-        let mut users = Vec::<User>::new();
-        let mut occasional = 0;
-        for (entry, count) in main.chain(others.into_iter().map(|entry| (entry, 1))) {
-            let is_same_person = |user: &User| {
-                entry.is_named(user, domains) && domains.is_same_person(&entry.user, user)
-            };
-            let is_listed = users.iter().any(|user| *user == entry.user || is_same_person(user));
-            if !is_listed && users.len() < limits::MAX_DEVICE_USERS {
-                users.push(entry.user.clone());
-                occasional += count;
-            }
-        }
+        let mut users = Vec::new();
+        list_distinct_people(&mut users, &main, domains);
+        let main_count = users.len();
+        list_distinct_people(&mut users, &others, domains);
 
-        (users, occasional)
+        let occasional_count = u32::try_from(users.len() - main_count).unwrap_or(u32::MAX);
+        ListedUsers { users, occasional_count }
     }
 
     /// Returns the number of users that administrators have ever assigned, and of assigned keys.
@@ -485,7 +545,8 @@ impl DeviceUsers {
             return false;
         }
 
-        self.change(user, true, |entry| {
+        self.add_if_missing(user);
+        self.update_entry(user, |entry| {
             entry.assigned_index = Some(index);
             entry.keys_after_index = 0;
         });
@@ -495,7 +556,8 @@ impl DeviceUsers {
 
     /// Assigns an imported key to a user at the log index `index`.
     pub(crate) fn assign_key(&mut self, user: &User, protector: ProtectorId, index: u64) {
-        self.change(user, true, |entry| {
+        self.add_if_missing(user);
+        self.update_entry(user, |entry| {
             entry.assigned_keys.retain(|key| key.protector != protector);
             entry.assigned_keys.push(AssignedKey { protector, index });
         });
@@ -510,17 +572,20 @@ impl DeviceUsers {
 
     /// Returns the users to whom an imported key is assigned.
     pub(crate) fn with_key(&self, protector: ProtectorId) -> impl Iterator<Item = &User> {
-        let has_key = move |entry: &&DeviceUser| {
-            entry.assigned_keys.iter().any(|key| key.protector == protector)
-        };
-        self.entries.iter().filter(has_key).map(|entry| &entry.user)
+        self.entries
+            .iter()
+            .filter(move |entry| entry.assigned_keys.iter().any(|key| key.protector == protector))
+            .map(|entry| &entry.user)
     }
 
-    /// Forgets a person, and ensures that what the device still reports does not add them again.
+    /// Forgets a person, and ensures that the device's later reports do not add the person again
+    /// from an old login or an unchanged configuration.
     pub(crate) fn erase(&mut self, user: &User, domains: &UserDomains, now: Timestamp) {
         let is_erased = |entry: &DeviceUser| domains.is_same_person(user, &entry.user);
-        let is_last = self.main().next().is_some() && self.main().all(is_erased);
-        self.requires_assignment |= is_last;
+        let erases_last_main_user = self.main().next().is_some() && self.main().all(is_erased);
+        if erases_last_main_user {
+            self.requires_assignment = true;
+        }
 
         for entry in self.entries.iter().filter(|entry| is_erased(entry)) {
             self.erased_until = self.erased_until.max(Some(now)).max(entry.reported_login);
@@ -530,5 +595,18 @@ impl DeviceUsers {
         }
 
         self.entries.retain(|entry| !is_erased(entry));
+    }
+}
+
+/// Adds the users of those entries whose person is not listed yet, up to the limit.
+fn list_distinct_people(users: &mut Vec<User>, entries: &[&DeviceUser], domains: &UserDomains) {
+    for entry in entries {
+        let is_listed = users.iter().any(|user| {
+            *user == entry.user
+                || (entry.is_named(user, domains) && domains.is_same_person(&entry.user, user))
+        });
+        if !is_listed && users.len() < limits::MAX_DEVICE_USERS {
+            users.push(entry.user.clone());
+        }
     }
 }

@@ -8,7 +8,8 @@ pub struct Rig {
     next_index: u64,
     next_request: u64,
     pub now: u64,
-    /// The elapsed time that the leader adds to each command, with `now`; `None` adds no reading.
+    /// The elapsed time in the clock reading that the leader adds to each command, together with
+    /// `now`. With `None`, no reading is added.
     pub elapsed_ms: Option<u64>,
     /// Whether the groups that a command names are created before it is applied.
     pub creates_groups: bool,
@@ -41,10 +42,14 @@ impl Rig {
 
     /// Returns an independent copy of the state, such as a backup holds.
     pub fn fork(&self) -> Self {
-        let records = self.store().records().into_iter();
-        let records = records.map(|(table, (key, value))| ((table, key), Some(value)));
+        let records = self
+            .store()
+            .records()
+            .into_iter()
+            .map(|(table, (key, value))| ((table, key), Some(value)))
+            .collect();
         let store = MemoryStore::default();
-        store.commit(WriteSet(records.collect())).unwrap();
+        store.commit(WriteSet(records)).unwrap();
 
         Self { machine: Machine::open(Arc::new(store)).unwrap(), ..*self }
     }
@@ -125,7 +130,8 @@ impl Rig {
         }
     }
 
-    /// Encodes a command. A login that names no settings was verified under the current ones.
+    /// Encodes a command. If a login's claims have no digest of the login settings, the current
+    /// digest is filled in, as if the login had been verified under the current settings.
     pub fn encode_verified(&self, command: &Command) -> Bytes {
         let mut command = command.clone();
         if matches!(command.actor, Actor::Oidc(_)) && command.claims.login_digest.is_none() {
@@ -197,13 +203,13 @@ impl Rig {
 
     pub fn refuse_as(&mut self, actor: Actor, id: u64, body: CommandBody) -> Rejection {
         self.create_groups_of(&body);
-        let before = self.records_without_audit();
+        let records_before = self.records_without_audit();
         let head = self.machine.meta().audit.sequence;
 
         let applied = self.send(actor.clone(), id, body);
         let rejection = applied.outcome.unwrap_err();
 
-        assert_eq!(self.records_without_audit(), before, "{rejection} changed something");
+        assert_eq!(self.records_without_audit(), records_before, "{rejection} changed something");
         let last = self.last_audit();
         assert_eq!(last.sequence, head + 1);
         assert_eq!(last.outcome.as_str(), rejection.reason());
@@ -234,9 +240,9 @@ impl Rig {
 
         let mut fork = self.fork();
         let next = Position { term: 1, index: self.next_index };
-        let stopped = fork.machine.apply([(next, Entry::Command(entry))]);
+        let result = fork.machine.apply([(next, Entry::Command(entry))]);
 
-        assert!(matches!(stopped, Err(StoreError::UnsupportedEntry { .. })), "{stopped:?}");
+        assert!(matches!(result, Err(StoreError::UnsupportedEntry { .. })), "{result:?}");
         assert_eq!(fork.store().records(), self.store().records());
 
         error
@@ -287,21 +293,27 @@ impl Rig {
 
     /// Returns the number of records that an action changes in each table.
     pub fn changes(&mut self, act: impl FnOnce(&mut Self)) -> Vec<(Table, usize)> {
-        let before = self.store().records();
+        let old_records = self.store().records();
         act(self);
-        let after = self.store().records();
+        let new_records = self.store().records();
 
-        let changed = |table: Table| {
-            let old: Vec<_> = before.iter().filter(|(other, _)| *other == table).collect();
-            let new: Vec<_> = after.iter().filter(|(other, _)| *other == table).collect();
-            let removed = old
-                .iter()
-                .filter(|(_, (key, _))| !new.iter().any(|(_, (other, _))| other == key))
-                .count();
-            removed + new.iter().filter(|record| !old.contains(record)).count()
-        };
-
-        let counts = Table::ALL.into_iter().map(|table| (table, changed(table)));
-        counts.filter(|(_, count)| *count > 0).collect()
+        Table::ALL
+            .into_iter()
+            .map(|table| (table, count_changed_records(table, &old_records, &new_records)))
+            .filter(|(_, count)| *count > 0)
+            .collect()
     }
+}
+
+/// Returns the number of records of a table that were added, changed or removed.
+fn count_changed_records(
+    table: Table,
+    old_records: &[(Table, Record)],
+    new_records: &[(Table, Record)],
+) -> usize {
+    let old: Vec<_> = old_records.iter().filter(|(other, _)| *other == table).collect();
+    let new: Vec<_> = new_records.iter().filter(|(other, _)| *other == table).collect();
+    let removed_count =
+        old.iter().filter(|(_, (key, _))| !new.iter().any(|(_, (other, _))| other == key)).count();
+    removed_count + new.iter().filter(|record| !old.contains(record)).count()
 }

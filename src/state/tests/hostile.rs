@@ -146,7 +146,7 @@ fn no_bytes_that_a_leader_proposes_stop_the_state_machine() {
 
     let rig = rig.into_inner();
     let meta = rig.machine.meta();
-    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
+    assert_eq!(Digest::recount(rig.store().records()), meta.record_totals());
 }
 
 #[test]

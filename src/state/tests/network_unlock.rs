@@ -99,7 +99,7 @@ fn ask(rig: &mut Rig, binding: u8) -> Result<(), Rejection> {
 
 fn must_replace(rig: &Rig) -> Vec<bool> {
     let orders = query::unlock_orders(rig.store(), device(1), None).unwrap();
-    orders.bindings.into_iter().map(|(_, replace)| replace).collect()
+    orders.bindings.into_iter().map(|order| order.is_outdated).collect()
 }
 
 #[test]

@@ -401,10 +401,7 @@ fn check(steps: &[(Step, i64)], ready: bool, cuts: &[usize], restore_at: prop::s
 
     check_chain(single.store(), single.meta(), &answers, &model);
     check_queries(single.store(), &model);
-    assert_eq!(
-        Digest::recount(single.store().records()),
-        (single.meta().sum, single.meta().records)
-    );
+    assert_eq!(Digest::recount(single.store().records()), single.meta().record_totals());
 
     let mut batched = machine(MemoryStore::default());
     let mut follower = machine(MemoryStore::default());

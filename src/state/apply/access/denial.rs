@@ -32,12 +32,13 @@ impl Batch<'_> {
     /// may have proposed it twice, and it may have denied its own actor.
     pub(in crate::apply) fn refuse_denied(&mut self, context: &Context<'_>) -> RuleResult<()> {
         let command = context.command;
-        // The servers have already gone back in time. A rejection would only omit the safeguards.
+        // Accept a rollback even from a denied actor. The servers already run on the older state,
+        // so a rejection would not undo the rollback and would only skip its safeguards.
         if self.is_rollback(context) {
             return Ok(());
         }
 
-        let Some(denied) = self.denial_of(&command.actor, command.certificate)? else {
+        let Some(subject) = self.denial_of(&command.actor, command.certificate)? else {
             return self.refuse_foreign_record(context);
         };
 
@@ -47,13 +48,13 @@ impl Batch<'_> {
             return Ok(());
         }
 
-        Err(match denied {
+        let rejection = match subject {
             DenialSubject::AgentCa(number) => Rejection::AgentCaWithdrawn(number),
             DenialSubject::Identity(_) | DenialSubject::Certificate(_) => {
                 Rejection::CertificateDenied(command.actor.clone())
             }
-        }
-        .into())
+        };
+        Err(rejection.into())
     }
 
     /// Puts an identity, a certificate or an agent CA on the deny-list. Denying a subject that an
@@ -72,9 +73,10 @@ impl Batch<'_> {
         self.finish_change(context, changed)
     }
 
-    /// Puts a subject on the deny-list. Returns `false` if it is there already and its entry is
-    /// kept. An administrator's denial replaces the temporary denial of an invited server, which
-    /// one person could lift.
+    /// Puts a subject on the deny-list. Returns `false` if the subject already has an entry and
+    /// that entry is kept. An existing entry is replaced in one case: an administrator's denial
+    /// replaces the temporary denial of an invited server, because one person alone could lift the
+    /// temporary denial.
     pub(in crate::apply) fn add_denial(
         &mut self,
         context: &Context<'_>,
@@ -169,22 +171,24 @@ impl Batch<'_> {
 
         let command = context.command;
         match subject {
-            // The denial blocks all credentials of the person. An administrator who has lost a
-            // private key denies the certificate instead.
+            // Denying an identity blocks all credentials of the person, so check them all. An
+            // administrator who has only lost a private key should deny the certificate instead.
             DenialSubject::Identity(actor @ (Actor::Operator(_) | Actor::Oidc(_))) => {
                 self.check_lockout(context, &credentials_from(&self.txn, actor)?)?;
             }
             DenialSubject::Identity(Actor::Node(node)) => self.check_quorum_left(*node)?,
             DenialSubject::Identity(Actor::Service(_)) => {}
-            // A denial that a restore has lost is repeated before its device returns.
+            // The device must be known, except while a restore is unconfirmed. The restore may have
+            // lost both the device and its denial, and the denial must be repeated before the
+            // device returns.
             DenialSubject::Identity(Actor::Agent(id)) => {
                 if self.meta.unconfirmed_restore().is_none() && self.device(*id)?.is_none() {
                     return Err(Rejection::UnknownDevice.into());
                 }
             }
-            // Only the owner of the certificate that came with this command is known. The operator
-            // CA can issue a new certificate, so the denial does not lock an administrator out
-            // permanently, but the last administrator must not do this by accident.
+            // The last administrator must not deny their own certificate by accident, although the
+            // operator CA could issue a new one. Only the certificate that came with this command
+            // can be checked, because the owners of other certificates are unknown.
             DenialSubject::Certificate(denied)
                 if command
                     .certificate
@@ -197,8 +201,8 @@ impl Batch<'_> {
                 }
             }
             DenialSubject::Certificate(_) => {}
-            // The newest CA signs certificates. Until the first CA is created, only the configured
-            // CAs exist.
+            // The newest CA cannot be withdrawn, because it signs the certificates. Until the first
+            // CA is created, the configured CAs count as the newest.
             DenialSubject::AgentCa(number) => {
                 let newest = agent_ca_count(&self.txn)?;
                 if *number > newest {
@@ -220,9 +224,11 @@ impl Batch<'_> {
             return Ok(false);
         };
 
+        // The list is full if the entries other than lost devices reach the limit, that is, if the
+        // lost devices do not outnumber the excess.
         let limit = usize::try_from(limits::MAX_DENIALS).unwrap_or(usize::MAX);
-        let lost = self.count_marked(MarkKind::Lost, limit)?;
-        Ok(u64::try_from(lost).is_ok_and(|lost| lost <= excess))
+        let lost_devices = self.count_marked(MarkKind::Lost, limit)?;
+        Ok(u64::try_from(lost_devices).is_ok_and(|lost_devices| lost_devices <= excess))
     }
 
     /// Checks that denying `node` leaves a quorum: only one member may be denied at a time, and

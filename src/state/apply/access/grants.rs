@@ -2,22 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{
-    Actor, AuditDetails, AuditOutcome, Detail, DeviceScope, Grantee, Right, Role, Text,
-};
+use holdfast_core::domain::{Actor, AuditOutcome, Detail, DeviceScope, Grantee, Right, Role, Text};
 
 use crate::apply::audit::fields::{self, AuditFields};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{credentials_from, grants_from};
 use crate::records::Grant;
 use crate::{Accepted, Rejection, StoreError, Table, codec};
-
-/// Returns the audit details of the scope that a grant or a revocation ends.
-fn with_old_scope(details: AuditDetails, old: &DeviceScope) -> AuditDetails {
-    details
-        .with_all(Detail::OldGroups, old.groups())
-        .with_flag(Detail::OldAllDevices, !old.is_limited())
-}
 
 impl Batch<'_> {
     /// Grants a role, or changes the device scope of an existing grant.
@@ -33,22 +24,24 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let known = self.grants_of_person(grantee, role)?;
-        let changed = known.is_empty() || known.iter().any(|grant| grant.reach != *scope);
+        let old_grants = self.grants_of_person(grantee, role)?;
+        let changed = old_grants.is_empty() || old_grants.iter().any(|grant| grant.reach != *scope);
 
-        if known.is_empty() {
+        if old_grants.is_empty() {
             self.put_grant(context, grantee, role, scope, Some(name))?;
-        }
-        for old in known.iter().filter(|_| changed) {
-            let is_renamed = old.grantee == *grantee && !name.is_empty();
-            let name = if is_renamed { name } else { &old.name };
-            self.put_grant(context, &old.grantee, role, scope, Some(name))?;
+        } else if changed {
+            for old in &old_grants {
+                let is_renamed = old.grantee == *grantee && !name.is_empty();
+                let name = if is_renamed { name } else { &old.name };
+                self.put_grant(context, &old.grantee, role, scope, Some(name))?;
+            }
         }
 
-        self.finish_grants(context, changed, &known, scope)
+        self.finish_grants(context, changed, &old_grants, scope)
     }
 
-    /// Returns a provider's group, or all credentials of the grantee's person.
+    /// Returns all credentials of the grantee's person. If the grantee is an identity provider's
+    /// group, returns only that group.
     pub(in crate::apply) fn grantees_of_person(
         &self,
         grantee: &Grantee,
@@ -57,8 +50,8 @@ impl Batch<'_> {
         Ok(credentials_from(&self.txn, &credential)?.iter().filter_map(Grantee::of).collect())
     }
 
-    /// Returns the grants of a role to any credential of a person. The person has their union, so
-    /// a command must change them all.
+    /// Returns the grants of a role to any credential of a person. The person's rights are the
+    /// union of these grants, so a command must change them all.
     fn grants_of_person(
         &mut self,
         grantee: &Grantee,
@@ -66,9 +59,10 @@ impl Batch<'_> {
     ) -> Result<Vec<Grant>, StoreError> {
         let mut grants = Vec::new();
         for credential in self.grantees_of_person(grantee)? {
-            grants.extend(
-                self.txn.record::<Grant>(Table::Grants, &codec::grant_key(&credential, role))?,
-            );
+            let key = codec::grant_key(&credential, role);
+            if let Some(grant) = self.txn.record::<Grant>(Table::Grants, &key)? {
+                grants.push(grant);
+            }
         }
         Ok(grants)
     }
@@ -85,24 +79,14 @@ impl Batch<'_> {
             return self.finish_change(context, changed);
         };
 
-        let fields = |old: &Grant| {
-            let details = fields::named_grant(&old.grantee, old.role, &old.name);
-            AuditFields::from(with_old_scope(
-                details.with_all(Detail::Groups, scope.groups()),
-                &old.reach,
-            ))
-        };
-
-        for grant in others.iter().filter(|_| changed) {
-            self.record(
-                context,
-                context.command.body.audit_action(),
-                AuditOutcome::Ok,
-                fields(grant),
-            );
+        if changed {
+            let action = context.command.body.audit_action();
+            for grant in others {
+                self.record(context, action, AuditOutcome::Ok, scope_change_fields(grant, scope));
+            }
         }
 
-        self.finish_change_with(context, changed, fields(last))
+        self.finish_change_with(context, changed, scope_change_fields(last, scope))
     }
 
     /// Writes a grant in the name of the command's actor, without any check.
@@ -137,26 +121,30 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let known = self.grants_of_person(grantee, role)?;
-        let credentials = known.iter().filter_map(|grant| grant.grantee.credential());
-        let certificates: BTreeSet<_> =
-            credentials.filter(|credential| matches!(credential, Actor::Operator(_))).collect();
+        let old_grants = self.grants_of_person(grantee, role)?;
+        let certificates: BTreeSet<_> = old_grants
+            .iter()
+            .filter_map(|grant| grant.grantee.credential())
+            .filter(|credential| matches!(credential, Actor::Operator(_)))
+            .collect();
         if role == Role::Administrator && !certificates.is_empty() {
             self.check_lockout(context, &certificates)?;
         }
 
-        for grant in &known {
+        for grant in &old_grants {
             self.txn.remove(Table::Grants, &codec::grant_key(&grant.grantee, role))?;
         }
 
-        // The tokens must not work again when the account's name is next used.
+        // If the service account is no longer active, revoke its tokens. Otherwise they would work
+        // again when a role is next granted to the same name.
         if let Grantee::Service(account) = grantee
             && !self.is_active_account(account)?
         {
             self.end_service_tokens(context, |token| token.account == *account)?;
         }
 
-        self.finish_grants(context, !known.is_empty(), &known, &DeviceScope::ALL)
+        let changed = !old_grants.is_empty();
+        self.finish_grants(context, changed, &old_grants, &DeviceScope::ALL)
     }
 
     /// Checks that an administrator with a certificate remains if the credentials `removed` lose
@@ -171,8 +159,9 @@ impl Batch<'_> {
             return Err(Rejection::LastAdministrator.into());
         }
 
-        // The other administrator may be a name for which no certificate exists. Requiring a
-        // second person ensures that an active administrator remains.
+        // Nobody may remove their own certificate's access. The other administrator found above may
+        // be a name for which no certificate was ever issued, whereas the sender is known to be
+        // active.
         let senders_credentials = credentials_from(&self.txn, &context.command.actor)?;
         if senders_credentials
             .intersection(removed)
@@ -199,4 +188,14 @@ impl Batch<'_> {
         }
         Ok(false)
     }
+}
+
+/// Returns the audit fields of a grant or a revocation that replaces or removes the `old` grant.
+/// They show both the new and the old scope.
+fn scope_change_fields(old: &Grant, scope: &DeviceScope) -> AuditFields {
+    fields::named_grant(&old.grantee, old.role, &old.name)
+        .with_all(Detail::Groups, scope.groups())
+        .with_all(Detail::OldGroups, old.reach.groups())
+        .with_flag(Detail::OldAllDevices, !old.reach.is_limited())
+        .into()
 }

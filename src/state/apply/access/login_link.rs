@@ -62,23 +62,24 @@ impl Batch<'_> {
     pub(in crate::apply) fn use_login_link(
         &mut self,
         context: &Context<'_>,
-        used: &UseLoginLink,
+        link_use: &UseLoginLink,
     ) -> RuleResult<Accepted> {
         let now = self.meta.time;
-        let link = session_from(&self.txn, used.number)?.filter(|link| {
+        let link = session_from(&self.txn, link_use.number)?.filter(|link| {
             link.is_unused_link
-                && link.digest == used.digest
+                && link.digest == link_use.digest
                 && link.person == context.command.actor
                 && now < link.ends_at()
         });
         let Some(link) = link else { return Ok(Accepted::Done { changed: false }) };
 
-        // A later change of these settings updates the flag.
+        // The flag reflects the current login settings. If the settings change later, the flag is
+        // updated in the stored session.
         let lacks_second_factor =
             settings_from(&self.txn, &[SettingGroup::Login])?.requires_second_factor();
         let session = Session {
             number: context.position.index,
-            digest: used.session_digest,
+            digest: link_use.session_digest,
             claims: LoginClaims { lacks_second_factor, ..link.claims },
             begun_at: now,
             renewed_at: now,
@@ -86,13 +87,12 @@ impl Batch<'_> {
             ..link
         };
 
-        self.txn.remove(Table::Sessions, &keys::sequence(used.number))?;
+        self.txn.remove(Table::Sessions, &keys::sequence(link_use.number))?;
         self.txn.put(Table::Sessions, &keys::sequence(session.number), codec::encode(&session))?;
 
-        let details = AuditDetails::of(Detail::Event, AuditCode::LoginLinkUsed).with_all(
-            Detail::Certificate,
-            session.certificate.map(|certificate| certificate.first),
-        );
+        let certificate = session.certificate.map(|certificate| certificate.first);
+        let details = AuditDetails::of(Detail::Event, AuditCode::LoginLinkUsed)
+            .with_all(Detail::Certificate, certificate);
         self.record(context, AuditAction::Login, AuditOutcome::Ok, details.into());
         Ok(Accepted::Done { changed: true })
     }

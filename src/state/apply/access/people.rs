@@ -11,8 +11,9 @@ use crate::records::{KnownLogin, Person, keys};
 use crate::{Accepted, Command, CommandBody, Rejection, StoreError, Table, codec};
 
 impl Batch<'_> {
-    /// Declares that `credentials` are all credentials of one person. The earlier links of these
-    /// credentials end, so that a certificate that is left over does not appear to have no login.
+    /// Declares that `credentials` are all the credentials of one person. Any other credential that
+    /// was linked to them loses its link record. Otherwise a leftover certificate would look like a
+    /// person who is known to have no login.
     pub(in crate::apply) fn link(
         &mut self,
         context: &Context<'_>,
@@ -23,34 +24,38 @@ impl Batch<'_> {
         }
 
         let provider = provider_digest_from(&self.txn)?;
-        let mut earlier = BTreeSet::new();
+        let mut linked_credentials = BTreeSet::new();
         let mut changed = false;
         for credential in credentials {
             let person = person_from(&self.txn, credential)?;
-            changed |= person.is_none_or(|person| {
+            let link_differs = person.is_none_or(|person| {
                 person.credentials != *credentials || person.provider != provider
             });
-            earlier.extend(credentials_from(&self.txn, credential)?);
+            if link_differs {
+                changed = true;
+            }
+            linked_credentials.extend(credentials_from(&self.txn, credential)?);
         }
 
         if !changed {
-            return self.finish_change(context, false);
+            return self.finish_ineffective_change(context);
         }
 
-        // A link would extend the denial, possibly to the last administrator, and the end of a link
-        // would lift it for a part of the person.
+        // The links of a denied credential must not change. A new link would extend the denial to
+        // other credentials, possibly the last administrator's. Removing a link would lift the
+        // denial for some of the person's credentials.
         for credential in credentials {
             if self.is_denied(credential)? {
                 return Err(Rejection::LinkDenied(credential.clone()).into());
             }
         }
 
-        for credential in earlier.difference(credentials) {
+        for credential in linked_credentials.difference(credentials) {
             self.txn.remove(Table::Controls, &keys::person(credential))?;
         }
         self.put_link(credentials)?;
 
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     /// Writes the link of one person for the current identity provider, without any check.
@@ -74,7 +79,8 @@ impl Batch<'_> {
         context: &Context<'_>,
     ) -> Result<(), StoreError> {
         let Command { actor, claims, body, .. } = context.command;
-        // The claims of a released change, and those of a session that is ended, may be outdated.
+        // A released change and the end of a session carry claims from an earlier time, which must
+        // not overwrite the record.
         let is_outdated = context.is_released || matches!(body, CommandBody::EndSession(_));
         let is_login =
             matches!(actor, Actor::Oidc(_)) || matches!(body, CommandBody::UseLoginLink(_));
@@ -97,10 +103,14 @@ impl Batch<'_> {
         } else {
             &[]
         };
+
+        // Move the command's accounts to the front, so that truncation drops the accounts that were
+        // seen least recently.
         new.accounts.retain(|account| !accounts.contains(account));
         new.accounts.splice(..0, accounts.iter().rev().cloned());
         new.accounts.truncate(limits::MAX_DEVICE_USERS);
 
+        // Keep the index of the logins that belong to at least one group up to date.
         match (old.groups.is_empty(), new.groups.is_empty()) {
             (true, false) => {
                 self.txn.put(Table::Controls, &keys::group_member(actor), Bytes::new())?
@@ -109,7 +119,8 @@ impl Batch<'_> {
             (true, true) | (false, false) => {}
         }
 
-        if new != old || self.meta.time.as_millis().abs_diff(old.seen_at.as_millis()) >= DAY_MS {
+        let is_day_old = self.meta.time.as_millis().abs_diff(old.seen_at.as_millis()) >= DAY_MS;
+        if new != old || is_day_old {
             new.seen_at = self.meta.time;
             self.txn.put(Table::Logins, &keys::login(actor), codec::encode(&new))?;
         }

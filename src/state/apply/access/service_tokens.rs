@@ -17,7 +17,7 @@ pub(in crate::apply) fn details(account: &OperatorName, id: TokenId) -> AuditDet
 }
 
 impl Batch<'_> {
-    /// Stores a token. Its lifetime begins now, also if it has waited for an approval.
+    /// Stores a token. Its lifetime begins now, even if the command has waited for an approval.
     pub(in crate::apply) fn issue_service_token(
         &mut self,
         context: &Context<'_>,
@@ -46,18 +46,18 @@ impl Batch<'_> {
             return Err(Rejection::TokenExists.into());
         }
 
-        let (valid, expired): (Vec<_>, Vec<_>) =
+        let (valid_tokens, expired_tokens): (Vec<_>, Vec<_>) =
             service_tokens_from(&self.txn)?.into_iter().partition(|stored| now < stored.expires_at);
-        if valid.len() >= limits::MAX_SERVICE_TOKENS {
-            return Err(Rejection::TooManyServiceTokens(valid.len()).into());
+        if valid_tokens.len() >= limits::MAX_SERVICE_TOKENS {
+            return Err(Rejection::TooManyServiceTokens(valid_tokens.len()).into());
         }
 
-        for old in expired {
+        for old in expired_tokens {
             self.txn.remove(Table::Controls, &keys::service_token(old.id()))?;
         }
         self.txn.put(Table::Controls, &keys::service_token(token.id()), codec::encode(&token))?;
 
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     pub(in crate::apply) fn revoke_service_token(

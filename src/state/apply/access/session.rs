@@ -19,13 +19,16 @@ use crate::{
 };
 
 impl Batch<'_> {
-    /// Rejects claims that were verified under other login settings, because a request that is in
-    /// flight outlasts the end of its session. In standard mode, such claims only start and renew
-    /// no session, so that the author of a wrong setting can correct it.
+    /// Rejects claims that were verified under earlier login settings. A change of these settings
+    /// ends the sessions, but a request may still be in flight. In two-person mode, every new
+    /// command with outdated claims is rejected. In standard mode, only starting or renewing a
+    /// session is rejected, so that the author of a wrong setting can still correct it.
     pub(in crate::apply) fn refuse_outdated_login(&self, context: &Context<'_>) -> RuleResult<()> {
         let Command { actor, claims, body, .. } = context.command;
+        let needs_current_login =
+            self.meta.mode.is_two_person() || matches!(body, CommandBody::KeepSession(_));
         if matches!(actor, Actor::Oidc(_))
-            && (self.meta.mode.is_two_person() || matches!(body, CommandBody::KeepSession(_)))
+        && needs_current_login
             && !context.is_released
             // The retried command may be the one that changed the settings.
             && !self.is_remembered(context)
@@ -57,7 +60,8 @@ impl Batch<'_> {
         let grants = granted_from(&self.txn, person, claims)?;
         let has_role = !grants.is_empty();
 
-        let (session, previous) = if keep.number == 0 {
+        let is_new_session = keep.number == 0;
+        let (session, has_new_access) = if is_new_session {
             self.sweep_sessions()?;
             self.observe_domains(&keep.accounts, &Text::default())?;
             let session = Session {
@@ -73,7 +77,7 @@ impl Batch<'_> {
                 is_unused_link: false,
                 has_changed_login: false,
             };
-            (session, None)
+            (session, true)
         } else {
             let stored = session_from(&self.txn, keep.number)?.filter(|session| {
                 session.digest == keep.digest
@@ -83,7 +87,8 @@ impl Batch<'_> {
             });
             let Some(stored) = stored else { return Ok(Accepted::Done { changed: false }) };
 
-            let previous = Some((stored.claims.groups.clone(), stored.has_role));
+            let has_new_access =
+                stored.claims.groups != claims.groups || stored.has_role != has_role;
             let session = Session {
                 claims: claims.clone(),
                 accounts: keep.accounts.clone(),
@@ -92,15 +97,17 @@ impl Batch<'_> {
                 has_changed_login: false,
                 ..stored
             };
-            (session, previous)
+            (session, has_new_access)
         };
 
         let key = keys::sequence(session.number);
         self.txn.put(Table::Sessions, &key, codec::encode(&session))?;
 
-        if previous != Some((claims.groups.clone(), has_role)) {
+        // Audit a new session, and a renewal only if the user's groups or access have changed.
+        if has_new_access {
             let port = claims.is_self_service_only.then_some(AuditCode::SelfServicePort);
-            // The account links the login to the user, so that an erasure finds the login.
+            // Recording the account links the login to the user, so that an erasure of the user
+            // also finds the login.
             let audit_fields = AuditFields {
                 user: session.accounts.first().cloned(),
                 details: role_details(&grants).with_all(Detail::Event, port),
@@ -129,7 +136,8 @@ impl Batch<'_> {
     }
 
     /// Counts a login attempt. `changed` in the response is false if the account has reached its
-    /// limit. Such an attempt reaches no domain controller, so it does not extend the window.
+    /// limit. An attempt over the limit is never sent to a domain controller, so it is not counted
+    /// and does not extend the time window.
     pub(in crate::apply) fn count_login_attempt(
         &mut self,
         context: &Context<'_>,
@@ -137,14 +145,14 @@ impl Batch<'_> {
     ) -> RuleResult<Accepted> {
         require_node(context)?;
 
-        let earlier = login_attempts_from(&self.txn, &attempt.login)?;
-        let counted = earlier.with(attempt, self.meta.time);
-        if let Some(attempts) = &counted {
+        let old_attempts = login_attempts_from(&self.txn, &attempt.login)?;
+        let new_attempts = old_attempts.try_add_attempt(attempt, self.meta.time);
+        if let Some(attempts) = &new_attempts {
             let key = keys::login_attempts(&attempt.login);
             self.txn.put(Table::Tallies, &key, codec::encode(attempts))?;
         }
 
-        Ok(Accepted::Done { changed: counted.is_some() })
+        Ok(Accepted::Done { changed: new_attempts.is_some() })
     }
 
     /// Resets an account's count of login attempts.
@@ -173,7 +181,7 @@ impl Batch<'_> {
         let attempts = LoginAttempts { unlocked_until, ..LoginAttempts::default() };
         self.txn.put(Table::Tallies, &keys::login_attempts(login), codec::encode(&attempts))?;
 
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     /// Ends the sessions and the login links that depend on a denied identity or certificate. Their
@@ -206,10 +214,11 @@ impl Batch<'_> {
         &mut self,
         is_affected: impl Fn(&Session) -> bool,
     ) -> Result<(), StoreError> {
-        self.update_sessions(|session| (!is_affected(&session)).then_some(session))
+        self.update_sessions(|session| if is_affected(&session) { None } else { Some(session) })
     }
 
-    /// Replaces each session with the result of `update`, and ends it if there is none.
+    /// Replaces each session with the result of `update`. Ends the session if `update` returns
+    /// `None`.
     pub(in crate::apply) fn update_sessions(
         &mut self,
         update: impl Fn(Session) -> Option<Session>,
@@ -219,8 +228,11 @@ impl Batch<'_> {
             let records = self.txn.range(Table::Sessions, &[], &from, SCAN_RECORDS)?;
             for (key, _) in &records {
                 let session: Option<Session> = self.txn.record(Table::Sessions, key)?;
-                match session.clone().and_then(&update) {
-                    unchanged if unchanged == session => {}
+                let updated_session = session.clone().and_then(&update);
+                if updated_session == session {
+                    continue;
+                }
+                match updated_session {
                     Some(new) => self.txn.put(Table::Sessions, key, codec::encode(&new))?,
                     None => self.txn.remove(Table::Sessions, key)?,
                 }

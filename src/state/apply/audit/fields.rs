@@ -77,8 +77,8 @@ pub(in crate::apply) fn grant(grantee: &Grantee, role: Role) -> AuditDetails {
     named_grant(grantee, role, &Text::default())
 }
 
-/// Returns the details of a grant, with the directory's name of a group. A person's name is left
-/// out, because an erasure would not find it there.
+/// Returns the details of a grant. For a group, they include its name in the directory. A person's
+/// display name is left out, because an erasure would not find it in this field.
 pub(in crate::apply) fn named_grant(grantee: &Grantee, role: Role, name: &Text) -> AuditDetails {
     let details = match grantee {
         Grantee::Operator(name) => AuditDetails::of(Detail::Grantee, name),
@@ -90,9 +90,8 @@ pub(in crate::apply) fn named_grant(grantee: &Grantee, role: Role, name: &Text) 
 }
 
 pub(in crate::apply) fn appointment(appointment: &crate::Appointment) -> AuditDetails {
-    let grantee = Grantee::of(&appointment.administrator);
-    let details = grantee.map(|grantee| grant(&grantee, Role::Administrator));
-    details
+    Grantee::of(&appointment.administrator)
+        .map(|grantee| grant(&grantee, Role::Administrator))
         .unwrap_or_default()
         .with_all(Detail::Credentials, &appointment.link)
         .with_flag(Detail::RootKey, true)
@@ -123,18 +122,19 @@ pub(in crate::apply) fn kinds(escrow: &Escrow) -> AuditDetails {
 }
 
 pub(in crate::apply) fn unlock_change(change: &UnlockChange) -> AuditFields {
-    let added = change.added.iter();
-    let removed = change.removed.iter();
     let details = AuditDetails::of(Detail::DetectedMs, change.detected_at.as_millis())
-        .with_all(Detail::AddedMethods, added.clone().map(|slot| slot.method))
-        .with_all(Detail::AddedSlots, added.filter_map(|slot| slot.number))
-        .with_all(Detail::RemovedMethods, removed.clone().map(|slot| slot.method))
-        .with_all(Detail::RemovedSlots, removed.filter_map(|slot| slot.number))
+        .with_all(Detail::AddedMethods, change.added.iter().map(|slot| slot.method))
+        .with_all(Detail::AddedSlots, change.added.iter().filter_map(|slot| slot.number))
+        .with_all(Detail::RemovedMethods, change.removed.iter().map(|slot| slot.method))
+        .with_all(Detail::RemovedSlots, change.removed.iter().filter_map(|slot| slot.number))
         .with_flag(Detail::Automatic, change.is_automatic);
 
-    let volume = Some(change.volume);
-    let user = change.account.clone();
-    AuditFields { volume, user, details, ..change.device.into() }
+    AuditFields {
+        volume: Some(change.volume),
+        user: change.account.clone(),
+        details,
+        ..change.device.into()
+    }
 }
 
 pub(in crate::apply) fn query(find: &FindQuery) -> AuditFields {
@@ -164,9 +164,11 @@ pub(in crate::apply) fn disclosure(disclose: &Disclose) -> AuditFields {
 }
 
 pub(in crate::apply) fn self_service(request: &DiscloseOwn) -> AuditFields {
-    let protector = Some(request.protector);
-    let reason = Some(request.reason.clone());
-    AuditFields { protector, reason, ..AuditFields::default() }
+    AuditFields {
+        protector: Some(request.protector),
+        reason: Some(request.reason.clone()),
+        ..AuditFields::default()
+    }
 }
 
 pub(in crate::apply) fn failure(failed: &DisclosureFailed) -> AuditFields {
@@ -198,11 +200,10 @@ pub(in crate::apply) fn disclosure_policy(policy: &DisclosurePolicy) -> AuditDet
 }
 
 pub(in crate::apply) fn erasure(erase: &EraseUser) -> AuditFields {
-    let logins = AuditDetails::default().with_all(Detail::Logins, &erase.person.logins);
-    AuditFields {
-        user: Some(erase.person.user.clone()),
-        ..logins.with_reason(&erase.reason).into()
-    }
+    let details = AuditDetails::default()
+        .with_all(Detail::Logins, &erase.person.logins)
+        .with_reason(&erase.reason);
+    AuditFields { user: Some(erase.person.user.clone()), ..details.into() }
 }
 
 pub(in crate::apply) fn retention(step: &RetentionStep) -> AuditFields {
@@ -216,14 +217,15 @@ pub(in crate::apply) fn retention(step: &RetentionStep) -> AuditFields {
     }
 }
 
-/// Returns the names of the edited settings and tables. Their values have records of their own.
+/// Returns the names of the edited settings and tables. Each changed value is audited in a separate
+/// record.
 pub(in crate::apply) fn settings(edits: &[SettingEdit]) -> AuditDetails {
     let names: BTreeSet<_> = edits.iter().map(|edit| edit.definition().name).collect();
     AuditDetails::default().with_all(Detail::Settings, names)
 }
 
-pub(in crate::apply) fn unseal(by: &UnsealedBy) -> AuditDetails {
-    match by {
+pub(in crate::apply) fn unseal(unsealed_by: &UnsealedBy) -> AuditDetails {
+    match unsealed_by {
         UnsealedBy::Order => event(AuditCode::AutoUnseal),
         UnsealedBy::Shares { node, numbers } => {
             AuditDetails::of(Detail::Node, node).with_all(Detail::Shares, numbers)
@@ -251,7 +253,7 @@ pub(in crate::apply) fn user_change(change: &UserChange) -> AuditFields {
     AuditFields {
         user: Some(change.user.clone()),
         protector: change.key,
-        version: change.key.map_or(KeyVersion::NONE, |_| KeyVersion::IMPORTED),
+        version: if change.key.is_some() { KeyVersion::IMPORTED } else { KeyVersion::NONE },
         ..change.device.into()
     }
 }

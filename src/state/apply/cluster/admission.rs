@@ -10,8 +10,9 @@ use crate::{Accepted, Rejection, StoreError, Table};
 impl Batch<'_> {
     /// Permits the handover of a certificate and the root key to a new server, and records it.
     ///
-    /// The same log entry denies the certificate. The inviting process allows it once the server
-    /// is a member, so an inviter that is killed leaves no usable certificate behind.
+    /// The same log entry puts the certificate on the deny-list. The inviting process lifts the
+    /// denial once the server is a member. If that process is killed earlier, the certificate stays
+    /// unusable.
     pub(in crate::apply) fn admit_node(
         &mut self,
         context: &Context<'_>,

@@ -23,24 +23,31 @@ impl Batch<'_> {
     ) -> RuleResult<Accepted> {
         let node = require_node(context)?;
         let last = backups_from(&self.txn)?;
-        // The proposer's clock counts, because the state's clock may have been ahead once.
+        // Use the proposer's time. The state's time may still be in the future if a clock was once
+        // ahead.
         let now = context.command.time;
-        if last.as_ref().is_some_and(|last| {
-            last.node != node && last.is_running(now) || last.newest_sequence() > newest
-        }) {
-            return Ok(Accepted::Done { changed: false });
+        if let Some(last) = &last {
+            let is_running_elsewhere = last.node != node && last.is_running(now);
+            if is_running_elsewhere || last.newest_sequence() > newest {
+                return Ok(Accepted::Done { changed: false });
+            }
         }
 
-        // A retry does not extend the node's time limit, so that another node gets its turn
-        // afterwards.
-        let retried = last.as_ref().filter(|last| {
-            last.running && last.node == node && last.age_ms(now) < 2 * limits::BACKUP_TIMEOUT_MS
-        });
-        let begun_at = retried.map_or(now, |last| last.begun_at);
+        // If this node retries its running backup, keep the original start time, so that its time
+        // limit expires and another node gets a turn. After twice the time limit, the other nodes
+        // have had their turn, and the start time is reset.
+        let begun_at = last
+            .as_ref()
+            .filter(|last| {
+                last.running
+                    && last.node == node
+                    && last.age_ms(now) < 2 * limits::BACKUP_TIMEOUT_MS
+            })
+            .map_or(now, |last| last.begun_at);
         let (stored, failure) = last.map(|last| (last.stored, last.failure)).unwrap_or_default();
         let record = BackupRecord { node, begun_at, running: true, stored, failure };
 
-        self.record_backup(context, &record)
+        self.store_and_audit_backup(context, &record)
     }
 
     /// Records that a node has finished and stored a scheduled backup. The backup is valid even if
@@ -55,14 +62,19 @@ impl Batch<'_> {
             return Ok(Accepted::Done { changed: false });
         };
 
-        record.running &= record.node != node;
-        let stored = &mut record.stored;
-        stored.retain(|other| other.location == file.location && other.name != file.name);
-        stored.push(file.clone());
-        stored.sort_by_key(|backup| backup.sequence);
-        stored.drain(..stored.len().saturating_sub(limits::MAX_RECORDED_BACKUPS));
+        // If another node has started a backup in the meantime, that backup is still running.
+        if record.node == node {
+            record.running = false;
+        }
 
-        self.record_backup(context, &record)
+        // Keep only the newest backups at the current location, with one entry for each name.
+        let backups = &mut record.stored;
+        backups.retain(|other| other.location == file.location && other.name != file.name);
+        backups.push(file.clone());
+        backups.sort_by_key(|backup| backup.sequence);
+        backups.drain(..backups.len().saturating_sub(limits::MAX_RECORDED_BACKUPS));
+
+        self.store_and_audit_backup(context, &record)
     }
 
     /// Records the error of a node's scheduled backup, and ends the node's exclusive right to it.
@@ -76,10 +88,12 @@ impl Batch<'_> {
             return Ok(Accepted::Done { changed: false });
         };
 
-        record.running &= record.node != node;
+        if record.node == node {
+            record.running = false;
+        }
         record.failure =
             Some(BackupFailure { node, at: context.command.time, error: error.clone() });
-        self.record_backup(context, &record)
+        self.store_and_audit_backup(context, &record)
     }
 
     /// Removes a backup or an audit archive from the inventory.
@@ -89,10 +103,11 @@ impl Batch<'_> {
         name: &Text,
     ) -> RuleResult<Accepted> {
         require_node(context)?;
-        let has_file = |record: &BackupRecord| record.stored.iter().any(|file| file.name == *name);
-        if let Some(mut record) = backups_from(&self.txn)?.filter(has_file) {
+        if let Some(mut record) = backups_from(&self.txn)?
+            && record.stored.iter().any(|file| file.name == *name)
+        {
             record.stored.retain(|file| file.name != *name);
-            return self.record_backup(context, &record);
+            return self.store_and_audit_backup(context, &record);
         }
 
         let key = keys::archive_file(name.as_str());
@@ -118,22 +133,25 @@ impl Batch<'_> {
         self.remove_automatic_deletion()?;
         self.index_all_origins()?;
 
-        // A server of the restored cluster may have the node id of a server on another host.
+        // Forget the network unlock addresses. They are stored by node id, and after a restore the
+        // same node id may belong to a server on another host.
         if self.txn.get(Table::Controls, &keys::UNLOCK_ADDRESSES.into())?.is_some() {
             self.txn.remove(Table::Controls, &keys::UNLOCK_ADDRESSES.into())?;
         }
         Ok(accepted)
     }
 
-    /// Returns true if the command is a rollback that begins its term. An elected leader begins its
-    /// term with a blank entry, so no proposal can pass for a rollback.
+    /// Returns true if the command is a rollback and the first entry of its term. An elected leader
+    /// always begins its term with a blank entry, so a normal proposal can never be mistaken for a
+    /// rollback.
     pub(in crate::apply) fn is_rollback(&self, context: &Context<'_>) -> bool {
         matches!(context.command.body, CommandBody::Rollback { .. })
             && self.previous.position.term < context.position.term
     }
 
     /// Records that the cluster continues from disk copies, which is a restore on the same servers.
-    /// The new epoch needs the root key, so a server adds it later.
+    /// A rollback requires a new epoch of the escrow key. Creating the epoch needs the root key, so
+    /// this only sets a flag, and a server adds the epoch later.
     pub(in crate::apply) fn roll_back(
         &mut self,
         context: &Context<'_>,
@@ -177,12 +195,15 @@ impl Batch<'_> {
 
         self.meta.add_lost_period(state_time);
 
-        // The age of the backup explains why the clock is ahead of the counted time.
+        // After a restore, the wall clock is ahead of the counted time by the age of the backup.
+        // That is expected, so accept the clock.
         if matches!(self.meta.clock_status(), crate::ClockStatus::Ahead(_)) {
             self.meta.accept_clock();
         }
 
-        // They may have been cancelled since the backup, and holds may have been placed.
+        // End everything that is pending or grants access. Any of it may have been cancelled or
+        // revoked since the backup, and a hold may have been placed on a device that awaits
+        // deletion.
         self.void_changes(context, AuditCode::Restore, |_| true)?;
         self.cancel_all_deletions(context, AuditCode::Restore)?;
         self.end_service_tokens(context, |_| true)?;
@@ -191,15 +212,19 @@ impl Batch<'_> {
         self.end_any_mass_recovery(context, AuditCode::Restore)?;
         self.end_sessions(|_| true)?;
 
-        // A scheduled backup records itself as running, on a node that no longer exists. The
-        // original cluster may have deleted the earlier backups since, so they are not expected.
+        // The state in a scheduled backup shows that backup as still running, on a node that no
+        // longer exists, so clear the flag. The original cluster may since have deleted the earlier
+        // backups, so clear their location, which stops them from being expected.
         if let Some(mut last) = backups_from(&self.txn)? {
-            last.stored.iter_mut().for_each(|file| file.location = 0);
+            for file in &mut last.stored {
+                file.location = 0;
+            }
             self.put_backups(&BackupRecord { running: false, ..last })?;
         }
 
         self.meta.restored = Some(match self.meta.unconfirmed_restore() {
-            // The changes that the earlier restore undid still have to be repeated.
+            // An earlier restore is still unconfirmed. Keep its starting point, because the changes
+            // that it undid still have to be repeated.
             Some(earlier) => RestoreStatus { index, backup_time, newer: 0, ..earlier },
             None => RestoreStatus {
                 index,
@@ -225,12 +250,13 @@ impl Batch<'_> {
         }
 
         self.meta.rehearsed_at = self.meta.time;
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     /// Records an administrator's confirmation that the changes undone by the restore were
-    /// repeated, which allows the cluster to be unsealed. The role alone is not enough, because its
-    /// revocation may be among those changes.
+    /// repeated, which allows the cluster to be unsealed. The administrator must also prove
+    /// possession of the root key, because the restore may have undone the revocation of their
+    /// role.
     pub(in crate::apply) fn confirm_restore(
         &mut self,
         context: &Context<'_>,
@@ -250,7 +276,8 @@ impl Batch<'_> {
             restored.confirmed = true;
         }
 
-        // A new host's clock may have been behind at the restore. Nothing was disclosed since.
+        // Extend the lost period to now, because the new host's clock may have been behind at the
+        // time of the restore. Nothing has been disclosed since the restore.
         if changed && let Some(period) = self.meta.lost_periods.last_mut() {
             period.until = period.until.max(self.meta.time);
         }
@@ -265,7 +292,8 @@ impl Batch<'_> {
             && device.first_seen.max(device.last_contact) <= restored.state_time
         {
             restored.called += 1;
-            // A rollback counts the devices before the last entries of the log are applied.
+            // After a rollback, `devices` may be too low, because it was counted before the last
+            // log entries were applied.
             restored.devices = restored.devices.max(restored.called);
         }
     }
@@ -276,23 +304,24 @@ impl Batch<'_> {
         &mut self,
         device: &Device,
     ) -> Result<(), StoreError> {
-        let Some(restored) = self.meta.restored else { return Ok(()) };
-        if device.id == DeviceId::SETUP_CHECK || device.first_seen > restored.state_time {
+        let Some(restore) = self.meta.restored else { return Ok(()) };
+        if device.id == DeviceId::SETUP_CHECK || device.first_seen > restore.state_time {
             return Ok(());
         }
 
+        // A key that was stored after the restore shows that the device is already counted.
         for key in device.volumes.iter().filter_map(|volume| volume.key) {
             let key = key_record(&self.txn, key.protector, key.version)?;
-            if key.is_some_and(|key| key.position.index > restored.index) {
+            if key.is_some_and(|key| key.position.index > restore.index) {
                 return Ok(());
             }
         }
 
-        self.meta.restored = Some(RestoreStatus { newer: restored.newer + 1, ..restored });
+        self.meta.restored = Some(RestoreStatus { newer: restore.newer + 1, ..restore });
         Ok(())
     }
 
-    fn record_backup(
+    fn store_and_audit_backup(
         &mut self,
         context: &Context<'_>,
         record: &BackupRecord,

@@ -1,7 +1,8 @@
 //! Advances the cluster's clock, and corrects the stored dates when the state's time goes back.
 //!
-//! A record that expires keeps the time that it had left. A delay that began in the future begins
-//! again. A new kind of record with such a date needs a line in [`Batch::correct_dates`].
+//! A record that expires keeps its remaining lifetime. A delay whose start is now in the future
+//! starts again. Any new kind of record with an expiry or a delay must be added to
+//! [`Batch::correct_dates`].
 
 use bytes::Bytes;
 use holdfast_core::domain::{AuditCode, AuditDetails, DAY_MS, Detail, Right, Timestamp};
@@ -22,7 +23,8 @@ struct Correction {
     /// The state's time after the step.
     now: Timestamp,
     size_ms: u64,
-    /// The records that began after this time move back. The others expire as first intended.
+    /// Only records that began after this time are moved back. Earlier records have correct dates
+    /// and keep them.
     wrong_after: Timestamp,
 }
 
@@ -34,7 +36,8 @@ impl Correction {
 
     /// Corrects the dates of a record that expires. The first date is its start.
     fn shift<const N: usize>(self, dates: [&mut Timestamp; N]) {
-        let ms = dates.first().map_or(0, |start| self.shift_ms(**start));
+        let Some(start) = dates.first() else { return };
+        let ms = self.shift_ms(**start);
         for date in dates {
             *date = earlier(*date, ms);
         }
@@ -53,28 +56,33 @@ impl Batch<'_> {
         context: &Context<'_>,
         reading: Option<ClockReading>,
     ) -> Result<(), StoreError> {
-        let before = self.meta.time;
+        let previous_time = self.meta.time;
         let Some(reading) = reading else {
             // Only an entry that no leader has proposed, as in a test, has no reading.
-            self.meta.time = before.max(context.command.time);
+            self.meta.time = previous_time.max(context.command.time);
             return Ok(());
         };
 
-        let trusted_until = self.meta.clock.as_ref().map_or(before, |clock| clock.trusted_until);
+        let trusted_until =
+            self.meta.clock.as_ref().map_or(previous_time, |clock| clock.trusted_until);
         let steps_before = self.meta.clock.as_ref().map(ClusterClock::accepted_steps_ms);
-        if self.meta.advance_clock(reading) {
-            // The second administrator must approve the clock that the first one has seen.
+        let has_clock_changed = self.meta.advance_clock(reading);
+        if has_clock_changed {
+            // Void any pending acceptance of the clock. Otherwise the second administrator would
+            // approve a different clock from the one that the first administrator saw.
             self.void_changes(context, AuditCode::Superseded, |old| {
                 old.body == CommandBody::AcceptClock
             })?;
         }
 
         if self.meta.clock.as_ref().map(ClusterClock::accepted_steps_ms) < steps_before {
-            // The wrong time had been accepted, so every expiry is final, and all records move.
-            return self.correct_dates(before, Timestamp::default());
+            // The sum of the accepted steps has shrunk, so a wrong time that had been accepted was
+            // undone. Move all records back, so that a record that expired under the wrong time
+            // stays expired.
+            return self.correct_dates(previous_time, Timestamp::default());
         }
 
-        self.correct_dates(before, trusted_until.min(self.meta.time))
+        self.correct_dates(previous_time, trusted_until.min(self.meta.time))
     }
 
     /// Accepts the servers' wall clock as correct.
@@ -83,18 +91,20 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let before = self.meta.time;
+        let previous_time = self.meta.time;
         let changed = self.meta.clock_status() != ClockStatus::Trusted;
         if changed {
             self.meta.accept_clock();
-            // The wrong time had been accepted, so every expiry is final, and all records move.
-            self.correct_dates(before, Timestamp::default())?;
+            // All records move back, not only those that began while the clock was in doubt. A
+            // record that expired under the wrong time therefore stays expired.
+            self.correct_dates(previous_time, Timestamp::default())?;
         }
 
         self.finish_change(context, changed)
     }
 
-    /// Returns the time of the next audit record, and its details with the marks of a wrong clock.
+    /// Returns the time of the next audit record, and adds flags to its details if the clock is in
+    /// doubt or was set back.
     pub(in crate::apply) fn date_record(
         &mut self,
         details: AuditDetails,
@@ -107,30 +117,44 @@ impl Batch<'_> {
             is_set_back = time < clock.last_audited;
             clock.last_audited = time;
         }
+
+        // The times in the audit log ascend only within a run, so record that a new run starts
+        // here.
         if is_set_back {
             let sequence = self.meta.audit.sequence + 1;
             self.txn.insert(Table::Controls, keys::audit_run(sequence), keys::sequence(sequence));
         }
 
-        let details = details.with_flag(Detail::ClockInDoubt, status != ClockStatus::Trusted);
-        (time, details.with_flag(Detail::ClockSetBack, is_set_back))
+        let details = details
+            .with_flag(Detail::ClockInDoubt, status != ClockStatus::Trusted)
+            .with_flag(Detail::ClockSetBack, is_set_back);
+        (time, details)
     }
 
     /// Corrects the dates of a device that lie in the future. There are too many devices to correct
     /// in one log entry, so each is corrected when it is next written.
     pub(in crate::apply) fn correct_device(&self, device: &mut Device) {
-        let marks = device.retired.iter_mut().map(|mark| &mut mark.at);
-        let runs = device.runs.iter_mut().map(|run| &mut run.reported_at);
-        let volumes = device.volumes.iter_mut().flat_map(|volume| {
-            let keys = volume.run_keys.iter_mut().map(|key| &mut key.reported_at);
-            keys.chain([&mut volume.rotation_deferred_at])
-        });
-        let device_dates =
-            [&mut device.first_seen, &mut device.last_contact, &mut device.merged_at];
-        let dates = device_dates.into_iter().chain(&mut device.id_conflict_at);
+        let now = self.meta.time;
+        let clamp_to_now = |date: &mut Timestamp| *date = now.min(*date);
 
-        for date in dates.chain(marks).chain(runs).chain(volumes) {
-            *date = self.meta.time.min(*date);
+        clamp_to_now(&mut device.first_seen);
+        clamp_to_now(&mut device.last_contact);
+        clamp_to_now(&mut device.merged_at);
+        if let Some(date) = &mut device.id_conflict_at {
+            clamp_to_now(date);
+        }
+        if let Some(mark) = &mut device.retired {
+            clamp_to_now(&mut mark.at);
+        }
+
+        for run in &mut device.runs {
+            clamp_to_now(&mut run.reported_at);
+        }
+        for volume in &mut device.volumes {
+            for key in &mut volume.run_keys {
+                clamp_to_now(&mut key.reported_at);
+            }
+            clamp_to_now(&mut volume.rotation_deferred_at);
         }
     }
 
@@ -199,7 +223,7 @@ impl Batch<'_> {
     }
 
     fn correct_counters(&mut self, step: Correction) -> Result<(), StoreError> {
-        self.for_each_record(Table::Tallies, &[], |key, value| {
+        self.replace_each_record(Table::Tallies, &[], |key, value| {
             if key.starts_with(keys::LOGIN_ATTEMPTS_PREFIX) {
                 let mut attempts: LoginAttempts = codec::decode(key, value)?;
                 let LoginAttempts { internal, self_service, domain, unlocked_until } =
@@ -221,6 +245,7 @@ impl Batch<'_> {
             Ok(codec::encode(&tallies))
         })?;
 
+        // Remove the daily totals from today onwards, which were stored under the wrong time.
         let today = keys::day(u32::try_from(step.now.as_millis() / DAY_MS).unwrap_or(u32::MAX));
         for (key, _) in self.txn.range(Table::Totals, &[], &today, SCAN_RECORDS)? {
             self.txn.remove(Table::Totals, &key)?;
@@ -234,7 +259,9 @@ impl Batch<'_> {
 
         self.update_all(Table::Controls, keys::CHANGE_PREFIX, |change: &mut PendingChange| {
             step.clamp(&mut change.proposed_at);
-            change.waiting_since.iter_mut().for_each(|since| step.clamp(since));
+            if let Some(since) = &mut change.waiting_since {
+                step.clamp(since);
+            }
         })?;
 
         self.update_all(Table::Grants, &[], |grant: &mut Grant| step.clamp(&mut grant.granted_at))?;
@@ -246,7 +273,9 @@ impl Batch<'_> {
         self.update_all(Table::Controls, keys::SYNCS, |syncs: &mut Syncs| {
             for status in &mut syncs.statuses {
                 step.clamp(&mut status.first_reported_at);
-                status.succeeded_at.iter_mut().for_each(|at| step.clamp(at));
+                if let Some(succeeded_at) = &mut status.succeeded_at {
+                    step.clamp(succeeded_at);
+                }
             }
         })
     }
@@ -258,7 +287,7 @@ impl Batch<'_> {
         prefix: &[u8],
         mut change: impl FnMut(&mut T),
     ) -> Result<(), StoreError> {
-        self.for_each_record(table, prefix, |key, value| {
+        self.replace_each_record(table, prefix, |key, value| {
             let mut record: T = codec::decode(key, value)?;
             change(&mut record);
             Ok(codec::encode(&record))
@@ -266,7 +295,7 @@ impl Batch<'_> {
     }
 
     /// Replaces the value of every record of `table` whose key starts with `prefix`.
-    fn for_each_record(
+    fn replace_each_record(
         &mut self,
         table: Table,
         prefix: &[u8],

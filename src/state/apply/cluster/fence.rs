@@ -9,7 +9,7 @@ use crate::records::keys;
 use crate::{Accepted, FenceStep, FormerServers, Rejection, StoreError, Table, codec};
 
 impl Batch<'_> {
-    pub(in crate::apply) fn fence_step(
+    pub(in crate::apply) fn apply_fence_step(
         &mut self,
         context: &Context<'_>,
         step: &FenceStep,
@@ -20,17 +20,19 @@ impl Batch<'_> {
                 require_node(context)?;
                 let now = context.command.time.as_millis();
                 let generation = now.max(former.generation.saturating_add(1));
-                let combined = [former.servers.as_slice(), servers].concat();
-                let (_, newest) =
-                    combined.split_at(combined.len().saturating_sub(limits::MAX_FORMER_SERVERS));
+                let all_servers = [former.servers.as_slice(), servers].concat();
+                let excess = all_servers.len().saturating_sub(limits::MAX_FORMER_SERVERS);
+                let (_, newest) = all_servers.split_at(excess);
 
-                // This drops the orders in the backup, so that a restore never stops a server.
+                // Rebuild the list, which drops the fence orders that were in the backup. A restore
+                // by itself must never stop a server.
                 former = FormerServers { generation, servers: Vec::new() };
                 former.add(newest);
             }
             FenceStep::Discover { servers } => {
                 require_node(context)?;
-                if !former.add(servers) {
+                let changed = former.add(servers);
+                if !changed {
                     return Ok(Accepted::Done { changed: false });
                 }
             }
@@ -40,22 +42,25 @@ impl Batch<'_> {
                 }
 
                 let fields = order.fields();
-                let named = former
+                if fields.generation != former.generation {
+                    return Err(Rejection::UnknownFormerServer.into());
+                }
+                let server = former
                     .servers
                     .iter_mut()
-                    .find(|server| server.is(fields.node, fields.incarnation));
-                let named = named.filter(|_| fields.generation == former.generation);
-                let server = named.ok_or(Rejection::UnknownFormerServer)?;
+                    .find(|server| server.is(fields.node, fields.incarnation))
+                    .ok_or(Rejection::UnknownFormerServer)?;
 
                 server.order = Some(order.clone());
                 server.is_fenced = false;
                 self.put_former_servers(&former)?;
-                return self.finish_change(context, true);
+                return self.finish_effective_change(context);
             }
             FenceStep::Response { node, order, is_fenced } => {
                 require_node(context)?;
                 let Some(server) = former.servers.iter_mut().find(|server| {
-                    (server.node, server.order_id()) == (*node, Some(*order))
+                    server.node == *node
+                        && server.order_id() == Some(*order)
                         && server.is_fenced != *is_fenced
                 }) else {
                     return Ok(Accepted::Done { changed: false });

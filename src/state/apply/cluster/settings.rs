@@ -24,23 +24,25 @@ impl Batch<'_> {
 
         let old = settings_from(&self.txn, &SettingGroup::ALL)?;
         let new = old.clone().with(edits);
-        // The server has checked this before it proposed the command, so another change came first.
+        // The server ran the same check before it proposed the command. If the check fails here,
+        // another change of the settings was applied in between.
         old.check_stored_secrets(&new).map_err(|_| Rejection::SettingsChanged)?;
 
-        let pending = self.pending_changes()?;
-        if !context.is_released && edits.is_outdated(&settings_version(&old, &pending)) {
-            // A form that is sent twice conflicts only with itself.
+        let pending_changes = self.pending_changes()?;
+        if !context.is_released && edits.is_outdated(&settings_version(&old, &pending_changes)) {
+            // The edits were based on an older version of the settings. That is no conflict if the
+            // same form was sent twice: its edits are then either applied already or pending.
             if old == new {
                 return Ok(Accepted::Done { changed: false });
             }
-            if pending.iter().all(|change| change.command.body != context.command.body) {
+            if pending_changes.iter().all(|change| change.command.body != context.command.body) {
                 return Err(Rejection::SettingsChanged.into());
             }
         }
 
         let changes = old.describe_changes(&new);
         if changes.is_empty() {
-            return self.finish_change(context, false);
+            return self.finish_ineffective_change(context);
         }
 
         for group in SettingEdit::groups(edits) {
@@ -51,19 +53,20 @@ impl Batch<'_> {
         }
 
         if old.provider_digest() != new.provider_digest() {
-            // These name identities of the previous provider. With a new identity, the proposer
-            // could approve their own change.
+            // Void the pending changes that name identities of the previous provider. The proposer
+            // has a new identity under the new provider, and could otherwise approve their own
+            // change.
             self.void_changes(context, AuditCode::ProviderChanged, |command| {
                 matches!(command.actor, Actor::Oidc(_))
                     || matches!(command.body, CommandBody::LinkCredentials { .. })
             })?;
         }
 
-        let first = self.meta.audit.sequence + 1;
+        let first_sequence = self.meta.audit.sequence + 1;
         for details in changes {
             self.record(context, AuditAction::SettingChange, AuditOutcome::Ok, details.into());
         }
-        self.extend_setting_history(first)?;
+        self.extend_setting_history(first_sequence)?;
 
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
@@ -86,7 +89,7 @@ impl Batch<'_> {
             self.txn.remove(Table::Deletions, &key)?;
         }
 
-        // The decoder omits the removed setting.
+        // Decoding drops the removed setting, so writing the group back deletes it.
         let settings = settings_from(&self.txn, &[SettingGroup::Retention])?;
         self.put_settings(&settings, SettingGroup::Retention)
     }
@@ -106,8 +109,10 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Ends the sessions whose claims a change of the login makes outdated, except those of the
-    /// people who make the change, who may have to correct it. A login link has no such claims.
+    /// Ends the sessions whose claims were verified under the old login settings. The sessions of
+    /// the proposer and the approver are kept, because they may have to correct the change.
+    /// Sessions from login links are also kept, because their claims do not depend on these
+    /// settings.
     fn apply_login_change(
         &mut self,
         context: &Context<'_>,
@@ -115,11 +120,13 @@ impl Batch<'_> {
         new: &Settings,
     ) -> Result<(), StoreError> {
         let is_outdated = old.login_digest() != new.login_digest();
-        // Only two people can vouch for claims from the old settings.
+        // The authors' old claims are accepted under the new settings only if a second person
+        // approved the change.
         let is_approved = context.approver.is_some();
         let changes_factor = old.changed_keys(new).any(|key| key.starts_with("oidc.second_factor"));
-        // With a session under the old identity and another under the new one, one person could
-        // approve their own changes.
+        // In two-person mode, a change of provider ends the authors' sessions too. Otherwise one
+        // person could have sessions under both the old and the new identity, and approve their own
+        // changes.
         let keeps_authors =
             self.meta.mode == Mode::Standard || old.provider_digest() == new.provider_digest();
         let authors = [Some(&context.command.actor), context.approver];
@@ -128,7 +135,9 @@ impl Batch<'_> {
             let is_author = keeps_authors
                 && authors.contains(&Some(&session.person))
                 && !session.claims.is_self_service_only;
-            session.has_changed_login |= is_author;
+            if is_author {
+                session.has_changed_login = true;
+            }
             if is_author && is_approved && session.certificate.is_none() {
                 session.claims.login_digest = new.login_digest();
             }
@@ -140,12 +149,13 @@ impl Batch<'_> {
                 session.claims.lacks_second_factor = new.requires_second_factor();
             }
 
-            (!is_outdated || is_author || session.certificate.is_some()).then_some(session)
+            let is_kept = !is_outdated || is_author || session.certificate.is_some();
+            is_kept.then_some(session)
         })
     }
 
-    /// Records an accepted test mail. The tested settings may never be saved, so the evidence for
-    /// those in force is kept.
+    /// Records that a test mail was accepted. The tested settings may never be saved, so an earlier
+    /// test of the current settings is kept as well.
     pub(in crate::apply) fn record_mail_test(
         &mut self,
         context: &Context<'_>,
@@ -155,11 +165,11 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let in_force = settings_from(&self.txn, &[SettingGroup::Mail])?.mail_digest();
-        self.meta.mail_tests.retain(|tested| *tested == in_force);
+        let current_digest = settings_from(&self.txn, &[SettingGroup::Mail])?.mail_digest();
+        self.meta.mail_tests.retain(|tested_digest| *tested_digest == current_digest);
         self.meta.mail_tests.insert(digest);
 
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     /// Adds the audit records from `first` to the newest one to the history of the settings.

@@ -6,11 +6,11 @@ use crate::apply::{Batch, Context, RuleResult};
 use crate::{Accepted, StateVersion};
 
 impl Batch<'_> {
-    /// Raises the state version to `to`, unless it is at least that already.
+    /// Raises the state version to `version`, unless it is at least that already.
     pub(in crate::apply) fn raise_version(
         &mut self,
         context: &Context<'_>,
-        to: StateVersion,
+        version: StateVersion,
     ) -> RuleResult<Accepted> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCluster)? {
             return Ok(accepted);
@@ -18,10 +18,10 @@ impl Batch<'_> {
 
         // Later log entries may require this version. Continuing without support for it would make
         // the replicas diverge.
-        to.check(self.supported_version)?;
+        version.check(self.supported_version)?;
 
-        let changed = to > self.meta.version;
-        self.meta.version = self.meta.version.max(to);
+        let changed = version > self.meta.version;
+        self.meta.version = self.meta.version.max(version);
         self.finish_change(context, changed)
     }
 }

@@ -1,6 +1,6 @@
 //! Check-ins: devices confirm that their last reports are still accurate.
 //!
-//! A check-in has the effect of the repeated report, because the report is rebuilt from the
+//! A check-in has the same effect as sending the last report again: the report is rebuilt from the
 //! device's record and stored by the same rule. A check-in is never rejected. If anything is
 //! unusual, the device is told to send a full report, which is then accepted or rejected and
 //! audited like any other.
@@ -13,9 +13,9 @@ use crate::records::Device;
 use crate::{Accepted, CheckIn, Command, CommandBody, ReportCompliance};
 
 impl Batch<'_> {
-    /// Stores a node's batch of check-ins. The batch is not remembered for deduplication, because
-    /// a stored check-in outdates its own digest.
-    pub(in crate::apply) fn check_ins(
+    /// Stores a node's batch of check-ins. The batch needs no deduplication: storing a check-in
+    /// changes the device's digest, so a repeated check-in no longer matches and is ignored.
+    pub(in crate::apply) fn store_check_ins(
         &mut self,
         context: &Context<'_>,
         check_ins: &[CheckIn],
@@ -24,7 +24,7 @@ impl Batch<'_> {
 
         let mut responses = Vec::new();
         for check_in in check_ins {
-            let response = match self.check_in(context, check_in) {
+            let response = match self.store_check_in(context, check_in) {
                 Ok(response) => response,
                 Err(RuleError::Refused(_) | RuleError::OutOfScope(_)) => Accepted::Nothing,
                 Err(fault @ RuleError::Fault(_)) => return Err(fault),
@@ -36,11 +36,11 @@ impl Batch<'_> {
 
     /// Stores one check-in as a report of its device. Returns `Nothing`, and changes nothing,
     /// unless the digest is current.
-    fn check_in(&mut self, batch: &Context<'_>, check_in: &CheckIn) -> RuleResult<Accepted> {
-        let device = self.device(check_in.device)?;
-        let Some(device) = device.filter(|device| device.digest() == check_in.digest) else {
+    fn store_check_in(&mut self, batch: &Context<'_>, check_in: &CheckIn) -> RuleResult<Accepted> {
+        let Some(device) = self.device(check_in.device)? else { return Ok(Accepted::Nothing) };
+        if device.digest() != check_in.digest {
             return Ok(Accepted::Nothing);
-        };
+        }
 
         let report = last_report(&device);
         let command = Command {
@@ -65,8 +65,16 @@ impl Batch<'_> {
 
 /// Rebuilds the last report of a device from its record, without the users and the logins.
 fn last_report(device: &Device) -> ReportCompliance {
-    let present = device.volumes.iter().filter(|volume| !volume.gone);
-    let run = device.runs.first().filter(|run| run.reported_at == device.last_contact);
+    let volumes = device
+        .volumes
+        .iter()
+        .filter(|volume| !volume.gone)
+        .filter_map(|volume| volume.compliance.clone())
+        .map(|(compliance, _)| compliance)
+        .collect();
+    let run =
+        device.runs.first().filter(|run| run.reported_at == device.last_contact).map(|run| run.id);
+
     ReportCompliance {
         device: device.id,
         host_name: device.host_name.clone(),
@@ -75,10 +83,10 @@ fn last_report(device: &Device) -> ReportCompliance {
         agent_version: device.agent_version.clone(),
         model: device.model.clone(),
         serial_number: device.serial_number.clone(),
-        run: run.map(|run| run.id),
+        run,
         users: Vec::new(),
         logins: Vec::new(),
-        volumes: present.filter_map(|volume| Some(volume.compliance.clone()?.0)).collect(),
+        volumes,
         has_tpm: device.has_tpm,
         is_portable: device.is_portable,
     }

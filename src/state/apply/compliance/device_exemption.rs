@@ -8,7 +8,8 @@ use crate::{Accepted, Rejection, RequestExemption, Table};
 
 impl Batch<'_> {
     /// Records a request to exempt a device or a volume. An exemption that has not expired stays as
-    /// it is. The device itself cannot make this request, because it stops the encryption.
+    /// it is. The device itself may not make this request, because the exemption stops its
+    /// encryption.
     pub(super) fn request_device_exemption(
         &mut self,
         context: &Context<'_>,
@@ -18,16 +19,17 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let permitted = self.authorize(context, Right::RequestExemptions)?;
-        self.check_device_scope(&permitted, request.device.ok_or(Rejection::UnknownDevice)?)?;
+        let authorization = self.authorize(context, Right::RequestExemptions)?;
+        let device = request.device.ok_or(Rejection::UnknownDevice)?;
+        self.check_device_scope(&authorization, device)?;
 
-        let known = self.find_device_exemption(request.device, &request.subject)?;
-        match known.filter(|known| known.until > self.meta.time) {
-            Some(known) if known.state == ExemptionState::Refused => {
-                return Err(Rejection::ExemptionRefused(known.until).into());
+        if let Some(exemption) = self.find_device_exemption(request.device, &request.subject)?
+            && exemption.until > self.meta.time
+        {
+            if exemption.state == ExemptionState::Refused {
+                return Err(Rejection::ExemptionRefused(exemption.until).into());
             }
-            Some(_) => return self.finish_change(context, false),
-            None => {}
+            return self.finish_ineffective_change(context);
         }
 
         self.put_exemption(&ExemptionRecord {
@@ -42,7 +44,7 @@ impl Batch<'_> {
             request: None,
             sequence: self.meta.audit.sequence + 1,
         })?;
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     /// Returns the stored exemption of a device or a volume, if any. Rejects an unknown device or
@@ -53,14 +55,14 @@ impl Batch<'_> {
         subject: &ExemptionSubject,
     ) -> RuleResult<Option<ExemptionRecord>> {
         let id = device.ok_or(Rejection::UnknownDevice)?;
-        let known = self.device(id)?.ok_or(Rejection::UnknownDevice)?;
+        let stored_device = self.device(id)?.ok_or(Rejection::UnknownDevice)?;
 
         let key = keys::scoped_exemption(device, subject);
         let record: Option<ExemptionRecord> = self.txn.record(Table::Exemptions, &key)?;
 
-        let is_unknown = |volume| known.volumes.iter().all(|recorded| recorded.id != volume);
         if record.is_none()
-            && subject.volume().is_some_and(is_unknown)
+            && let Some(volume_id) = subject.volume()
+            && stored_device.volumes.iter().all(|volume| volume.id != volume_id)
             && self.meta.unconfirmed_restore().is_none()
         {
             return Err(Rejection::UnknownVolume.into());

@@ -1,9 +1,11 @@
-//! Findings that no single report shows: a volume key that several machines share, and the finding
-//! of a volume that is no longer reported. Both affect only the verdict and the evidence.
+//! Findings that cannot be derived from a single report. There are two kinds: a volume key that
+//! several machines share, and a finding that remains after its volume is no longer reported. Both
+//! affect only the verdict and the evidence.
 //!
-//! A disk that has moved to another machine brings its volume key along, so a key is shared only if
-//! the earlier machine reports it again afterwards. The index of volume keys is read when a device
-//! reports a new key, and at the next report of the devices that had the key before.
+//! A disk that moves to another machine keeps its volume key. A key therefore counts as shared only
+//! if the earlier machine reports it again after the new machine did. To detect this, the index of
+//! volume keys is read when a device reports a new key. The other devices with that key are marked
+//! as contested, and are checked at their next report.
 //!
 //! Removable volumes are left out, because they move back and forth between two reports.
 
@@ -19,13 +21,21 @@ use crate::query::Source as _;
 use crate::records::{Device, Volume};
 use crate::{Accepted, Rejection, StoreError, Table};
 
+/// The value of `volume_key_hash` for a volume whose key hash is not known.
+const NO_HASH: u64 = 0;
+
 fn index_key(hash: u64, device: DeviceId) -> Bytes {
     [&hash.to_be_bytes()[..], device.as_bytes()].concat().into()
 }
 
 /// Returns the hashes under which a device is in the index.
 fn key_hashes(device: &Device) -> BTreeSet<u64> {
-    device.volumes.iter().map(|volume| volume.volume_key_hash).filter(|hash| *hash != 0).collect()
+    device
+        .volumes
+        .iter()
+        .map(|volume| volume.volume_key_hash)
+        .filter(|hash| *hash != NO_HASH)
+        .collect()
 }
 
 /// The volumes of a device before a report is applied.
@@ -38,38 +48,47 @@ pub(in crate::apply) struct EarlierVolumes {
 
 impl EarlierVolumes {
     pub(in crate::apply) fn of(device: &Device) -> Self {
-        let present = device.volumes.iter().filter(|volume| !volume.gone);
-        Self { hashes: key_hashes(device), present: present.map(|volume| volume.id).collect() }
+        let present =
+            device.volumes.iter().filter(|volume| !volume.gone).map(|volume| volume.id).collect();
+        Self { hashes: key_hashes(device), present }
     }
 }
 
-/// Gives a volume a new hash. The finding belongs to the key, so a new volume id keeps it and a
-/// re-encryption ends it.
+/// Sets the key hash of a volume. A shared-key finding follows the key, not the volume id: the
+/// volume takes over the finding of any volume with the same hash, and loses the finding of its old
+/// key, as after a re-encryption.
 fn replace_volume_key(device: &mut Device, id: VolumeId, hash: u64) {
-    let mut same_key = device.volumes.iter().filter(|volume| volume.volume_key_hash == hash);
-    let known = same_key.find_map(Volume::shared_key).copied();
+    let shared_key_finding = device
+        .volumes
+        .iter()
+        .filter(|volume| volume.volume_key_hash == hash)
+        .find_map(Volume::shared_key)
+        .copied();
 
     if let Some(volume) = device.volume_mut(id) {
         volume.findings.retain(|record| !record.is_shared_key());
-        volume.findings.extend(known);
+        if let Some(finding) = shared_key_finding {
+            volume.findings.push(finding);
+        }
         volume.volume_key_hash = hash;
     }
 }
 
-/// Decides which volumes still count although the new report omits them. A volume that another one
-/// has replaced at its mount point does not.
+/// Decides which volumes keep their findings although the new report omits them. A volume does not
+/// keep them if another volume has replaced it at its mount point, or if it has moved to another
+/// device.
 pub(in crate::apply) fn remember_missing_volumes(
     device: &mut Device,
     reports: &[VolumeCompliance],
 ) {
     for volume in &mut device.volumes {
         let Some((last, _)) = &volume.compliance else { continue };
-        let is_same_or_successor = |report: &VolumeCompliance| {
-            report.volume == last.volume || report.mount_point == last.mount_point
-        };
-        volume.is_remembered = !reports.iter().any(is_same_or_successor)
-            && volume.moved_to.is_none()
-            && if volume.gone { volume.is_remembered } else { volume.has_lasting_finding() };
+        let is_listed_or_replaced = reports
+            .iter()
+            .any(|report| report.volume == last.volume || report.mount_point == last.mount_point);
+        let has_finding =
+            if volume.gone { volume.is_remembered } else { volume.has_lasting_finding() };
+        volume.is_remembered = !is_listed_or_replaced && volume.moved_to.is_none() && has_finding;
     }
 }
 
@@ -81,12 +100,17 @@ impl Batch<'_> {
         reports: &[VolumeCompliance],
         earlier: &EarlierVolumes,
     ) -> Result<(), StoreError> {
-        let built_in = reports.iter().filter(|report| report.kind != VolumeKind::RemovableData);
-        // A header that cannot be read now has no hash, which repairs nothing.
-        for report in built_in.filter(|report| report.volume_key_hash != 0) {
+        for report in reports {
             let hash = report.volume_key_hash;
+            // A volume whose header cannot be read has no hash. Skip it, so that it keeps its
+            // last known hash and any finding.
+            if report.kind == VolumeKind::RemovableData || hash == NO_HASH {
+                continue;
+            }
+
             let Some(volume) = device.volume(report.volume) else { continue };
-            // A disk that was away may have been in another machine.
+            // The key also counts as new if the volume was missing from the previous report,
+            // because the disk may have been in another machine meanwhile.
             let is_new = volume.volume_key_hash != hash || !earlier.present.contains(&volume.id);
             if !is_new && !volume.is_key_contested {
                 continue;
@@ -114,11 +138,11 @@ impl Batch<'_> {
     ) -> Result<(), StoreError> {
         let hashes = key_hashes(device);
 
-        for unused in earlier.hashes.difference(&hashes) {
-            self.txn.remove(Table::VolumeKeys, &index_key(*unused, device.id))?;
+        for unused_hash in earlier.hashes.difference(&hashes) {
+            self.txn.remove(Table::VolumeKeys, &index_key(*unused_hash, device.id))?;
         }
-        for added in hashes.difference(&earlier.hashes) {
-            self.txn.put(Table::VolumeKeys, &index_key(*added, device.id), Bytes::new())?;
+        for added_hash in hashes.difference(&earlier.hashes) {
+            self.txn.put(Table::VolumeKeys, &index_key(*added_hash, device.id), Bytes::new())?;
         }
         Ok(())
     }
@@ -132,18 +156,27 @@ impl Batch<'_> {
         is_new: bool,
     ) -> Result<bool, StoreError> {
         let has_key = |volume: &Volume| volume.volume_key_hash == hash;
-        let is_known =
-            |volume: &Volume| volume.shared_key().is_some_and(|finding| !finding.is_dismissed);
         let others = self.other_machines(device, hash)?;
-        let mut other_volumes =
-            others.iter().flat_map(|other| &other.volumes).filter(|volume| has_key(volume));
-        // No disk moves through that many machines, and not all of them could be marked.
-        let is_shared = others.len() + 1 >= MAX_KEY_HOLDERS
-            || other_volumes.any(|volume| is_known(volume) || !(is_new || volume.gone));
+
+        // Another machine holds the key if it has an open finding for it, or if it still has the
+        // volume while this device reports the key again. A key that is new here may just have
+        // moved.
+        let is_held_elsewhere =
+            others.iter().flat_map(|other| &other.volumes).filter(|volume| has_key(volume)).any(
+                |volume| {
+                    let has_open_finding =
+                        volume.shared_key().is_some_and(|finding| !finding.is_dismissed);
+                    has_open_finding || !(is_new || volume.gone)
+                },
+            );
+        // If the number of machines reaches the limit, treat the key as shared. A single disk does
+        // not move through that many machines, and the scan could not mark them all.
+        let is_shared = others.len() + 1 >= MAX_KEY_HOLDERS || is_held_elsewhere;
 
         for other in others {
-            let mut marked = Device::clone(&other);
-            for volume in marked.volumes.iter_mut().filter(|volume| has_key(volume) && !volume.gone)
+            let mut marked_device = Device::clone(&other);
+            for volume in
+                marked_device.volumes.iter_mut().filter(|volume| has_key(volume) && !volume.gone)
             {
                 if is_shared {
                     volume.note_shared_key(self.meta.audit.sequence);
@@ -152,8 +185,8 @@ impl Batch<'_> {
                 }
             }
 
-            if marked != *other {
-                self.put_device(marked);
+            if marked_device != *other {
+                self.put_device(marked_device);
             }
         }
 
@@ -169,13 +202,16 @@ impl Batch<'_> {
         let prefix = hash.to_be_bytes();
         let mut others = Vec::new();
         for (key, _) in self.txn.range(Table::VolumeKeys, &prefix, &[], MAX_KEY_HOLDERS)? {
-            let id = DeviceId::from_slice(key.get(prefix.len()..).unwrap_or_default());
-            let id = id.map_err(|error| StoreError::Corrupt {
+            // The key is never too short, because `range` returns only keys with the prefix.
+            let id_bytes = key.get(prefix.len()..).unwrap_or_default();
+            let id = DeviceId::from_slice(id_bytes).map_err(|error| StoreError::Corrupt {
                 table: Table::VolumeKeys,
                 problem: error.to_string(),
             })?;
-            if id != device.id {
-                others.extend(self.device(id)?);
+            if id != device.id
+                && let Some(other) = self.device(id)?
+            {
+                others.push(other);
             }
         }
 
@@ -188,8 +224,10 @@ impl Batch<'_> {
         &mut self,
         device: &Device,
     ) -> Result<(), StoreError> {
-        let mut keys = key_hashes(device).into_iter().map(|hash| index_key(hash, device.id));
-        keys.try_for_each(|key| self.txn.remove(Table::VolumeKeys, &key))
+        for hash in key_hashes(device) {
+            self.txn.remove(Table::VolumeKeys, &index_key(hash, device.id))?;
+        }
+        Ok(())
     }
 
     /// Dismisses the findings of a device, or of one of its volumes, that no report can end.
@@ -203,21 +241,21 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
-        if volume.is_some_and(|id| known.volume(id).is_none()) {
+        let old_device = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
+        if volume.is_some_and(|id| old_device.volume(id).is_none()) {
             return Err(Rejection::UnknownVolume.into());
         }
 
-        let mut dismissed = Device::clone(&known);
-        let named = dismissed
-            .volumes
-            .iter_mut()
-            .filter(|recorded| volume.is_none_or(|id| id == recorded.id));
-        named.for_each(Volume::dismiss_findings);
+        let mut new_device = Device::clone(&old_device);
+        for candidate in &mut new_device.volumes {
+            if volume.is_none_or(|id| id == candidate.id) {
+                candidate.dismiss_findings();
+            }
+        }
 
-        let changed = dismissed != *known;
+        let changed = new_device != *old_device;
         if changed {
-            self.put_device(dismissed);
+            self.put_device(new_device);
         }
 
         self.finish_change(context, changed)

@@ -20,19 +20,19 @@ pub(in crate::apply) enum ReportSource {
 
 impl Batch<'_> {
     /// Stores a device's compliance report. A volume that the report omits is marked as gone and
-    /// keeps its last state; for a volume listed twice, the last entry wins. An accepted
-    /// report writes no audit record unless it reveals that several machines share the device id,
-    /// or concerns a change of the primary user. A repeated request changes nothing, so an older
-    /// report never overwrites a newer one.
+    /// keeps its last state. If a volume is listed twice, the last entry wins. An accepted report
+    /// is audited only if it reveals that several machines share the device id, or if it concerns a
+    /// change of the primary user. A repeated request changes nothing, so an older report never
+    /// overwrites a newer one.
     pub(in crate::apply) fn report(
         &mut self,
         context: &Context<'_>,
         report: &ReportCompliance,
     ) -> RuleResult<Accepted> {
         require_own_device(context, report.device)?;
-        let known = self.device(report.device)?;
+        let stored_device = self.device(report.device)?;
         if self.earlier_request(context)?.is_some() {
-            let Some(device) = known else {
+            let Some(device) = stored_device else {
                 return Ok(Accepted::Reported {
                     rotation_due: Vec::new(),
                     newest: Vec::new(),
@@ -53,8 +53,8 @@ impl Batch<'_> {
         }
 
         // Work on a copy, because the report may still be rejected.
-        let device = match known {
-            Some(known) => Device::clone(&known),
+        let device = match stored_device {
+            Some(stored_device) => Device::clone(&stored_device),
             None => Device::new(report.device, self.meta.time),
         };
 
@@ -75,13 +75,21 @@ impl Batch<'_> {
             return Ok(self.answer_without_storing(context, device, report)?);
         }
 
-        let keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys).copied();
-        let new_keys: Vec<_> = keys.filter(|key| device.volume_with(*key).is_none()).collect();
+        // Collect the keys that are new to the device now, before `update_volumes` adds them.
+        let new_keys: Vec<_> = report
+            .volumes
+            .iter()
+            .flat_map(|volume| &volume.recovery_keys)
+            .copied()
+            .filter(|key| device.volume_with(*key).is_none())
+            .collect();
         self.claim_reported_volumes(context, &device, report)?;
         self.track_run_keys(&mut device, report);
         self.update_volumes(&mut device, &report.volumes)?;
-        let is_user_change_pending =
-            source == ReportSource::Device && self.record_claims(context, &mut device, report)?;
+        let is_user_change_pending = match source {
+            ReportSource::Device => self.record_claims(context, &mut device, report)?,
+            ReportSource::Record => false,
+        };
 
         self.count_check_in_after_restore(&device);
         self.claim_imports(&mut device, &new_keys)?;
@@ -89,7 +97,9 @@ impl Batch<'_> {
         self.track_merged_record(context, &mut device)?;
 
         let has_clones = device.has_clones();
-        device.volumes.iter_mut().for_each(|volume| volume.has_clones = has_clones);
+        for volume in &mut device.volumes {
+            volume.has_clones = has_clones;
+        }
 
         device.rename(&report.host_name);
         device.serial_number = report.serial_number.clone();
@@ -105,14 +115,17 @@ impl Batch<'_> {
         let device = self.put_device(device);
         let device = self.end_retirement(context, device);
 
-        // Only a full report completes a change of the primary user, and without a digest the
-        // agent sends no check-in.
-        let digest = (self.is_awaited && !is_user_change_pending).then(|| device.digest());
+        // Withhold the digest while a change of the primary user is pending. Without a digest the
+        // agent sends a full report instead of a check-in, and only a full report completes the
+        // change.
+        let digest =
+            if self.is_awaited && !is_user_change_pending { Some(device.digest()) } else { None };
         Ok(self.report_response(&device, report, digest)?)
     }
 
-    /// Answers a report that must not replace the device's own. The response covers every listed
-    /// volume, so that the sender escrows the keys that a restore has lost.
+    /// Answers a report that may come from another machine, and therefore must not replace the
+    /// device's stored report. The response covers every listed volume, so that the sender escrows
+    /// the keys that a restore has lost.
     fn answer_without_storing(
         &mut self,
         context: &Context<'_>,
@@ -125,11 +138,12 @@ impl Batch<'_> {
 
         let mut response = self.report_response(&device, report, None)?;
         if let Accepted::Reported { newest, .. } = &mut response {
-            for listed in
-                report.volumes.iter().filter(|listed| device.volume(listed.volume).is_none())
-            {
-                let archived = volume_from(&self.txn, &device, listed.volume)?;
-                newest.push((listed.volume, archived.and_then(|volume| volume.key)));
+            for listed_volume in &report.volumes {
+                let id = listed_volume.volume;
+                if device.volume(id).is_none() {
+                    let archived_volume = volume_from(&self.txn, &device, id)?;
+                    newest.push((id, archived_volume.and_then(|volume| volume.key)));
+                }
             }
         }
 
@@ -142,40 +156,52 @@ impl Batch<'_> {
     /// A listed volume includes its key id. The agent needs the id to
     /// detect that its key was superseded, or that a restore has lost the key or brought it back.
     ///
-    /// While clones act as the device, each is given the key on its own disk as the newest, and no
-    /// rotation is requested. They would otherwise replace each other's keys at every report.
+    /// If several clones use the device's id, each clone is told that the key on its own disk is
+    /// the newest, and no rotation is requested. Otherwise the clones would replace each other's
+    /// keys at every report.
     fn report_response(
         &mut self,
         device: &Device,
         report: &ReportCompliance,
         digest: Option<u64>,
     ) -> Result<Accepted, StoreError> {
-        let mut visible = Vec::new();
+        let mut visible_volumes = Vec::new();
         let mut newest = Vec::new();
         for volume in &device.volumes {
-            let listed = report.volumes.iter().rfind(|listed| listed.volume == volume.id);
-            if listed.is_some() || volume.has_own_key() {
-                let key_of_clone = match listed {
-                    Some(listed) if device.has_clones() => {
-                        self.newest_listed_key(device, listed)?
+            let listed_volume =
+                report.volumes.iter().rfind(|listed_volume| listed_volume.volume == volume.id);
+            if listed_volume.is_some() || volume.has_own_key() {
+                let key_of_clone = match listed_volume {
+                    Some(listed_volume) if device.has_clones() => {
+                        self.newest_listed_key(device, listed_volume)?
                     }
                     _ => None,
                 };
                 newest.push((volume.id, key_of_clone.or(volume.key)));
-                visible.push(volume);
+                visible_volumes.push(volume);
             }
         }
 
-        let due = visible.iter().filter(|volume| volume.rotation_due && !device.has_clones());
         let ListedKeys { in_use, replaceable } = self.classify_listed_keys(device, report)?;
-        let ordered = visible.iter().filter(|volume| volume.tpm_ordered);
+        let rotation_due = visible_volumes
+            .iter()
+            .filter(|volume| volume.rotation_due && !device.has_clones())
+            .map(|volume| volume.id)
+            .collect();
+        let tpm_orders = visible_volumes
+            .iter()
+            .filter(|volume| volume.tpm_ordered)
+            .filter_map(|volume| volume.stale_tpm_digest())
+            .collect();
+        let exposed = visible_volumes.iter().flat_map(|volume| &volume.exposed).copied().collect();
+
         Ok(Accepted::Reported {
-            rotation_due: due.map(|volume| volume.id).collect(),
+            rotation_due,
             newest,
             in_use,
             replaceable,
-            tpm_orders: ordered.filter_map(|volume| volume.stale_tpm_digest()).collect(),
-            exposed: visible.iter().flat_map(|volume| &volume.exposed).copied().collect(),
+            tpm_orders,
+            exposed,
             digest,
         })
     }

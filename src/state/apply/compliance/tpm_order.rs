@@ -1,6 +1,6 @@
-//! Orders to replace stale TPM enrolments. An order approves the boot state that the device has
-//! last reported and no other, because a changed PCR can be an attack. It ends with the first
-//! report of another state, which includes the report of the repaired volume.
+//! Orders to replace stale TPM enrolments. An order approves only the boot state that the device
+//! has last reported, because a changed PCR can be an attack. The order ends as soon as the device
+//! reports a different state, as it also does after the repair.
 
 use holdfast_core::domain::{DeviceId, Right, VolumeId};
 
@@ -20,25 +20,27 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
+        let old_device = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
         let is_stale = |candidate: &Volume| {
             volume.is_none_or(|id| id == candidate.id)
                 && !candidate.gone
                 && candidate.stale_tpm_digest().is_some()
         };
-        if !known.volumes.iter().any(is_stale) {
+        if !old_device.volumes.iter().any(is_stale) {
             return Err(Rejection::NoStaleTpm.into());
         }
 
-        let mut ordered = Device::clone(&known);
+        let mut new_device = Device::clone(&old_device);
         let mut changed = false;
-        for stale in ordered.volumes.iter_mut().filter(|candidate| is_stale(candidate)) {
-            changed |= !stale.tpm_ordered;
-            stale.tpm_ordered = true;
+        for stale_volume in new_device.volumes.iter_mut().filter(|candidate| is_stale(candidate)) {
+            if !stale_volume.tpm_ordered {
+                stale_volume.tpm_ordered = true;
+                changed = true;
+            }
         }
 
         if changed {
-            self.put_device(ordered);
+            self.put_device(new_device);
         }
 
         self.finish_change(context, changed)

@@ -35,9 +35,9 @@ impl Batch<'_> {
         context: &Context<'_>,
         approval_request: &RequestApproval,
     ) -> RuleResult<Accepted> {
-        let permitted = self.authorize(context, Right::RequestApprovals)?;
+        let authorization = self.authorize(context, Right::RequestApprovals)?;
         let user = approval_request.user.as_ref();
-        check_user_named(&permitted, user)?;
+        check_user_named(&authorization, user)?;
 
         if let Some(request) = self.earlier_request(context)? {
             let RememberedResponse::Approval(id) = request.answer else {
@@ -50,11 +50,11 @@ impl Batch<'_> {
             });
         }
 
-        let requested =
+        let requested_key =
             KeyRef { protector: approval_request.protector, version: approval_request.version };
-        let (key, device) = self.disclosable_key(&permitted, user, requested)?;
+        let (key, device) = self.disclosable_key(&authorization, user, requested_key)?;
         let others = BootLayout::of(&key, &device).other_keys(&self.txn)?;
-        let keys = self.with_disclosable_keys(&permitted, user, key.clone(), &others)?;
+        let keys = self.with_disclosable_keys(&authorization, user, key.clone(), &others)?;
         self.ensure_approval_capacity(&context.command.actor)?;
 
         let id = ApprovalId::after(self.meta.approvals);
@@ -106,20 +106,23 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let stored = approval_from(&self.txn, decide.approval)?;
-        let permitted = self.authorize(context, Right::ApproveDisclosures)?;
-        let unknown = if permitted.scope.is_limited() {
-            Rejection::OutsideGroups
-        } else {
-            Rejection::UnknownApproval(decide.approval)
+        let stored_approval = approval_from(&self.txn, decide.approval)?;
+        let authorization = self.authorize(context, Right::ApproveDisclosures)?;
+        let Some(approval) = stored_approval else {
+            if authorization.scope.is_limited() {
+                return Err(Rejection::OutsideGroups.into());
+            }
+            return Err(Rejection::UnknownApproval(decide.approval).into());
         };
-        let approval = stored.ok_or(unknown)?;
+
         let keys = self.keys_of(&approval)?;
-        keys.iter().try_for_each(|key| self.check_key_scope(&permitted, key))?;
+        for key in &keys {
+            self.check_key_scope(&authorization, key)?;
+        }
 
         let actor = &context.command.actor;
         if decide.approve {
-            let is_administrator = permitted.grants.roles().contains(&Role::Administrator);
+            let is_administrator = authorization.grants.roles().contains(&Role::Administrator);
             self.check_may_approve(&approval.requester, actor, is_administrator)?;
         }
 
@@ -177,23 +180,24 @@ impl Batch<'_> {
         disclose: &Disclose,
     ) -> RuleResult<Approval> {
         let approval = approval_from(&self.txn, id)?.ok_or(Rejection::UnknownApproval(id))?;
-        let unusable = |reason| Err(Rejection::ApprovalUnusable(reason).into());
+        let reject_as_unusable = |reason| Err(Rejection::ApprovalUnusable(reason).into());
 
-        // The audit record names the approver, so it must have what the approver saw.
+        // The disclosure's audit record names the approver, so its user and ticket must be those
+        // that the approver saw.
         let is_same_user = match (&approval.user, &disclose.user) {
-            (Some(approved), Some(named)) => approved.is_same(named),
-            (approved, named) => approved == named,
+            (Some(approved_user), Some(named_user)) => approved_user.is_same(named_user),
+            (approved_user, named_user) => approved_user == named_user,
         };
         let is_same_case = is_same_user && approval.ticket == disclose.ticket;
         if approval.requester != context.command.actor || approval.key != key || !is_same_case {
-            return unusable(Unusable::Mismatch);
+            return reject_as_unusable(Unusable::Mismatch);
         }
 
         match approval.state {
             ApprovalState::Approved => {}
-            ApprovalState::Pending => return unusable(Unusable::Pending),
-            ApprovalState::Denied => return unusable(Unusable::Denied),
-            ApprovalState::Used { .. } => return unusable(Unusable::Used),
+            ApprovalState::Pending => return reject_as_unusable(Unusable::Pending),
+            ApprovalState::Denied => return reject_as_unusable(Unusable::Denied),
+            ApprovalState::Used { .. } => return reject_as_unusable(Unusable::Used),
         }
 
         let now = self.meta.time;
@@ -222,7 +226,10 @@ impl Batch<'_> {
     ) -> RuleResult<()> {
         let refusal =
             approval_refusal(&self.txn, self.meta.mode, requester, approver, is_administrator)?;
-        refusal.map_or(Ok(()), |rejection| Err(rejection.into()))
+        match refusal {
+            Some(rejection) => Err(rejection.into()),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether the requester has decided the request, with any linked credential.
@@ -242,8 +249,8 @@ impl Batch<'_> {
     /// Rejects an approval that was requested before the key's device was marked as lost, because
     /// the approver may not have seen the warning.
     pub(in crate::apply) fn check_loss_known(&self, approval: &Approval) -> RuleResult<()> {
-        let lost = latest_lost_mark(&self.txn, approval.keys())?;
-        if lost.is_some_and(|mark| approval.lost_at != Some(mark.at)) {
+        let lost_mark = latest_lost_mark(&self.txn, approval.keys())?;
+        if lost_mark.is_some_and(|mark| approval.lost_at != Some(mark.at)) {
             return Err(Rejection::ApprovalPredatesLoss.into());
         }
         Ok(())
@@ -272,7 +279,8 @@ impl Batch<'_> {
         code: AuditCode,
     ) -> Result<(), StoreError> {
         for approval in all_approvals(&self.txn)? {
-            // An expired approval would be valid again after a wrong clock is corrected.
+            // Delete expired approvals too, because correcting a wrong clock could make them valid
+            // again.
             if matches!(approval.state, ApprovalState::Pending | ApprovalState::Approved) {
                 self.txn.remove(Table::Approvals, &keys::approval(approval.id))?;
                 self.meta.approvals_kept = self.meta.approvals_kept.saturating_sub(1);
@@ -319,14 +327,14 @@ impl Batch<'_> {
             return Ok(());
         }
 
-        let (open, closed): (Vec<_>, Vec<_>) =
+        let (open_approvals, closed_approvals): (Vec<_>, Vec<_>) =
             approvals.into_iter().partition(|approval| approval.is_open(now));
-        if closed.is_empty() {
-            let count = u64::try_from(open.len()).unwrap_or(u64::MAX);
+        if closed_approvals.is_empty() {
+            let count = u64::try_from(open_approvals.len()).unwrap_or(u64::MAX);
             return Err(Rejection::TooManyApprovals(count).into());
         }
 
-        for approval in closed {
+        for approval in closed_approvals {
             self.txn.remove(Table::Approvals, &keys::approval(approval.id))?;
             self.meta.approvals_kept = self.meta.approvals_kept.saturating_sub(1);
         }

@@ -1,8 +1,8 @@
 //! The disclosure policy, and mass recovery, which temporarily suspends its quotas.
 //!
-//! Dual control stays in force during a mass recovery: there are few such devices, they are the
-//! likely target of an attacker who hides among the many disclosures, and an approved disclosure is
-//! not charged to any quota.
+//! Dual control stays in force during a mass recovery, for three reasons. Few devices are under
+//! dual control. They are the likely target of an attacker who hides among the many disclosures.
+//! And an approved disclosure is not charged to any quota anyway.
 
 use holdfast_core::domain::{
     AuditAction, AuditCode, AuditOutcome, Detail, Right, Timestamp, limits,
@@ -70,7 +70,8 @@ impl Batch<'_> {
 
     /// Returns the number of the mass recovery that currently suspends the quotas, if any.
     pub(in crate::apply) fn active_mass_recovery(&self) -> Option<u64> {
-        (self.meta.time < self.meta.mass_recovery_until).then_some(self.meta.mass_recoveries)
+        let is_active = self.meta.time < self.meta.mass_recovery_until;
+        is_active.then_some(self.meta.mass_recoveries)
     }
 
     /// Starts a mass recovery, which temporarily suspends all disclosure quotas.
@@ -128,7 +129,7 @@ impl Batch<'_> {
         let ended = Some((context.command.actor.clone(), self.meta.time));
         self.put_mass_recovery(&MassRecovery { ended, ..recovery })?;
         self.meta.mass_recovery_until = Timestamp::default();
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
     /// Ends the mass recovery that is running, if there is one.
@@ -140,21 +141,24 @@ impl Batch<'_> {
         let now = self.meta.time;
         self.meta.mass_recovery_until = Timestamp::default();
 
-        let is_open = |recovery: &MassRecovery| recovery.until().is_some_and(|until| now < until);
-        let Some(open) = mass_recovery_from(&self.txn)?.filter(is_open) else { return Ok(()) };
+        let Some(recovery) = mass_recovery_from(&self.txn)? else { return Ok(()) };
+        if recovery.until().is_none_or(|until| until <= now) {
+            return Ok(());
+        }
 
-        let fields = cause(code).with(Detail::MassRecovery, open.number).into();
+        let fields = cause(code).with(Detail::MassRecovery, recovery.number).into();
         self.record(context, AuditAction::MassRecoveryEnd, AuditOutcome::Ok, fields);
         let ended = Some((context.command.actor.clone(), now));
-        self.put_mass_recovery(&MassRecovery { ended, ..open })
+        self.put_mass_recovery(&MassRecovery { ended, ..recovery })
     }
 
     /// Returns the latest mass recovery. Rejects the command unless it has this number and has not
     /// been ended.
     fn mass_recovery(&self, number: u64) -> RuleResult<MassRecovery> {
-        let last = mass_recovery_from(&self.txn)?;
-        let named = last.filter(|last| last.number == number && last.ended.is_none());
-        Ok(named.ok_or(Rejection::NoMassRecovery)?)
+        let recovery = mass_recovery_from(&self.txn)?
+            .filter(|recovery| recovery.number == number && recovery.ended.is_none())
+            .ok_or(Rejection::NoMassRecovery)?;
+        Ok(recovery)
     }
 
     fn put_mass_recovery(&mut self, recovery: &MassRecovery) -> Result<(), StoreError> {

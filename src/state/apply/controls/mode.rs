@@ -1,4 +1,5 @@
-//! The two modes: what a command needs in each, the switch, and the way out with the root key.
+//! Standard mode and two-person mode: what a command needs in each, switching between them, and
+//! appointing an administrator with the root key when too few remain.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,8 @@ use crate::{Accepted, Appointment, CommandBody, Rejection, StoreError};
 
 impl Batch<'_> {
     /// Applies a command, or stores it as a pending change if it lacks the second administrator or
-    /// the waiting time that its class requires. No rule takes part in this decision.
+    /// the waiting time that its class requires. This is decided here for all commands, so the
+    /// individual rules do not check it.
     pub(in crate::apply) fn apply_or_hold(
         &mut self,
         context: &Context<'_>,
@@ -26,6 +28,7 @@ impl Batch<'_> {
         let class = self.resolved_class(context)?;
         self.auditing.needs_two = class != Class::Alone;
 
+        // Switching the mode needs a second administrator in either direction.
         let is_two_person =
             self.meta.mode.is_two_person() || matches!(body, CommandBody::SetMode(_));
         let lacks_approval = class != Class::Alone && is_two_person && context.approver.is_none();
@@ -37,26 +40,38 @@ impl Batch<'_> {
             return self.dispatch(context);
         }
 
+        // Run the rule without keeping its writes, so that an invalid command is rejected now. A
+        // retry gets its earlier response, and a command that changes nothing is not held.
         let response = self.dry_run(context)?;
         if !context.is_released && self.is_remembered(context) {
-            Ok(response)
-        } else if matches!(response, Accepted::Done { changed: false }) {
-            self.dispatch(context)
-        } else if !context.is_released {
-            Ok(Accepted::Held(self.hold(context, lacks_approval)?))
-        } else if lacks_approval {
-            Err(Rejection::SecondPersonRequired.into())
-        } else {
-            Ok(Accepted::Held(self.begin_waiting(context)?))
+            return Ok(response);
         }
+        if matches!(response, Accepted::Done { changed: false }) {
+            return self.dispatch(context);
+        }
+        if context.is_released && lacks_approval {
+            return Err(Rejection::SecondPersonRequired.into());
+        }
+
+        let held_change = if context.is_released {
+            self.begin_waiting(context)?
+        } else {
+            self.hold_change(context, lacks_approval)?
+        };
+        Ok(Accepted::Held(held_change))
     }
 
     /// Returns the response of a command's rule, and discards all that the rule has written.
     fn dry_run(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
-        let saved = (self.txn.fork(), self.devices.clone(), self.meta.clone());
+        let txn = self.txn.fork();
+        let devices = self.devices.clone();
+        let meta = self.meta.clone();
+
         let response = self.dispatch(&Context { is_dry_run: true, ..*context });
 
-        (self.txn, self.devices, self.meta) = saved;
+        self.txn = txn;
+        self.devices = devices;
+        self.meta = meta;
         self.auditing.taken.clear();
         response
     }
@@ -116,7 +131,7 @@ impl Batch<'_> {
         }
 
         if mode == self.meta.mode {
-            return self.finish_change(context, false);
+            return self.finish_ineffective_change(context);
         }
 
         match mode {
@@ -133,8 +148,9 @@ impl Batch<'_> {
 
         self.meta.mode = mode;
         if mode.is_two_person() {
-            // A session may have its claims from a provider that one administrator had set for a
-            // moment. The approver sees only the settings in force.
+            // End the sessions from logins at an identity provider. A single administrator may have
+            // configured another provider briefly and obtained a session from it. The approver of
+            // the switch sees only the current settings and could not notice that.
             self.end_sessions(|session| session.certificate.is_none())?;
         }
 
@@ -143,11 +159,12 @@ impl Batch<'_> {
         self.void_changes(context, AuditCode::ModeChanged, |_| true)?;
         self.cancel_all_deletions(context, AuditCode::ModeChanged)?;
 
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
-    /// Returns the credentials of the last administrator with a certificate, unless that is the
-    /// caller. This person cannot be denied after leaving, and so must not block an appointment.
+    /// Returns the credentials of the last administrator with a certificate, or an empty set if
+    /// there are several or if it is the caller. The last administrator cannot be denied even after
+    /// leaving the organisation, so that person must not block an appointment.
     fn irremovable_colleague(&self, caller: &Actor) -> Result<BTreeSet<Actor>, StoreError> {
         for grant in grants_from(&self.txn, &[])? {
             if let (Grantee::Operator(name), Role::Administrator) = (grant.grantee, grant.role) {
@@ -161,13 +178,14 @@ impl Batch<'_> {
     }
 
     /// Grants the administrator role to another person with a certificate, with the root key in
-    /// place of the second administrator. The check value needs no decrypted key, so this works
-    /// while sealed.
+    /// place of the second administrator. The root key is verified by its check value, without
+    /// decrypting anything, so this works while the cluster is sealed.
     pub(in crate::apply) fn appoint(
         &mut self,
         context: &Context<'_>,
-        Appointment { administrator, link, root_check }: &Appointment,
+        appointment: &Appointment,
     ) -> RuleResult<Accepted> {
+        let Appointment { administrator, link, root_check } = appointment;
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
             return Ok(accepted);
         }
@@ -176,44 +194,48 @@ impl Batch<'_> {
             return Err(Rejection::TwoPersonModeRequired.into());
         }
 
-        // Only a certificate with a grant of its own makes that colleague removable.
+        // An irremovable colleague is left out of the count only if the appointee is a certificate.
+        // Only a grant to a certificate allows that colleague to be removed afterwards.
         let caller = &context.command.actor;
-        let irremovable = if matches!(administrator, Actor::Operator(_)) {
+        let colleague = if matches!(administrator, Actor::Operator(_)) {
             self.irremovable_colleague(caller)?
         } else {
             BTreeSet::new()
         };
 
         let certificates = administrator_certificates(&self.txn)?;
-        if has_two_people(&self.txn, &(&certificates - &irremovable))? {
+        if has_two_people(&self.txn, &(&certificates - &colleague))? {
             return Err(Rejection::AdministratorsRemain.into());
         }
         if self.root_check()? != Some(*root_check) {
             return Err(Rejection::WrongRootKey.into());
         }
 
-        // An appointee without a certificate would not count, so the root key could appoint any
-        // number of them.
+        // The appointee must have a certificate. Administrators without one are not counted above,
+        // so the root key could otherwise appoint any number of them.
         let appointee: BTreeSet<_> = link.iter().chain([administrator]).collect();
         let has_certificate =
             appointee.iter().any(|credential| matches!(credential, Actor::Operator(_)));
-        let grantee = Grantee::of(administrator)
-            .filter(|_| has_certificate)
-            .ok_or_else(|| Rejection::NotAppointable(administrator.clone()))?;
+        let grantee = match Grantee::of(administrator) {
+            Some(grantee) if has_certificate => grantee,
+            _ => return Err(Rejection::NotAppointable(administrator.clone()).into()),
+        };
 
         for credential in appointee {
             let person = credentials_from(&self.txn, credential)?;
+            let is_link_incomplete = !link.is_empty() && !person.is_subset(link);
             if self.is_denied(credential)?
                 || certificates.contains(credential)
                 || person.contains(caller)
-                || !link.is_empty() && !person.is_subset(link)
+                || is_link_incomplete
             {
                 return Err(Rejection::NotAppointable(credential.clone()).into());
             }
         }
 
         if link.is_empty() {
-            // The two must be able to approve each other's changes, which a linked certificate can.
+            // The caller and the appointee must be able to approve each other's changes. No check
+            // is needed if a link is given, because a linked certificate always can.
             self.check_two_people(caller, administrator)?;
         } else {
             self.put_link(link)?;
@@ -224,6 +246,6 @@ impl Batch<'_> {
         }
 
         self.put_grant(context, &grantee, Role::Administrator, &DeviceScope::ALL, None)?;
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 }

@@ -17,58 +17,34 @@ use crate::records::{PendingChange, RememberedResponse, keys};
 use crate::{Accepted, Command, CommandBody, Held, Rejection, StoreError, Table, codec};
 
 impl Batch<'_> {
-    /// Stores the command as a proposal if it `needs_approval`, and else begins its waiting time.
-    pub(in crate::apply) fn hold(
+    /// Stores the command as a pending change. If it `needs_approval`, it becomes a proposal;
+    /// otherwise its waiting time begins.
+    pub(in crate::apply) fn hold_change(
         &mut self,
         context: &Context<'_>,
         needs_approval: bool,
     ) -> RuleResult<Held> {
         let body = &context.command.body;
-        let pending = self.pending_changes()?;
+        let changes = self.pending_changes()?;
 
-        // A script that repeats its command must neither restart the time nor fill the table.
-        let (held, outcome) = if let Some(same) =
-            pending.iter().find(|change| change.command.body == *body)
-        {
-            (same.response(Vec::new()), AuditOutcome::Repeated)
-        } else {
-            let staying = pending.iter().filter(|old| !replaces(body, &old.command.body)).count();
-            let limit = if matches!(body, CommandBody::DeleteDevice { .. }) {
-                limits::MAX_PENDING_CHANGES_FOR_DELETION
-            } else {
-                limits::MAX_PENDING_CHANGES
-            };
-            if staying >= limit {
-                return Err(Rejection::TooManyChanges(staying).into());
+        // If the same command is already pending, return that change. A script that repeats its
+        // command must neither restart the waiting time nor fill the table.
+        let (held, outcome) = match changes.iter().find(|change| change.command.body == *body) {
+            Some(same_change) => (same_change.response(Vec::new()), AuditOutcome::Repeated),
+            None => {
+                let held = self.add_change(context, &changes, needs_approval)?;
+                (held, AuditOutcome::Ok)
             }
-
-            let replaced = self.void_replaced_changes(context)?;
-            self.meta.changes_proposed += 1;
-            let change = PendingChange {
-                id: self.meta.changes_proposed,
-                // The salt would outlast the erasure of the command's audit record.
-                command: Command { salt: Salt::default(), ..context.command.clone() },
-                proposed_at: self.meta.time,
-                waiting_since: (!needs_approval).then_some(self.meta.time),
-                approver: None,
-            };
-            self.put_change(&change)?;
-            (change.response(replaced), AuditOutcome::Ok)
         };
 
-        let proposed = body.audit_fields();
         let is_new = outcome == AuditOutcome::Ok;
-        let details = proposed
+        let mut fields = body.audit_fields();
+        fields.details = fields
             .details
             .with(Detail::Change, held.id)
             .with(Detail::ProposedAction, body.audit_action())
             .with_flag(Detail::Sensitive, !needs_approval);
-        self.record(
-            context,
-            AuditAction::ChangePropose,
-            outcome,
-            AuditFields { details, ..proposed },
-        );
+        self.record(context, AuditAction::ChangePropose, outcome, fields);
 
         if is_new && let CommandBody::EditSettings(edits) = body {
             self.record_proposed_settings(context, edits, held.id)?;
@@ -78,12 +54,50 @@ impl Batch<'_> {
         Ok(held)
     }
 
+    /// Adds the command to the pending `changes`, and discards those that it replaces.
+    fn add_change(
+        &mut self,
+        context: &Context<'_>,
+        changes: &[PendingChange],
+        needs_approval: bool,
+    ) -> RuleResult<Held> {
+        let body = &context.command.body;
+        let remaining_count =
+            changes.iter().filter(|old| !replaces(body, &old.command.body)).count();
+        let limit = if matches!(body, CommandBody::DeleteDevice { .. }) {
+            limits::MAX_PENDING_CHANGES_FOR_DELETION
+        } else {
+            limits::MAX_PENDING_CHANGES
+        };
+        if remaining_count >= limit {
+            return Err(Rejection::TooManyChanges(remaining_count).into());
+        }
+
+        let replaced_ids = self.void_replaced_changes(context)?;
+        self.meta.changes_proposed += 1;
+        let change = PendingChange {
+            id: self.meta.changes_proposed,
+            // Store the command without its salt. Otherwise the salt would survive an erasure of
+            // the command's audit record.
+            command: Command { salt: Salt::default(), ..context.command.clone() },
+            proposed_at: self.meta.time,
+            waiting_since: (!needs_approval).then_some(self.meta.time),
+            approver: None,
+        };
+        self.put_change(&change)?;
+        Ok(change.response(replaced_ids))
+    }
+
     /// Begins the waiting time of the destructive proposal that is being approved.
     pub(super) fn begin_waiting(&mut self, context: &Context<'_>) -> Result<Held, StoreError> {
-        let proposal =
-            self.pending_changes()?.into_iter().find(|change| change.command == *context.command);
-        let problem = "an approved proposal is missing".to_owned();
-        let mut change = proposal.ok_or(StoreError::Corrupt { table: Table::Controls, problem })?;
+        let mut change = self
+            .pending_changes()?
+            .into_iter()
+            .find(|change| change.command == *context.command)
+            .ok_or_else(|| StoreError::Corrupt {
+                table: Table::Controls,
+                problem: "an approved proposal is missing".to_owned(),
+            })?;
 
         change.waiting_since = Some(self.meta.time);
         change.approver = context.approver.cloned();
@@ -108,13 +122,17 @@ impl Batch<'_> {
         if !change.needs_approval() {
             return Err(Rejection::ChangeWaiting(change.effective_at()).into());
         }
+
+        // A proposal that is due has expired without an approval.
         if change.is_due(&self.meta) {
             return Err(Rejection::UnknownChange(id).into());
         }
         self.check_two_people(&change.command.actor, approver)?;
 
-        let released = Context { approver: Some(approver), ..released_context(context, &change) };
-        if let Accepted::Held(held) = self.run_rule(&released)? {
+        let change_context =
+            Context { approver: Some(approver), ..released_context(context, &change) };
+        let response = self.run_rule(&change_context)?;
+        if let Accepted::Held(held) = response {
             self.record_step(context, &change, AuditAction::ChangeApprove, AuditOutcome::Ok, None);
             self.remember(context, RememberedResponse::Held(held.clone()))?;
             return Ok(Accepted::Held(held));
@@ -161,32 +179,32 @@ impl Batch<'_> {
     ) -> RuleResult<Accepted> {
         require_node(context)?;
 
-        let mut due = self.pending_changes()?;
-        due.retain(|change| change.is_due(&self.meta));
+        let mut due_changes = self.pending_changes()?;
+        due_changes.retain(|change| change.is_due(&self.meta));
 
-        for change in &due {
+        for change in &due_changes {
             // An earlier change of the same pass may have made this one void.
             if self.txn.get(Table::Controls, &keys::pending_change(change.id))?.is_none() {
                 continue;
             }
 
-            let refused =
+            let refused_outcome =
                 |rejection: Rejection| AuditOutcome::Refused(Cow::Borrowed(rejection.reason()));
-            let applied = if change.needs_approval() {
+            let result = if change.needs_approval() {
                 Err(Rejection::SecondPersonRequired.into())
             } else {
-                self.run_rule(&released_context(context, change)).map(drop)
+                self.run_rule(&released_context(context, change))
             };
-            let outcome = match applied {
-                Ok(()) => AuditOutcome::Ok,
-                Err(RuleError::Refused(rejection)) => refused(rejection),
-                Err(RuleError::OutOfScope(_)) => refused(Rejection::OutsideGroups),
+            let outcome = match result {
+                Ok(_) => AuditOutcome::Ok,
+                Err(RuleError::Refused(rejection)) => refused_outcome(rejection),
+                Err(RuleError::OutOfScope(_)) => refused_outcome(Rejection::OutsideGroups),
                 Err(fault @ RuleError::Fault(_)) => return Err(fault),
             };
             self.end_change(context, change, AuditAction::ChangeDue, outcome, None)?;
         }
 
-        Ok(Accepted::Done { changed: !due.is_empty() })
+        Ok(Accepted::Done { changed: !due_changes.is_empty() })
     }
 
     /// Discards the pending changes that an applied command makes void, and returns its response.
@@ -207,19 +225,21 @@ impl Batch<'_> {
             }
         }
 
-        // The approver of the switch vouches for what one administrator has set up until then.
-        let is_reviewed = removes_rights
-            || matches!(
-                body,
-                Grant { .. }
-                    | LinkCredentials { .. }
-                    | Allow { .. }
-                    | EditSettings(_)
-                    | AssignUser(_)
-                    | AssignKeys(_)
-                    | IssueServiceToken { .. }
-                    | SetDisclosurePolicy(_)
-            ) && self.auditing.needs_two;
+        // Approving the switch to two-person mode also approves the setup that one administrator
+        // has made so far. If the setup changes, a pending switch is voided and must be reviewed
+        // again.
+        let changes_setup = matches!(
+            body,
+            Grant { .. }
+                | LinkCredentials { .. }
+                | Allow { .. }
+                | EditSettings(_)
+                | AssignUser(_)
+                | AssignKeys(_)
+                | IssueServiceToken { .. }
+                | SetDisclosurePolicy(_)
+        );
+        let is_reviewed = removes_rights || (changes_setup && self.auditing.needs_two);
         if changed && is_reviewed {
             self.void_changes(context, AuditCode::ReviewOutdated, |old| {
                 old.body == SetMode(Mode::TwoPerson)
@@ -258,14 +278,14 @@ impl Batch<'_> {
         cause: AuditCode,
         is_void: impl Fn(&Command) -> bool,
     ) -> Result<Vec<u64>, StoreError> {
-        let mut voided = Vec::new();
+        let mut voided_ids = Vec::new();
         for change in self.pending_changes()? {
             if is_void(&change.command) && change.command != *context.command {
                 self.void_change(context, &change, cause)?;
-                voided.push(change.id);
+                voided_ids.push(change.id);
             }
         }
-        Ok(voided)
+        Ok(voided_ids)
     }
 
     /// Returns whether the proposer of a pending change and its approver, if any, are still
@@ -333,8 +353,8 @@ impl Batch<'_> {
         let details = AuditDetails::of(Detail::Change, change.id)
             .with(Detail::Proposer, &change.command.actor)
             .with_all(Detail::Cause, cause);
-        // The change's user is left out, because the end of a change may follow the last record
-        // that the user's erasure covers.
+        // Leave out the user that the change names. This record may be written after the last
+        // record that an erasure of that user covers, so the name would not be erased.
         let fields =
             AuditFields { device: change.command.body.audit_fields().device, ..details.into() };
         self.record(context, action, outcome, fields);
@@ -352,8 +372,8 @@ const fn released_context<'a>(context: &Context<'a>, change: &'a PendingChange) 
     }
 }
 
-/// Returns whether `new` decides the same matter as the pending command `old`. Any other two
-/// commands can be pending together, because each is checked again when it is applied.
+/// Returns whether `new` replaces the pending command `old`, because both decide the same matter.
+/// All other commands can be pending together, because each is checked again when it is applied.
 fn replaces(new: &CommandBody, old: &CommandBody) -> bool {
     use CommandBody::*;
     match (new, old) {
@@ -362,11 +382,12 @@ fn replaces(new: &CommandBody, old: &CommandBody) -> bool {
             !new.is_disjoint(old)
         }
         (ChangeDeviceState(new), ChangeDeviceState(old)) => {
-            (new.device, new.transition) == (old.device, old.transition)
+            new.device == old.device && new.transition == old.transition
         }
         (DeleteDevice { device: new, .. }, DeleteDevice { device: old, .. })
         | (MergeDevice { old: new, .. }, MergeDevice { old, .. }) => new == old,
-        // A portal form that is sent twice proposes two secrets for one token id.
+        // If a portal form is sent twice, both commands have the same token id but different
+        // secrets. Only the newer command is kept.
         (IssueToken(new), IssueToken(old)) => new.id == old.id,
         (EraseUser(new), EraseUser(old)) => new.person == old.person,
         (SetDisclosurePolicy(_), SetDisclosurePolicy(_))

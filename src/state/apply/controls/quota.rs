@@ -1,6 +1,6 @@
-//! Disclosure quotas, measured with the state's clock. A node clock that is behind has no effect,
-//! and the leader rejects commands from a node whose clock is far ahead (`raft/time.rs`), so no
-//! single node can open a new quota window.
+//! Disclosure quotas, measured with the state's clock. No single node can open a new quota window
+//! early: a node clock that is behind has no effect, and the leader rejects commands from a node
+//! whose clock is far ahead (`raft/time.rs`).
 
 use bytes::Bytes;
 use holdfast_core::domain::{Actor, QuotaScope, limits};
@@ -16,8 +16,13 @@ pub(in crate::apply) struct QuotaCharge {
     requester: Tallies,
     /// The cluster-wide disclosure counters, including this disclosure.
     cluster: Tallies,
-    /// The record keys of the requester's and the cluster-wide counters.
-    keys: [Bytes; 2],
+    keys: CounterKeys,
+}
+
+/// The record keys of the requester's and the cluster-wide counters.
+struct CounterKeys {
+    requester: Bytes,
+    cluster: Bytes,
 }
 
 impl Batch<'_> {
@@ -25,9 +30,11 @@ impl Batch<'_> {
     /// rejects the disclosure if a quota is exhausted.
     pub(in crate::apply) fn charge(&mut self, context: &Context<'_>) -> RuleResult<QuotaCharge> {
         let policy = self.policy()?.policy;
-        let keys =
-            [keys::quota(&self.quota_holder(context)?), Bytes::from_static(keys::CLUSTER_TALLIES)];
-        self.counted(keys, |scope| policy.quota(scope))
+        let keys = CounterKeys {
+            requester: keys::quota(&self.quota_holder(context)?),
+            cluster: Bytes::from_static(keys::CLUSTER_TALLIES),
+        };
+        self.count_disclosure(keys, |scope| policy.quota(scope))
     }
 
     /// Returns the quota counters with one more self-service disclosure, without storing them, or
@@ -37,39 +44,39 @@ impl Batch<'_> {
         &mut self,
         context: &Context<'_>,
     ) -> RuleResult<QuotaCharge> {
-        let keys = [
-            keys::self_service_quota(&self.quota_holder(context)?),
-            Bytes::from_static(keys::SELF_SERVICE_TALLIES),
-        ];
-        self.counted(keys, |scope| match scope {
+        let keys = CounterKeys {
+            requester: keys::self_service_quota(&self.quota_holder(context)?),
+            cluster: Bytes::from_static(keys::SELF_SERVICE_TALLIES),
+        };
+        self.count_disclosure(keys, |scope| match scope {
             QuotaScope::RequesterHour => limits::MAX_SELF_SERVICE_PER_HOUR,
             QuotaScope::RequesterDay => limits::MAX_SELF_SERVICE_PER_DAY,
             QuotaScope::ClusterHour => limits::MAX_CLUSTER_PER_HOUR,
         })
     }
 
-    /// Returns the credential under which all disclosures of the command's person are counted.
+    /// Returns the credential under which all disclosures of the command's person are counted. It
+    /// is the first of the person's linked credentials, so they all share one quota.
     fn quota_holder(&self, context: &Context<'_>) -> Result<Actor, StoreError> {
         let actor = &context.command.actor;
         Ok(credentials_from(&self.txn, actor)?.pop_first().unwrap_or_else(|| actor.clone()))
     }
 
-    fn counted(
+    fn count_disclosure(
         &mut self,
-        keys: [Bytes; 2],
+        keys: CounterKeys,
         quota: impl Fn(QuotaScope) -> u32,
     ) -> RuleResult<QuotaCharge> {
-        let [requester_key, cluster_key] = &keys;
-        let mut requester = self.tallies(requester_key)?;
-        let mut cluster = self.tallies(cluster_key)?;
+        let mut requester = self.tallies(&keys.requester)?;
+        let mut cluster = self.tallies(&keys.cluster)?;
 
         let now = self.meta.time;
-        let counted = [
+        let counters = [
             (QuotaScope::RequesterHour, &mut requester.minutes, QuotaWindow::HOUR),
             (QuotaScope::RequesterDay, &mut requester.hours, QuotaWindow::DAY),
             (QuotaScope::ClusterHour, &mut cluster.minutes, QuotaWindow::HOUR),
         ];
-        for (scope, tally, window) in counted {
+        for (scope, tally, window) in counters {
             let limit = quota(scope);
             if let Some(until) = tally.full_until(window, now, limit) {
                 return Err(Rejection::QuotaExceeded { scope, limit, until }.into());
@@ -84,9 +91,8 @@ impl Batch<'_> {
         &mut self,
         charge: &QuotaCharge,
     ) -> Result<(), StoreError> {
-        let [requester_key, cluster_key] = &charge.keys;
-        self.txn.put(Table::Tallies, requester_key, codec::encode(&charge.requester))?;
-        self.txn.put(Table::Tallies, cluster_key, codec::encode(&charge.cluster))
+        self.txn.put(Table::Tallies, &charge.keys.requester, codec::encode(&charge.requester))?;
+        self.txn.put(Table::Tallies, &charge.keys.cluster, codec::encode(&charge.cluster))
     }
 
     fn tallies(&mut self, key: &Bytes) -> Result<Tallies, StoreError> {

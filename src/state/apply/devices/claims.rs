@@ -25,11 +25,12 @@ impl Batch<'_> {
         self.update_users(context, device, &mut users, &removals, report)?;
         self.show_users(device, &users)?;
 
-        let recovery_keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys);
+        let recovery_keys =
+            report.volumes.iter().flat_map(|volume| &volume.recovery_keys).copied().collect();
         let mut new = DeviceClaims {
             host_name: report.host_name.clone(),
             users,
-            recovery_keys: recovery_keys.copied().collect(),
+            recovery_keys,
             last_unlock_change: old.last_unlock_change,
             kept_claims: old.kept_claims.clone(),
             reported_claim_count: old.reported_claim_count,
@@ -39,20 +40,25 @@ impl Batch<'_> {
         }
 
         if new != old {
-            // Only new names count: a local account keeps its old domain when its computer is
-            // renamed.
-            let users = new.users.entries.iter().map(|entry| &entry.user);
-            let added =
-                users.filter(|user| old.users.entries.iter().all(|entry| entry.user != **user));
-            self.observe_domains(added, &report.host_name)?;
+            // Observe only the users that are new. A local account keeps its old domain when its
+            // computer is renamed, so an existing entry must not be compared with the new host
+            // name.
+            let added_users = new
+                .users
+                .entries
+                .iter()
+                .map(|entry| &entry.user)
+                .filter(|user| old.users.entries.iter().all(|entry| entry.user != **user));
+            self.observe_domains(added_users, &report.host_name)?;
             self.put_claims(device.id, &new)?;
         }
 
         Ok(new.users.announced().is_some())
     }
 
-    /// Adds the host name and the key ids of a device's previous report to its kept claims, so that
-    /// neither a disconnected drive nor a flood of later claims ends the restrictions of a key.
+    /// Adds the host name and the key ids of a device's previous report to its kept claims. A key's
+    /// restrictions follow these claims. Keeping them ensures that the restrictions survive if a
+    /// drive is disconnected or the device reports a flood of other claims.
     fn keep_reported_claims(
         &self,
         device: DeviceId,
@@ -79,17 +85,20 @@ impl Batch<'_> {
     /// Adds the key ids and the host name of a registration to the claims of its device. Returns
     /// false if the device had them all.
     pub(in crate::apply) fn register_claims(&mut self, new: &Registration) -> RuleResult<bool> {
-        let known = self.real_device(new.device)?;
-        if known.host_name.is_empty() && !new.host_name.is_empty() {
-            let mut device = self.take_device(known);
+        let stored_device = self.real_device(new.device)?;
+        if stored_device.host_name.is_empty() && !new.host_name.is_empty() {
+            let mut device = self.take_device(stored_device);
             device.rename(&new.host_name);
             self.put_device(device);
         }
 
-        let mut added: BTreeSet<_> = new.key_ids.iter().copied().map(Claim::key).collect();
-        added.extend(Claim::host_name(&new.host_name));
-        let changed = !added.is_subset(&claims_from(&self.txn, new.device)?.kept_claims);
-        self.keep_claims(new.device, added)?;
+        let mut new_claims: BTreeSet<_> = new.key_ids.iter().copied().map(Claim::key).collect();
+        if let Some(claim) = Claim::host_name(&new.host_name) {
+            new_claims.insert(claim);
+        }
+
+        let changed = !new_claims.is_subset(&claims_from(&self.txn, new.device)?.kept_claims);
+        self.keep_claims(new.device, new_claims)?;
         Ok(changed)
     }
 
@@ -107,21 +116,27 @@ impl Batch<'_> {
         if device.is_none() && self.authorize(context, Right::ManageDevices)?.scope.is_limited() {
             return Err(Rejection::OutsideGroups.into());
         }
-        for id in device.into_iter().chain([claimant]) {
-            self.managed_device(context, id)?;
+        if let Some(device) = device {
+            self.managed_device(context, device)?;
+        }
+        self.managed_device(context, claimant)?;
+
+        let affected_keys = claimed_keys(&self.txn, claimant, device)?;
+        let mut claim_ends = BTreeSet::new();
+        for key in &affected_keys {
+            claim_ends.insert(Claim::ended(key.at));
+            if !key.is_imported() {
+                claim_ends.insert(Claim::unrelated_to(key.device));
+            }
         }
 
-        let claimed = claimed_keys(&self.txn, claimant, device)?;
-        let mut ended: BTreeSet<_> = claimed.iter().map(|key| Claim::ended(key.at)).collect();
-        let escrowed = claimed.iter().filter(|key| !key.is_imported());
-        ended.extend(escrowed.map(|key| Claim::unrelated_to(key.device)));
-
-        self.keep_claims(claimant, ended)?;
-        self.finish_change(context, !claimed.is_empty())
+        self.keep_claims(claimant, claim_ends)?;
+        self.finish_change(context, !affected_keys.is_empty())
     }
 
-    /// Discards the proposals to end a claim to the keys of `owner`, to which keys are being moved.
-    /// The approver may have read the proposal before.
+    /// Discards the proposals to end a claim to the keys of `owner`. Call this when keys are moved
+    /// to `owner`: the approver may have reviewed the proposal before the move, and would then end
+    /// claims to keys that they have not seen.
     pub(in crate::apply) fn void_proposed_claim_ends(
         &mut self,
         context: &Context<'_>,
@@ -134,18 +149,19 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Adds index entries for a device that no report removes.
+    /// Adds permanent claims to a device. Unlike reported claims, they are not removed by a later
+    /// report.
     pub(in crate::apply) fn keep_claims(
         &mut self,
         device: DeviceId,
-        added: BTreeSet<Claim>,
+        new_claims: BTreeSet<Claim>,
     ) -> Result<(), StoreError> {
         let mut claims = claims_from(&self.txn, device)?;
-        if added.is_subset(&claims.kept_claims) {
+        if new_claims.is_subset(&claims.kept_claims) {
             return Ok(());
         }
 
-        claims.kept_claims.extend(added);
+        claims.kept_claims.extend(new_claims);
         self.put_claims(device, &claims)
     }
 
@@ -155,13 +171,13 @@ impl Batch<'_> {
         device: DeviceId,
         new: &DeviceClaims,
     ) -> Result<(), StoreError> {
-        let before = claims_from(&self.txn, device)?.claims();
-        let after = new.claims();
+        let old_claims = claims_from(&self.txn, device)?.claims();
+        let new_claims = new.claims();
 
-        for claim in before.difference(&after) {
+        for claim in old_claims.difference(&new_claims) {
             self.txn.remove(Table::Claims, &keys::claim(*claim, device))?;
         }
-        for claim in after.difference(&before) {
+        for claim in new_claims.difference(&old_claims) {
             self.txn.put(Table::Claims, &keys::claim(*claim, device), Default::default())?;
         }
 

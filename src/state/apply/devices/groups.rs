@@ -37,15 +37,16 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let created = created_groups_from(&self.txn)?;
-        let is_new = !created.contains(group);
+        let groups = created_groups_from(&self.txn)?;
+        let is_new = !groups.contains(group);
         if is_new {
-            if let Some(similar) = created.iter().find(|existing| self.are_similar(existing, group))
+            if let Some(similar_group) =
+                groups.iter().find(|existing| self.are_similar(existing, group))
             {
-                return Err(Rejection::SimilarGroup(similar.clone()).into());
+                return Err(Rejection::SimilarGroup(similar_group.clone()).into());
             }
-            if created.len() >= limits::MAX_CREATED_GROUPS {
-                return Err(Rejection::TooManyCreatedGroups(created.len()).into());
+            if groups.len() >= limits::MAX_CREATED_GROUPS {
+                return Err(Rejection::TooManyCreatedGroups(groups.len()).into());
             }
 
             self.txn.put(Table::Controls, &keys::group(group), Default::default())?;
@@ -65,9 +66,10 @@ impl Batch<'_> {
         first.as_str().eq_ignore_ascii_case(second.as_str())
     }
 
-    /// Removes the record of a group. The proposing node has checked that it is unused, because
-    /// only its table of devices can tell that without reading them all. A use that arrives in
-    /// between stays in force.
+    /// Removes the record of a group. The proposing node has already checked that the group is
+    /// unused. The check is not repeated here, because without that node's table of devices it
+    /// would have to read every device. If the group comes into use between the check and this
+    /// command, that use stays in force.
     pub(in crate::apply) fn delete_group(
         &mut self,
         context: &Context<'_>,
@@ -99,10 +101,11 @@ impl Batch<'_> {
         self.device(device)?.ok_or(Rejection::UnknownDevice)?;
         let changed = self.check_addition(device, group)?;
 
-        let adopted = self.adopt_only_certificate(device)?;
+        let adopted_certificate = self.adopt_only_certificate(device)?;
         self.place(device, group)?;
 
-        let details = AuditDetails::of(Detail::Group, group).with_all(Detail::Certificate, adopted);
+        let details = AuditDetails::of(Detail::Group, group)
+            .with_all(Detail::Certificate, adopted_certificate);
         self.finish_change_with(context, changed, (device, details).into())
     }
 
@@ -112,10 +115,10 @@ impl Batch<'_> {
         device: DeviceId,
         group: &GroupName,
     ) -> RuleResult<bool> {
-        let stored = device_groups_from(&self.txn, device)?;
-        check_group_limit(&stored.groups, group)?;
-        Ok(!stored.groups.contains(group)
-            || stored.without_imports.contains(group)
+        let membership = device_groups_from(&self.txn, device)?;
+        check_group_limit(&membership.groups, group)?;
+        Ok(!membership.groups.contains(group)
+            || membership.without_imports.contains(group)
             || is_unplaced(&self.txn, device)?)
     }
 
@@ -145,20 +148,21 @@ impl Batch<'_> {
         let mut new = old.clone();
         edit(&mut new);
 
-        if new != old {
+        let changed = new != old;
+        if changed {
             self.put_groups(device, &new)?;
         }
-        Ok(new != old)
+        Ok(changed)
     }
 
     /// Rejects a command about a device outside the scope of the actor's grants. An actor who is
     /// limited to groups gets the same error for devices and keys that do not exist.
     pub(in crate::apply) fn check_device_scope(
         &self,
-        permitted: &Authorization,
+        authorization: &Authorization,
         device: DeviceId,
     ) -> RuleResult<()> {
-        let scope = &permitted.scope;
+        let scope = &authorization.scope;
         if scope.is_limited() && !scope.covers(&groups_from(&self.txn, device)?) {
             return Err(RuleError::OutOfScope(device));
         }
@@ -168,10 +172,10 @@ impl Batch<'_> {
     /// Rejects a key that is outside the groups that the actor's grants are limited to.
     pub(in crate::apply) fn check_key_scope(
         &self,
-        permitted: &Authorization,
+        authorization: &Authorization,
         key: &KeyRecord,
     ) -> RuleResult<()> {
-        if !is_in_scope(&self.txn, key, &permitted.scope)? {
+        if !is_in_scope(&self.txn, key, &authorization.scope)? {
             return Err(RuleError::OutOfScope(key.device));
         }
         Ok(())
@@ -189,9 +193,9 @@ impl Batch<'_> {
 /// Checks that a device in `groups` can be added to one more group without exceeding the limit.
 pub(in crate::apply) fn check_group_limit(
     groups: &BTreeSet<GroupName>,
-    more: &GroupName,
+    new_group: &GroupName,
 ) -> Result<(), Rejection> {
-    if !groups.contains(more) && groups.len() >= limits::MAX_DEVICE_GROUPS {
+    if !groups.contains(new_group) && groups.len() >= limits::MAX_DEVICE_GROUPS {
         return Err(Rejection::TooManyGroups(groups.len()));
     }
     Ok(())

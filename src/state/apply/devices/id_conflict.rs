@@ -1,6 +1,7 @@
-//! Marks a device while several running machines act as it. The mark refuses nothing and grants
-//! nothing, because any holder of the device's certificate can cause it. It lets each machine keep
-//! its key, and postpones the rotations that the servers request.
+//! Marks a device while several running machines use its id. The mark does not affect any
+//! permission, because any holder of the device's certificate can cause it. Its only effects are
+//! that each machine keeps its own key, and that the rotations requested by the servers are
+//! postponed.
 
 use holdfast_core::domain::{
     AuditAction, AuditCode, AuditDetails, AuditOutcome, DAY_MS, Detail, KeyVersion,
@@ -20,13 +21,17 @@ impl Batch<'_> {
     pub(in crate::apply) fn track_run_keys(&self, device: &mut Device, report: &ReportCompliance) {
         let previous_run = device.runs.first().map(|run| run.id);
         let has_clones = device.has_clones();
-        for listed in &report.volumes {
-            let Some(volume) = device.volume_mut(listed.volume) else { continue };
+        for listed_volume in &report.volumes {
+            let Some(volume) = device.volume_mut(listed_volume.volume) else { continue };
 
-            let previous = previous_run.zip(volume.compliance.as_ref());
-            let previous = previous.and_then(|(run, (report, at))| RunKey::of(run, report, *at));
+            let previous = match (previous_run, &volume.compliance) {
+                (Some(run), Some((last_report, reported_at))) => {
+                    RunKey::of(run, last_report, *reported_at)
+                }
+                _ => None,
+            };
             let keys = &mut volume.run_keys;
-            record_run_key(keys, previous, report.run, listed, has_clones, self.meta.time);
+            record_run_key(keys, previous, report.run, listed_volume, has_clones, self.meta.time);
         }
     }
 
@@ -34,16 +39,20 @@ impl Batch<'_> {
     pub(in crate::apply) fn newest_listed_key(
         &self,
         device: &Device,
-        listed: &VolumeCompliance,
+        listed_volume: &VolumeCompliance,
     ) -> Result<Option<KeyRef>, StoreError> {
         let mut keys = Vec::new();
-        for id in &listed.recovery_keys {
-            keys.extend(key_record(&self.txn, *id, KeyVersion::NONE)?);
+        for id in &listed_volume.recovery_keys {
+            if let Some(key) = key_record(&self.txn, *id, KeyVersion::NONE)?
+                && key.device == device.id
+                && key.volume == listed_volume.volume
+                && key.at.version != KeyVersion::IMPORTED
+            {
+                keys.push(key.at);
+            }
         }
 
-        keys.retain(|key| (key.device, key.volume) == (device.id, listed.volume));
-        let escrowed = keys.iter().filter(|key| key.at.version != KeyVersion::IMPORTED);
-        Ok(escrowed.map(|key| key.at).max_by_key(|at| at.version))
+        Ok(keys.into_iter().max_by_key(|key| key.version))
     }
 
     /// Records the run that sent a report, and audits the start and the end of an id conflict.
@@ -54,7 +63,10 @@ impl Batch<'_> {
         run: Option<u64>,
     ) {
         let now = self.meta.time;
-        let is_alternating = run.is_some_and(|run| record_run(&mut device.runs, run, now));
+        let is_alternating = match run {
+            Some(run) => record_run(&mut device.runs, run, now),
+            None => false,
+        };
         if is_alternating {
             let is_new_conflict = device.id_conflict_at.is_none();
             device.id_conflict_at = Some(now);
@@ -62,8 +74,8 @@ impl Batch<'_> {
                 let details = cause(AuditCode::AlternatingReports);
                 self.audit_id_conflict(context, device, details);
             }
-        } else if let Some(at) = device.id_conflict_at
-            && now.as_millis().saturating_sub(at.as_millis()) >= CONFLICT_DAYS * DAY_MS
+        } else if let Some(conflict_at) = device.id_conflict_at
+            && now.as_millis().saturating_sub(conflict_at.as_millis()) >= CONFLICT_DAYS * DAY_MS
         {
             device.id_conflict_at = None;
             let details = cause(AuditCode::NoAlternatingReports).with(Detail::Days, CONFLICT_DAYS);

@@ -1,10 +1,12 @@
-//! Restrictions follow the disk: a device that reports or escrows a volume which an earlier device
-//! has inherits the restrictions of that device. The firmware UUID counts as a built-in volume.
+//! Restrictions follow the disk. If a device reports or escrows a volume that an earlier device
+//! also has, it inherits the restrictions of the earlier device. The firmware UUID is treated like
+//! a built-in volume.
 //!
-//! Any device can claim any volume id, so that restricts only the claimant and gives it nothing.
-//! The only effect on an earlier device is that its volume is shown as moved until its next report.
-//! That needs more than an attached disk, which may belong to the computer's second system: the
-//! claimant must have started from the volume, or have seen the earlier device's key disappear.
+//! Any device can claim any volume id, so a claim only restricts the claimant and grants it
+//! nothing. The only effect on the earlier device is that its volume is shown as moved until its
+//! next report. An attached disk is not enough for that, because it may belong to a second
+//! operating system on the same computer. The claimant must have booted from the volume, or have
+//! seen the earlier device's key disappear from it.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,7 @@ use holdfast_core::domain::{
 use crate::apply::audit::fields::{AuditFields, cause};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{Source as _, claimants, is_cloned, key_record, volume_holders};
-use crate::records::{Claim, Device, Extent, Inheritance, MarkKind, Volume, keys};
+use crate::records::{Claim, Device, Extent, Inheritance, MarkKind, keys};
 use crate::{Accepted, Rejection, ReportCompliance, StoreError, Table, codec};
 
 impl Batch<'_> {
@@ -31,27 +33,32 @@ impl Batch<'_> {
         for volume in &report.volumes {
             self.claim_volume(context, device, volume.volume, volume.kind)?;
 
+            // A disk has moved here if this device boots from it and lists another device's key.
             if volume.kind == VolumeKind::OperatingSystem {
-                let is_new = |key: &&ProtectorId| device.volume_with(**key).is_none();
-                for key in volume.recovery_keys.iter().filter(is_new) {
-                    self.follow_key(device.id, volume.volume, *key)?;
+                for key in &volume.recovery_keys {
+                    if device.volume_with(*key).is_none() {
+                        self.follow_key(device.id, volume.volume, *key)?;
+                    }
                 }
             }
 
-            let last = device.volume(volume.volume).and_then(|known| known.compliance.as_ref());
-            if let Some((last, _)) = last
-                && last.kind == VolumeKind::FixedData
+            // A data disk has moved here if another device's key has disappeared from it.
+            let last_report =
+                device.volume(volume.volume).and_then(|record| record.compliance.as_ref());
+            if let Some((last_report, _)) = last_report
+                && last_report.kind == VolumeKind::FixedData
                 && volume.recovery_keys_complete
             {
-                for removed in last.recovery_keys.difference(&volume.recovery_keys) {
-                    self.follow_key(device.id, volume.volume, *removed)?;
+                for removed_key in last_report.recovery_keys.difference(&volume.recovery_keys) {
+                    self.follow_key(device.id, volume.volume, *removed_key)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Fixes the firmware UUID of a device, which inherits from the earlier devices with that UUID.
+    /// Sets the firmware UUID of a device. The device inherits the restrictions of earlier devices
+    /// with the same UUID.
     pub(in crate::apply) fn claim_firmware(
         &mut self,
         context: &Context<'_>,
@@ -60,12 +67,13 @@ impl Batch<'_> {
     ) -> Result<(), StoreError> {
         let Some(uuid) = uuid.and_then(FirmwareUuid::unless_placeholder) else { return Ok(()) };
 
-        // A record whose id is its firmware UUID is indexed only once that is needed.
-        if let Some(earlier) = self.device(DeviceId::new(uuid.uuid()))?
-            && earlier.id != device.id
-            && earlier.firmware() == Some(uuid)
+        // A device whose id is its firmware UUID is not in the index of holders at first. Add it
+        // now that another device claims the UUID.
+        if let Some(earlier_device) = self.device(DeviceId::new(uuid.uuid()))?
+            && earlier_device.id != device.id
+            && earlier_device.firmware() == Some(uuid)
         {
-            let entry = keys::volume_holder(uuid.as_volume(), earlier.id);
+            let entry = keys::volume_holder(uuid.as_volume(), earlier_device.id);
             self.txn.put(Table::VolumeHolders, &entry, Default::default())?;
         }
 
@@ -82,7 +90,7 @@ impl Batch<'_> {
         kind: VolumeKind,
     ) -> Result<(), StoreError> {
         let extent = Extent::of(kind);
-        if device.volume(volume).is_some_and(|known| Extent::of(known.kind) == extent) {
+        if device.volume(volume).is_some_and(|record| Extent::of(record.kind) == extent) {
             return Ok(());
         }
 
@@ -94,26 +102,28 @@ impl Batch<'_> {
             };
         }
 
-        let earlier = volume_holders(&self.txn, volume.as_bytes(), MAX_RELATED_DEVICES + 1)?;
+        // Read one more than the limit, so that exceeding the limit can be detected below.
+        let earlier_holders =
+            volume_holders(&self.txn, volume.as_bytes(), MAX_RELATED_DEVICES + 1)?;
         self.txn.insert(Table::VolumeHolders, entry, Default::default());
 
-        let kept = keys::inheritance(device.id, Extent::Device, volume);
-        if earlier.is_empty()
+        let whole_device_key = keys::inheritance(device.id, Extent::Device, volume);
+        if earlier_holders.is_empty()
             || is_cloned(&self.txn, volume)?
-            || self.txn.get(Table::Inheritances, &kept)?.is_some()
+            || self.txn.get(Table::Inheritances, &whole_device_key)?.is_some()
         {
             return Ok(());
         }
 
-        let details = match earlier.as_slice() {
+        let details = match earlier_holders.as_slice() {
             [(_, only)] => AuditDetails::of(Detail::OtherDevice, only),
             holders if holders.len() > MAX_RELATED_DEVICES => cause(AuditCode::TooManyHolders),
             holders => AuditDetails::of(Detail::Devices, holders.len()),
         };
-        let holders: BTreeSet<_> = if earlier.len() > MAX_RELATED_DEVICES {
+        let holders: BTreeSet<_> = if earlier_holders.len() > MAX_RELATED_DEVICES {
             BTreeSet::new()
         } else {
-            earlier.into_iter().map(|(_, holder)| holder).collect()
+            earlier_holders.into_iter().map(|(_, holder)| holder).collect()
         };
         if kind == VolumeKind::OperatingSystem {
             self.mark_moved(&holders, volume, device.id)?;
@@ -131,47 +141,56 @@ impl Batch<'_> {
     }
 
     /// Extends an inheritance to the whole device, because a drive that was removable is now built
-    /// in. The reverse change narrows nothing: the device controls what it reports.
+    /// in. An inheritance is never narrowed again, because a device could otherwise shed its
+    /// restrictions by reporting the drive as removable.
     fn extend_to_device(&mut self, device: DeviceId, volume: VolumeId) -> Result<(), StoreError> {
-        let narrow = keys::inheritance(device, Extent::Volume, volume);
-        let Some(value) = self.txn.get(Table::Inheritances, &narrow)? else { return Ok(()) };
-        self.txn.remove(Table::Inheritances, &narrow)?;
+        let narrow_key = keys::inheritance(device, Extent::Volume, volume);
+        let Some(value) = self.txn.get(Table::Inheritances, &narrow_key)? else { return Ok(()) };
+        self.txn.remove(Table::Inheritances, &narrow_key)?;
         self.txn.put(Table::Inheritances, &keys::inheritance(device, Extent::Device, volume), value)
     }
 
-    /// Shows on the earlier holders that have a key for a volume that it is now in the device `to`.
-    /// If several have it at the same time, they are clones, and any of the disks may have moved.
+    /// Marks the volume as moved to the device `to`, on each earlier holder that has a key for it.
+    /// Does nothing if several holders still have the volume: their disks are clones, and it is
+    /// unknown which of them has moved.
     fn mark_moved(
         &mut self,
         holders: &BTreeSet<DeviceId>,
         volume: VolumeId,
         to: DeviceId,
     ) -> Result<(), StoreError> {
-        let mut in_place = 0;
-        for holder in holders {
-            let holder = self.device(*holder)?;
-            let known = holder.as_ref().and_then(|holder| holder.volume(volume));
-            in_place += usize::from(
-                known.is_some_and(|known| known.key.is_some() && known.moved_to.is_none()),
-            );
+        let mut holders_in_place = 0;
+        for id in holders {
+            if let Some(holder) = self.device(*id)?
+                && let Some(record) = holder.volume(volume)
+                && record.key.is_some()
+                && record.moved_to.is_none()
+            {
+                holders_in_place += 1;
+            }
         }
-        if in_place > 1 {
+        if holders_in_place > 1 {
             return Ok(());
         }
 
-        holders.iter().try_for_each(|holder| self.set_moved(*holder, volume, to))
+        for holder in holders {
+            self.set_moved(*holder, volume, to)?;
+        }
+        Ok(())
     }
 
-    /// Marks another device's volume as moved if `key` is the newest key of that volume. This
-    /// identifies the disk among clones, and when it returns to a device that had it before.
+    /// Marks another device's volume as moved if `key` is the newest key of that volume. Unlike the
+    /// volume id, the key tells cloned disks apart. It also detects a disk that returns to a device
+    /// that had it before.
     fn follow_key(
         &mut self,
         device: DeviceId,
         volume: VolumeId,
         key: ProtectorId,
     ) -> Result<(), StoreError> {
-        let key = key_record(&self.txn, key, KeyVersion::NONE)?;
-        if let Some(key) = key.filter(|key| key.device != device && key.volume == volume)
+        if let Some(key) = key_record(&self.txn, key, KeyVersion::NONE)?
+            && key.device != device
+            && key.volume == volume
             && self.device(key.device)?.is_some_and(|owner| key.is_newest(&owner))
         {
             self.set_moved(key.device, volume, device)?;
@@ -185,21 +204,25 @@ impl Batch<'_> {
         volume: VolumeId,
         to: DeviceId,
     ) -> Result<(), StoreError> {
-        let changes = |known: &Volume| known.key.is_some() && known.moved_to != Some(to);
-        if let Some(old) = self.device(from)?.filter(|old| old.volume(volume).is_some_and(changes))
-        {
-            let mut old = self.take_device(old);
-            if let Some(moved) = old.volume_mut(volume) {
-                moved.moved_to = Some(to);
-            }
-            self.put_device(old);
+        let Some(device) = self.device(from)? else { return Ok(()) };
+        let needs_mark = device
+            .volume(volume)
+            .is_some_and(|record| record.key.is_some() && record.moved_to != Some(to));
+        if !needs_mark {
+            return Ok(());
         }
+
+        let mut device = self.take_device(device);
+        if let Some(record) = device.volume_mut(volume) {
+            record.moved_to = Some(to);
+        }
+        self.put_device(device);
         Ok(())
     }
 
-    /// Removes a device's claim to a volume that is removed from the device's record. An
-    /// inheritance of the whole device stays, because the device can push a volume out of
-    /// the record.
+    /// Removes a device's claim to a volume that is being removed from the device's record. An
+    /// inheritance that covers the whole device stays. Otherwise the device could shed its
+    /// restrictions by pushing the volume out of its record.
     pub(in crate::apply) fn release_volume(
         &mut self,
         device: &Device,
@@ -210,7 +233,8 @@ impl Batch<'_> {
         }
 
         self.txn.remove(Table::VolumeHolders, &keys::volume_holder(volume, device.id))?;
-        // A foreign key outlives its volume's place in the record, and must stay restricted.
+        // If the device has a foreign key, keep the inheritance: that key remains stored after its
+        // volume has left the record, and must stay restricted.
         if device.foreign_key.is_some() {
             return Ok(());
         }
@@ -228,14 +252,17 @@ impl Batch<'_> {
         }
 
         let prefix = device.id.as_bytes().to_vec();
-        let inheritances = self.txn.range(Table::Inheritances, &prefix, &[], usize::MAX)?;
-        inheritances.iter().try_for_each(|(key, _)| self.txn.remove(Table::Inheritances, key))
+        for (key, _) in self.txn.range(Table::Inheritances, &prefix, &[], usize::MAX)? {
+            self.txn.remove(Table::Inheritances, &key)?;
+        }
+        Ok(())
     }
 
     fn remove_inheritance(&mut self, device: DeviceId, volume: VolumeId) -> Result<(), StoreError> {
-        Extent::ALL.into_iter().try_for_each(|extent| {
-            self.txn.remove(Table::Inheritances, &keys::inheritance(device, extent, volume))
-        })
+        for extent in Extent::ALL {
+            self.txn.remove(Table::Inheritances, &keys::inheritance(device, extent, volume))?;
+        }
+        Ok(())
     }
 
     /// Updates the index of marked devices. A rule that sets or removes a device's lost mark or
@@ -267,17 +294,22 @@ impl Batch<'_> {
             self.managed_device(context, device)?;
             for extent in Extent::ALL {
                 let key = keys::inheritance(device, extent, volume);
-                inherits |= self.txn.get(Table::Inheritances, &key)?.is_some();
+                if self.txn.get(Table::Inheritances, &key)?.is_some() {
+                    inherits = true;
+                }
             }
         } else if self.authorize(context, Right::ManageDevices)?.scope.is_limited() {
             return Err(Rejection::OutsideGroups.into());
         } else {
+            // Inheritance needs at least two holders, so reading two entries of each index is
+            // enough.
             let devices = volume_holders(&self.txn, volume.as_bytes(), 2)?;
-            let imported = claimants(&self.txn, Claim::import_of_volume(volume), 2)?;
-            inherits = devices.len() + imported.len() > 1;
+            let importers = claimants(&self.txn, Claim::import_of_volume(volume), 2)?;
+            inherits = devices.len() + importers.len() > 1;
         }
 
-        // After a restore, the decision is repeated before the device reports the volume again.
+        // A restore may have lost the inheritance. The administrator must be able to repeat this
+        // command before the device reports the volume again.
         let is_expected = self.meta.unconfirmed_restore().is_some();
         if !(inherits || is_expected) || is_cloned(&self.txn, volume)? {
             return Err(Rejection::NothingInherited.into());
@@ -285,7 +317,8 @@ impl Batch<'_> {
 
         match device {
             Some(device) if inherits => self.remove_inheritance(device, volume)?,
-            // An inheritance from the device itself is empty, and no later claim replaces it.
+            // The device inherits nothing yet. Store an inheritance from the device itself: it adds
+            // no restrictions, and it stops a later claim from creating a real inheritance.
             Some(device) => {
                 let key = keys::inheritance(device, Extent::Device, volume);
                 let empty = Inheritance { holders: [device].into() };
@@ -297,6 +330,6 @@ impl Batch<'_> {
             }
         }
 
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 }

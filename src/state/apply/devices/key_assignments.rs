@@ -22,7 +22,9 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        // Only the command's own record is marked as sensitive, because each mark causes a mail.
+        // Clear `needs_two` during the loop, so that the records of the single keys are not flagged
+        // as sensitive. Each flagged record causes a mail, so only the command's own record is
+        // flagged.
         let needs_two = std::mem::take(&mut self.auditing.needs_two);
         let mut changed = false;
         for row in rows {
@@ -31,9 +33,10 @@ impl Batch<'_> {
             }
 
             for id in &row.keys {
-                let key = imported_key_of(&self.txn, row.device, *id)?;
-                let key = key.ok_or(Rejection::UnknownImportedKey)?;
-                if self.assign_key(context, &key, &row.user)? {
+                let key = imported_key_of(&self.txn, row.device, *id)?
+                    .ok_or(Rejection::UnknownImportedKey)?;
+                let is_new = self.assign_key(context, &key, &row.user)?;
+                if is_new {
                     let change =
                         UserChange { device: row.device, user: row.user.clone(), key: Some(*id) };
                     let fields = user_change(&change);
@@ -69,8 +72,8 @@ impl Batch<'_> {
         Ok(true)
     }
 
-    /// Ends the assignments of an imported key that is leaving its record. They stay ended if the
-    /// key returns.
+    /// Ends the assignments of an imported key that is being moved away from its device. They are
+    /// not restored if the key is moved back.
     pub(in crate::apply) fn unassign_key(&mut self, key: &KeyRecord) -> Result<(), StoreError> {
         let mut claims = claims_from(&self.txn, key.device)?;
         if claims.users.with_key(key.at.protector).next().is_none() {

@@ -4,8 +4,9 @@
 //! restrictions of all of them. Escrowed keys stay with their device, so a merge gives no
 //! group and no user access to them. Only keys that were imported by host name move.
 //!
-//! An automatic merge rests on a host name and a key id that any device can report, so the keys
-//! that it moves keep their scope too. An administrator confirms it by merging the two records.
+//! An automatic merge is based on a host name and a key id, which any device can report. The keys
+//! that it moves therefore keep their previous scope. An administrator confirms an automatic merge
+//! by merging the same two records manually.
 
 use std::sync::Arc;
 
@@ -30,16 +31,19 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let pair = [self.managed_device(context, old)?, self.managed_device(context, new)?];
+        let old_device = self.managed_device(context, old)?;
+        let new_device = self.managed_device(context, new)?;
         let confirms =
             !automatic && device_groups_from(&self.txn, new)?.unconfirmed_merges.contains(&old);
         if !confirms {
-            self.check_mergeable(&pair)?;
+            self.check_mergeable(&old_device, &new_device)?;
         }
         if moves_imports(old, new) && !automatic {
             self.check_groups_for_imports(old, new)?;
         }
 
+        // To confirm an automatic merge, move the imported keys back, and then move them again as a
+        // manual merge.
         if confirms {
             self.return_imports(old, new)?;
         }
@@ -57,11 +61,10 @@ impl Batch<'_> {
 
         self.refresh_shown_users(new)?;
         self.void_proposed_deletion(context, new, AuditCode::DeviceMerged)?;
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
-    fn check_mergeable(&self, pair: &[Arc<Device>; 2]) -> RuleResult<()> {
-        let [old, new] = pair;
+    fn check_mergeable(&self, old: &Device, new: &Device) -> RuleResult<()> {
         if old.id == new.id {
             return Err(Rejection::MergeWithItself.into());
         }
@@ -70,11 +73,11 @@ impl Batch<'_> {
         }
 
         let mut records = 0;
-        for device in pair {
+        for device in [old, new] {
             if let Some(into) = device.merged_into {
                 return Err(Rejection::AlreadyMerged { device: device.id, into }.into());
             }
-            records += with_merged(&self.txn, Device::clone(device))?.len();
+            records += with_merged(&self.txn, device.clone())?.len();
         }
         if records > limits::MAX_MERGED_DEVICES {
             return Err(Rejection::TooManyMerged(records).into());
@@ -105,12 +108,14 @@ impl Batch<'_> {
         })?;
         self.edit_device(new, |new| new.merged_from.retain(|id| *id != old))?;
 
-        [old, new].into_iter().try_for_each(|id| self.refresh_shown_users(id))?;
-        self.finish_change(context, true)
+        self.refresh_shown_users(old)?;
+        self.refresh_shown_users(new)?;
+        self.finish_effective_change(context)
     }
 
-    /// Marks a merged record that reports as being in conflict, if a record that it was merged into
-    /// has checked in since the merge and since its own previous report. Two machines are running.
+    /// Checks a merged record that has just reported. If a record that it was merged into has
+    /// checked in after both the merge and this record's previous report, two machines are running,
+    /// and this record is marked with an id conflict.
     pub(in crate::apply) fn track_merged_record(
         &mut self,
         context: &Context<'_>,
@@ -118,6 +123,8 @@ impl Batch<'_> {
     ) -> Result<(), StoreError> {
         let mut next = device.merged_into;
         let since = device.merged_at.max(device.last_contact);
+
+        // Follow the chain of merge targets, which is shorter than the limit of merged records.
         for _ in 1..limits::MAX_MERGED_DEVICES {
             let Some(id) = next else { break };
             let Some(target) = self.device(id)? else { break };
@@ -143,17 +150,19 @@ impl Batch<'_> {
         context: &Context<'_>,
         id: DeviceId,
     ) -> RuleResult<Arc<Device>> {
-        self.check_device_scope(&self.authorize(context, Right::ManageDevices)?, id)?;
+        let authorization = self.authorize(context, Right::ManageDevices)?;
+        self.check_device_scope(&authorization, id)?;
         Ok(self.device(id)?.ok_or(Rejection::UnknownDevice)?)
     }
 
     fn edit_device(&mut self, id: DeviceId, edit: impl FnOnce(&mut Device)) -> RuleResult<()> {
-        let known = self.device(id)?.ok_or(Rejection::UnknownDevice)?;
-        let mut device = self.take_device(known);
+        let device = self.device(id)?.ok_or(Rejection::UnknownDevice)?;
+        let mut device = self.take_device(device);
         edit(&mut device);
         self.put_device(device);
 
-        // A report in the same batch follows the links in the transaction, and not in the cache.
+        // Flush now. A later report in the same batch does not flush the cache, but reads the merge
+        // links from the transaction.
         Ok(self.flush_devices()?)
     }
 }

@@ -26,11 +26,11 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let known = self.real_device(change.device)?;
-        check_transition(&known, change.transition)?;
+        let device = self.real_device(change.device)?;
+        check_transition(&device, change.transition)?;
 
         let mark = Some(self.new_mark(context, change.reason.clone()));
-        let mut device = self.take_device(known);
+        let mut device = self.take_device(device);
         match change.transition {
             Transition::Retire => device.retired = mark,
             Transition::MarkLost => device.lost = mark,
@@ -44,7 +44,8 @@ impl Batch<'_> {
         // The next steps read the marks from the transaction.
         self.flush_devices()?;
 
-        // A record may have been merged with the device while it was lost.
+        // Revoke the bindings also when the device is found, because another record may have been
+        // merged with it while it was lost.
         if matches!(change.transition, Transition::MarkLost | Transition::MarkFound) {
             self.revoke_lost_bindings(context, change.device)?;
         }
@@ -54,8 +55,9 @@ impl Batch<'_> {
             Transition::Retire | Transition::PlaceHold | Transition::LiftHold => {}
         }
 
-        // A marked device may never report again, so only this record can tell a restored cluster
-        // which keys the device restricts.
+        // When a mark is set, list the device's key ids in the audit record. A marked device may
+        // never report again, so after a restore only this record shows which keys the mark
+        // restricts.
         let mut fields = context.command.body.audit_fields();
         if !matches!(change.transition, Transition::MarkFound | Transition::LiftHold) {
             let ids = held_key_ids(&self.txn, change.device)?;
@@ -101,7 +103,8 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Rejects lifting the denial of a lost device, which would bypass the second administrator.
+    /// Rejects lifting the denial of a lost device. The device must be marked as found instead,
+    /// which needs a second administrator.
     pub(in crate::apply) fn refuse_if_lost(&self, subject: &DenialSubject) -> RuleResult<()> {
         if let DenialSubject::Identity(Actor::Agent(id)) = subject
             && merge_family(&self.txn, *id)?.iter().any(|record| record.lost.is_some())
@@ -111,8 +114,9 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Retires those of the devices that are active and have been silent for the configured period.
-    /// The others are skipped, because a device may have checked in since the leader found it.
+    /// Retires each of `devices` that is active and has been silent for the configured period. The
+    /// conditions are checked again here, because a device may have checked in since the leader
+    /// selected it.
     pub(in crate::apply) fn retire_silent_devices(
         &mut self,
         context: &Context<'_>,
@@ -126,14 +130,14 @@ impl Batch<'_> {
         let now = self.meta.verified_days(self.meta.time, days);
         let mut changed = false;
         for id in devices.iter().filter(|id| **id != DeviceId::SETUP_CHECK) {
-            let Some(known) = self.device(*id)? else { continue };
-            let silent_ms = now.as_millis().saturating_sub(known.last_contact.as_millis());
-            if known.state() != DeviceState::Active || silent_ms / DAY_MS < u64::from(days) {
+            let Some(device) = self.device(*id)? else { continue };
+            let silent_ms = now.as_millis().saturating_sub(device.last_contact.as_millis());
+            if device.state() != DeviceState::Active || silent_ms / DAY_MS < u64::from(days) {
                 continue;
             }
 
             let retired = Some(self.new_mark(context, Text::default()));
-            let device = self.take_device(known);
+            let device = self.take_device(device);
             self.put_device(Device { retired, ..device });
             let audit_fields = (*id, cause(AuditCode::NoContact).with(Detail::Days, days)).into();
             self.record(context, AuditAction::DeviceRetire, AuditOutcome::Ok, audit_fields);
@@ -148,13 +152,13 @@ impl Batch<'_> {
     pub(in crate::apply) fn end_retirement(
         &mut self,
         context: &Context<'_>,
-        known: Arc<Device>,
+        device: Arc<Device>,
     ) -> Arc<Device> {
-        if known.retired.is_none() || known.lost.is_some() {
-            return known;
+        if device.retired.is_none() || device.lost.is_some() {
+            return device;
         }
 
-        let device = self.take_device(known);
+        let device = self.take_device(device);
         let device = self.put_device(Device { retired: None, ..device });
 
         let audit_fields = device.id.into();
@@ -163,7 +167,8 @@ impl Batch<'_> {
     }
 
     /// Audits that a person obtains the signed evidence about a device. The evidence quotes audit
-    /// records, so an administrator obtains it only to report a loss.
+    /// records, so it also needs the right to read the audit log, unless the device is lost. An
+    /// administrator can therefore obtain it only to report a loss.
     pub(in crate::apply) fn audit_evidence(
         &mut self,
         context: &Context<'_>,
@@ -186,8 +191,10 @@ impl Batch<'_> {
 
     /// Returns the record of a device, which must exist and must not be that of `setup check`.
     pub(super) fn real_device(&mut self, id: DeviceId) -> RuleResult<Arc<Device>> {
-        let known = self.device(id)?.filter(|_| id != DeviceId::SETUP_CHECK);
-        Ok(known.ok_or(Rejection::UnknownDevice)?)
+        match self.device(id)? {
+            Some(device) if id != DeviceId::SETUP_CHECK => Ok(device),
+            _ => Err(Rejection::UnknownDevice.into()),
+        }
     }
 
     fn new_mark(&self, context: &Context<'_>, reason: Text) -> Mark {
@@ -198,13 +205,17 @@ impl Batch<'_> {
 /// Rejects setting a mark that the device has, or removing one that it lacks. A mark is never
 /// overwritten, because its date and reason are evidence.
 fn check_transition(device: &Device, transition: Transition) -> Result<(), Rejection> {
-    let since = |mark: &Option<Mark>| mark.as_ref().map(|mark| mark.at);
+    let marked_at = |mark: &Option<Mark>| mark.as_ref().map(|mark| mark.at);
     let rejection = match transition {
-        Transition::Retire => since(&device.retired).map(Rejection::AlreadyRetired),
-        Transition::MarkLost => since(&device.lost).map(Rejection::AlreadyLost),
-        Transition::PlaceHold => since(&device.hold).map(Rejection::AlreadyOnHold),
+        Transition::Retire => marked_at(&device.retired).map(Rejection::AlreadyRetired),
+        Transition::MarkLost => marked_at(&device.lost).map(Rejection::AlreadyLost),
+        Transition::PlaceHold => marked_at(&device.hold).map(Rejection::AlreadyOnHold),
         Transition::MarkFound => device.lost.is_none().then_some(Rejection::NotLost),
         Transition::LiftHold => device.hold.is_none().then_some(Rejection::NotOnHold),
     };
-    rejection.map_or(Ok(()), Err)
+
+    match rejection {
+        Some(rejection) => Err(rejection),
+        None => Ok(()),
+    }
 }

@@ -41,8 +41,8 @@ impl Batch<'_> {
         }
 
         if let Some(id) = change.key {
-            let key = imported_key_of(&self.txn, change.device, id)?;
-            let key = key.ok_or(Rejection::UnknownImportedKey)?;
+            let key = imported_key_of(&self.txn, change.device, id)?
+                .ok_or(Rejection::UnknownImportedKey)?;
             let changed = self.assign_key(context, &key, &change.user)?;
             return self.finish_change(context, changed);
         }
@@ -58,8 +58,8 @@ impl Batch<'_> {
         self.finish_change(context, changed)
     }
 
-    /// Removes a user at once from a device and from the devices and keys that have its
-    /// restrictions, and cancels the user's pending assignments to them.
+    /// Removes a user immediately from a device, and from the devices and keys that inherit its
+    /// restrictions. Also cancels the user's pending assignments to these devices.
     pub(in crate::apply) fn remove_user(
         &mut self,
         context: &Context<'_>,
@@ -70,75 +70,85 @@ impl Batch<'_> {
         }
 
         let device = self.device(removal.device)?.ok_or(Rejection::UnknownDevice)?;
-        let mut ids = BTreeSet::from_iter(self.with_heirs(device.id)?);
-        let held =
-            held_keys(&self.txn, &merge_family(&self.txn, device.id)?, limits::MAX_HELD_KEYS)?;
-        ids.extend(held.keys.iter().map(|key| key.device));
+        let mut ids = BTreeSet::from_iter(self.family_and_heir_ids(device.id)?);
+        let family = merge_family(&self.txn, device.id)?;
+        let family_keys = held_keys(&self.txn, &family, limits::MAX_HELD_KEYS)?;
+        ids.extend(family_keys.keys.iter().map(|key| key.device));
 
         let user = &removal.user;
         let domains: UserDomains = setting_from(&self.txn, "user.domains")?;
-        let mut pending = Vec::new();
+        let mut pending_assignments = Vec::new();
         for change in self.pending_changes()? {
             if let CommandBody::AssignUser(assignment) = &change.command.body
                 && domains.may_be_same_person(user, &assignment.user)
                 && ids.contains(&assignment.device)
             {
-                pending.push(change);
+                pending_assignments.push(change);
             }
         }
 
-        let mut changed = !pending.is_empty();
+        let mut changed = !pending_assignments.is_empty();
         for id in &ids {
-            let entries = users_and_removals(&self.txn, *id)?.0.users.entries;
-            changed |= entries
-                .iter()
-                .any(|entry| entry.is_current() && domains.may_be_same_person(user, &entry.user));
+            let (claims, _) = users_and_removals(&self.txn, *id)?;
+            let has_user =
+                claims.users.entries.iter().any(|entry| {
+                    entry.is_current() && domains.may_be_same_person(user, &entry.user)
+                });
+            if has_user {
+                changed = true;
+            }
         }
 
-        let (claims, applying) = users_and_removals(&self.txn, device.id)?;
+        let (claims, applicable_removals) = users_and_removals(&self.txn, device.id)?;
         let knows_users =
             claims.users.counted_until_day.is_some() && !self.may_lack_reports(&device);
-        let known = removed_users_from(&self.txn, device.id)?;
-        // A mistyped name must not appear to have been removed.
-        if knows_users && !changed && applying.index_of(user, &domains).is_none() {
+        let own_removals = removed_users_from(&self.txn, device.id)?;
+        // If the device's users are known, reject a name that is neither among them nor already
+        // removed. Otherwise a mistyped name would look like a successful removal.
+        if knows_users && !changed && applicable_removals.index_of(user, &domains).is_none() {
             return Err(Rejection::UnknownDeviceUser.into());
         }
-        let is_new = known.entries.iter().all(|entry| !entry.user.is_same(user));
-        if is_new && known.entries.len() >= limits::MAX_REMOVED_USERS {
+        let is_new = own_removals.entries.iter().all(|entry| !entry.user.is_same(user));
+        if is_new && own_removals.entries.len() >= limits::MAX_REMOVED_USERS {
             return Err(Rejection::TooManyRemovedUsers(limits::MAX_REMOVED_USERS).into());
         }
 
-        let removed = [RemovedUser { user: user.clone(), index: context.position.index }];
-        self.add_removed_users(device.id, &removed)?;
-        for change in &pending {
+        let new_removals = [RemovedUser { user: user.clone(), index: context.position.index }];
+        self.add_removed_users(device.id, &new_removals)?;
+        for change in &pending_assignments {
             self.void_change(context, change, AuditCode::Superseded)?;
         }
 
         let changed = changed || is_new;
-        let changes = pending.iter().map(|change| change.id).collect();
-        let done = self.finish_change(context, changed)?;
-        Ok(if pending.is_empty() { done } else { Accepted::Replaced { changed, changes } })
+        let changes = pending_assignments.iter().map(|change| change.id).collect();
+        let response = self.finish_change(context, changed)?;
+        Ok(if pending_assignments.is_empty() {
+            response
+        } else {
+            Accepted::Replaced { changed, changes }
+        })
     }
 
     /// Returns the ids of a device, of the records that are merged with it, and of the devices that
-    /// inherit directly from one of them. The list is bounded, so no decision on access may use it.
-    fn with_heirs(&self, id: DeviceId) -> Result<Vec<DeviceId>, StoreError> {
+    /// inherit directly from one of them. The list may be cut off at a limit, so it must not be
+    /// used to decide on access.
+    fn family_and_heir_ids(&self, id: DeviceId) -> Result<Vec<DeviceId>, StoreError> {
         let records = merge_family(&self.txn, id)?;
         let heirs = heirs(&self.txn, &records, &[Extent::Device], MAX_EXAMINED_LINKS)?.devices;
         Ok(records.iter().map(|record| record.id).chain(heirs).collect())
     }
 
-    /// Copies the removals, the need for an assignment, the exclusion from self-service and the
-    /// imported names of a device that is about to be deleted to its heirs. The deletion would
-    /// otherwise end these restrictions.
+    /// Copies the restrictions of a device that is about to be deleted to its heirs, because the
+    /// deletion would otherwise end them. The restrictions are the removed users, the need for an
+    /// assignment, the exclusion from self-service and the imported host names.
     pub(in crate::apply) fn copy_restrictions_to_heirs(
         &mut self,
         id: DeviceId,
     ) -> Result<(), StoreError> {
-        let (deleted_claims, removed) = users_and_removals(&self.txn, id)?;
-        let restricting = device_restrictions(&self.txn, id)?.groups;
-        let excluded =
-            &restricting & &groups_without_self_service(&self.txn)?.into_iter().collect();
+        let (deleted_claims, removals) = users_and_removals(&self.txn, id)?;
+        let restricting_groups = device_restrictions(&self.txn, id)?.groups;
+        let excluded_groups =
+            &restricting_groups & &groups_without_self_service(&self.txn)?.into_iter().collect();
 
         let mut imported_names = BTreeSet::new();
         for import in restricting_imports(&self.txn, id)?.records {
@@ -149,20 +159,26 @@ impl Batch<'_> {
 
         let records = merge_family(&self.txn, id)?;
         for heir in heirs(&self.txn, &records, &[Extent::Device], MAX_EXAMINED_LINKS)?.devices {
-            self.edit_groups(heir, |stored| stored.restricting.extend(&excluded - &stored.groups))?;
+            self.edit_groups(heir, |membership| {
+                membership.restricting.extend(&excluded_groups - &membership.groups)
+            })?;
             let mut claims = claims_from(&self.txn, heir)?;
-            claims.users.requires_assignment |= deleted_claims.users.needs_assignment();
+            if deleted_claims.users.needs_assignment() {
+                claims.users.requires_assignment = true;
+            }
             claims.kept_claims.extend(&imported_names);
             self.put_claims(heir, &claims)?;
-            self.add_removed_users(heir, &removed.entries)?;
+            self.add_removed_users(heir, &removals.entries)?;
         }
         Ok(())
     }
 
     fn add_removed_users(&mut self, id: DeviceId, added: &[RemovedUser]) -> Result<(), StoreError> {
-        let mut removed = removed_users_from(&self.txn, id)?;
-        added.iter().for_each(|removal| removed.add(removal));
-        self.txn.put(Table::RemovedUsers, &keys::device(id), codec::encode(&removed))?;
+        let mut removals = removed_users_from(&self.txn, id)?;
+        for removal in added {
+            removals.add(removal);
+        }
+        self.txn.put(Table::RemovedUsers, &keys::device(id), codec::encode(&removals))?;
         self.refresh_shown_users(id)
     }
 
@@ -195,8 +211,11 @@ impl Batch<'_> {
             self.record(context, AuditAction::PrimaryUser, AuditOutcome::Ok, fields);
         }
 
-        for volume in device.volumes.iter_mut().filter(|_| update.needs_rotation) {
-            // A rotation that is due already keeps its deferral.
+        if !update.needs_rotation {
+            return Ok(());
+        }
+        for volume in &mut device.volumes {
+            // Skip a rotation that is already due, so that it keeps its deferral.
             if !volume.rotation_due && volume.has_own_key() {
                 volume.set_rotation_due(true);
             }
@@ -207,14 +226,14 @@ impl Batch<'_> {
     /// Updates the users in the records of a device and its heirs, after a change that does not
     /// come from a report.
     pub(in crate::apply) fn refresh_shown_users(&mut self, id: DeviceId) -> Result<(), StoreError> {
-        for id in self.with_heirs(id)? {
+        for id in self.family_and_heir_ids(id)? {
             let Some(device) = self.device(id)? else { continue };
-            let (claims, removed) = users_and_removals(&self.txn, id)?;
+            let (claims, removals) = users_and_removals(&self.txn, id)?;
 
             let mut device = self.take_device(device);
             if claims.users.is_unset() {
                 let domains = setting_from(&self.txn, "user.domains")?;
-                device.users.retain(|user| removed.index_of(user, &domains).is_none());
+                device.users.retain(|user| removals.index_of(user, &domains).is_none());
             } else {
                 self.show_users(&mut device, &claims.users)?;
             }
@@ -230,12 +249,15 @@ impl Batch<'_> {
         users: &DeviceUsers,
     ) -> Result<(), StoreError> {
         let domains = user_domains_from(&self.txn)?;
-        (device.users, device.occasional_users) = users.listed(&domains);
+        let listed = users.listed(&domains);
+        device.users = listed.users;
+        device.occasional_users = listed.occasional_count;
         Ok(())
     }
 
-    /// Shows the users that an escrow names, unless the device has reported. From then on,
-    /// its record decides, so that an escrow cannot bring back a removed or erased user.
+    /// Copies the users that an escrow names to the device's record, but only until the device's
+    /// first report. After that, the stored users take precedence, so that an escrow cannot bring
+    /// back a removed or erased user.
     pub(in crate::apply) fn update_users_before_first_report(
         &self,
         device: &mut Device,
@@ -246,11 +268,11 @@ impl Batch<'_> {
             return Ok(());
         }
 
-        let (claims, removed) = users_and_removals(&self.txn, device.id)?;
+        let (claims, removals) = users_and_removals(&self.txn, device.id)?;
         if claims.users.is_unset() {
             let domains = setting_from(&self.txn, "user.domains")?;
             device.users.clone_from(&escrow.users);
-            device.users.retain(|user| removed.index_of(user, &domains).is_none());
+            device.users.retain(|user| removals.index_of(user, &domains).is_none());
         }
         Ok(())
     }
@@ -262,17 +284,19 @@ impl Batch<'_> {
         users: impl IntoIterator<Item = &'u User>,
         host_name: &Text,
     ) -> Result<(), StoreError> {
-        let short = host_name.as_str().split('.').next().unwrap_or_default();
-        let computer = [".", short, short.get(..NETBIOS_NAME_BYTES).unwrap_or(short)];
+        // The fallback is unreachable, because `split` always yields at least one part.
+        let short_name = host_name.as_str().split('.').next().unwrap_or_default();
+        let computer_names =
+            [".", short_name, short_name.get(..NETBIOS_NAME_BYTES).unwrap_or(short_name)];
 
         let old = observed_domains_from(&self.txn)?;
         let mut new = old.clone();
         for domain in users.into_iter().map(User::domain_text).filter(|domain| !domain.is_empty()) {
             let is_domain = |name: &str| name.eq_ignore_ascii_case(domain.as_str());
-            if computer.into_iter().any(is_domain) {
+            if computer_names.into_iter().any(is_domain) {
                 new.has_local_accounts = true;
             } else if new.domains.len() < MAX_OBSERVED_DOMAINS
-                && !new.domains.iter().any(|known| is_domain(known.as_str()))
+                && !new.domains.iter().any(|other| is_domain(other.as_str()))
             {
                 new.domains.push(domain.clone());
             }

@@ -18,9 +18,11 @@ impl Batch<'_> {
         device: &mut Device,
         reports: &[VolumeCompliance],
     ) -> Result<(), StoreError> {
-        let earlier = EarlierVolumes::of(device);
+        let earlier_volumes = EarlierVolumes::of(device);
         remember_missing_volumes(device, reports);
-        device.volumes.iter_mut().for_each(|volume| volume.gone = true);
+        for volume in &mut device.volumes {
+            volume.gone = true;
+        }
 
         for report in reports {
             self.restore_volume(device, report.volume)?;
@@ -31,30 +33,37 @@ impl Batch<'_> {
             volume.gone = false;
             volume.moved_to = None;
             volume.exposed.retain(|key| report.recovery_keys.contains(key));
-            volume.tpm_ordered &= volume.stale_tpm_digest() == Some(report.stale_tpm_digest);
+            // An order for a new TPM enrolment is valid only for the boot state that it approved.
+            // Compare with the previous report before `set_report` replaces it.
+            if volume.stale_tpm_digest() != Some(report.stale_tpm_digest) {
+                volume.tpm_ordered = false;
+            }
             volume.set_report(report.clone(), self.meta.time, self.meta.audit.sequence);
             volume.key_missing = self.is_key_missing(volume)?;
 
-            // The time runs from this report: a machine may stay offline for days after a recovery.
-            if volume.rotation_deferrable && volume.rotation_deferred_at.as_millis() == 0 {
+            // The deferral starts with the first report after the recovery, and not with the
+            // recovery itself, because the machine may stay offline for days in between.
+            let has_deferral_begun = volume.rotation_deferred_at.as_millis() != 0;
+            if volume.rotation_deferrable && !has_deferral_begun {
                 volume.rotation_deferred_at = self.meta.time;
             }
         }
-        self.track_volume_keys(device, reports, &earlier)?;
+        self.track_volume_keys(device, reports, &earlier_volumes)?;
 
-        // Every USB stick is a volume, so volumes without a key are dropped and not archived.
+        // Excess volumes without a key are dropped and not archived. Every USB stick counts as a
+        // volume, so they would fill the archive.
         for volume in take_oldest(device, |volume| volume.key.is_none()) {
             self.release_volume(device, volume.id)?;
         }
 
         for mut volume in take_oldest(device, |volume| volume.key.is_some() && volume.gone) {
-            // The index of volume keys does not cover the archive.
+            // Clear the hash, because archived volumes are not in the index of volume keys.
             volume.volume_key_hash = 0;
             let key = keys::archived_volume(device.id, volume.id);
             self.txn.put(Table::ArchivedVolumes, &key, codec::encode(&volume))?;
         }
 
-        self.index_volume_keys(device, &earlier)
+        self.index_volume_keys(device, &earlier_volumes)
     }
 
     /// Returns true if the newest key is known not to be on a volume that the device has reported.
@@ -71,7 +80,8 @@ impl Batch<'_> {
     }
 
     /// Moves a volume from the archive back into the device's record, if it is archived. Its key is
-    /// then due for rotation, because disclosures and rotation orders do not reach the archive.
+    /// marked for rotation, because a disclosure or a rotation order could not mark the volume
+    /// while it was archived.
     pub(in crate::apply) fn restore_volume(
         &mut self,
         device: &mut Device,
@@ -103,15 +113,19 @@ impl Batch<'_> {
 /// Removes and returns the gone volumes that were reported longest ago, until at most
 /// [`limits::MAX_DEVICE_VOLUMES`] volumes remain for which `counts` is true.
 fn take_oldest(device: &mut Device, counts: fn(&Volume) -> bool) -> Vec<Volume> {
-    let counted = device.volumes.iter().filter(|volume| counts(volume));
-    let excess = counted.clone().count().saturating_sub(limits::MAX_DEVICE_VOLUMES);
+    let count = device.volumes.iter().filter(|volume| counts(volume)).count();
+    let excess = count.saturating_sub(limits::MAX_DEVICE_VOLUMES);
     if excess == 0 {
         return Vec::new();
     }
 
-    let mut oldest: Vec<Volume> = counted.filter(|volume| volume.gone).cloned().collect();
+    let mut oldest: Vec<Volume> =
+        device.volumes.iter().filter(|volume| counts(volume) && volume.gone).cloned().collect();
+
+    // Volumes that are remembered for a finding sort last, so they are removed last.
     oldest.sort_by_key(|volume| {
-        (volume.is_remembered, volume.compliance.as_ref().map(|(_, at)| *at), volume.id)
+        let reported_at = volume.compliance.as_ref().map(|(_, reported_at)| *reported_at);
+        (volume.is_remembered, reported_at, volume.id)
     });
     oldest.truncate(excess);
 

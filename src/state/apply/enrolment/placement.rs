@@ -7,7 +7,8 @@
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    AuditAction, AuditCode, AuditOutcome, DeviceId, Fingerprint, FirmwareUuid, GroupName, Right,
+    AuditAction, AuditCode, AuditDetails, AuditOutcome, DeviceId, Fingerprint, FirmwareUuid,
+    GroupName, Right,
 };
 
 use crate::apply::audit::fields::cause;
@@ -22,14 +23,17 @@ use crate::{Accepted, Registration, Rejection, StoreError, Table};
 
 /// Returns the fingerprint of the device's certificate, if one of the cluster's own CAs signed it.
 pub(super) fn cluster_issued_certificate(context: &Context<'_>) -> Option<Fingerprint> {
-    let presented = context.command.certificate;
-    presented
+    // The cluster's own CAs are numbered from 1. The number 0 stands for the configured CA.
+    context
+        .command
+        .certificate
         .filter(|presented| presented.agent_ca.is_some_and(|ca| ca > 0))
         .map(|presented| presented.fingerprint)
 }
 
 impl Batch<'_> {
-    /// Creates a device's empty record unless it has one, and adds what the registration states.
+    /// Creates an empty record for a device unless it has one, and adds the group, certificate,
+    /// firmware UUID and claims of the registration.
     pub(in crate::apply) fn register(
         &mut self,
         context: &Context<'_>,
@@ -40,39 +44,45 @@ impl Batch<'_> {
         }
 
         let id = new.device;
-        let known = self.device(id)?;
-        if known.is_some() && new.only_adds_claims() {
+        let stored_device = self.device(id)?;
+        if stored_device.is_some() && new.only_adds_claims() {
             let changed = self.register_claims(new)?;
             return self.finish_change(context, changed);
         }
 
         let mut device =
-            known.as_deref().cloned().unwrap_or_else(|| Device::new(id, self.meta.time));
-        let firmware = new.firmware_uuid.and_then(FirmwareUuid::unless_placeholder);
-        let firmware = firmware.filter(|uuid| device.firmware_uuid != Some(*uuid));
+            stored_device.as_deref().cloned().unwrap_or_else(|| Device::new(id, self.meta.time));
+        let firmware = new
+            .firmware_uuid
+            .and_then(FirmwareUuid::unless_placeholder)
+            .filter(|uuid| device.firmware_uuid != Some(*uuid));
 
-        // Only a record that a restore has left incomplete can still get its firmware UUID.
+        // The firmware UUID of an existing record is fixed, unless a restore has left the record
+        // incomplete.
         let is_fixed = device.firmware().is_some() || self.has_enrolled(id)?;
         let may_adopt = self.meta.restored.is_some() || is_unplaced(&self.txn, id)?;
-        if id == DeviceId::SETUP_CHECK
-            || id.is_name_derived()
-            || new.certificate.map_or(id.is_assigned(), |_| !may_adopt)
-            || firmware.is_some() && known.is_some() && is_fixed
-        {
+        let is_reserved_id = id == DeviceId::SETUP_CHECK || id.is_name_derived();
+        let may_register = if new.certificate.is_some() { may_adopt } else { !id.is_assigned() };
+        let replaces_firmware = firmware.is_some() && stored_device.is_some() && is_fixed;
+        if is_reserved_id || !may_register || replaces_firmware {
             return Err(Rejection::NotRegistrable.into());
         }
 
         let mut certificate = new.certificate;
-        let mut changed = known.is_none() || firmware.is_some();
-        if let Some(named) = certificate
-            && self.is_known_certificate(id, named)?
+        let mut changed = stored_device.is_none() || firmware.is_some();
+        if let Some(fingerprint) = certificate
+            && self.is_known_certificate(id, fingerprint)?
         {
             certificate = None;
         }
-        if let Some(group) = &new.group {
-            changed |= self.check_addition(id, group)?;
+        if let Some(group) = &new.group
+            && self.check_addition(id, group)?
+        {
+            changed = true;
         }
-        changed |= certificate.is_some();
+        if certificate.is_some() {
+            changed = true;
+        }
 
         self.claim_firmware(context, &mut device, firmware)?;
         self.put_device(device);
@@ -85,25 +95,24 @@ impl Batch<'_> {
             self.adopt(id, certificate)?;
         }
 
-        changed |= self.register_claims(new)?;
-        self.finish_change(context, changed)
+        let has_new_claims = self.register_claims(new)?;
+        self.finish_change(context, changed || has_new_claims)
     }
 
-    /// Returns true if a registration is that of a lost enrolment whose device has not returned.
-    /// The device may have been in any group.
+    /// Returns true if a registration repeats an enrolment that a restore has lost, and the device
+    /// has not contacted the cluster since. It is then unknown which group the device was in.
     pub(super) fn repeats_enrolment(&self, new: &Registration) -> Result<bool, StoreError> {
         Ok(new.certificate.is_some()
             && !has_known_certificate(&self.txn, new.device)?
             && unknown_certificates_from(&self.txn, new.device)?.is_empty())
     }
 
-    /// Returns true if a restore may have lost users, volumes or keys of a device, so that a
-    /// restriction must be accepted even if the record lacks its subject.
+    /// Returns true if a restore may have lost users, volumes or keys of a device. A command that
+    /// restricts one of them must then be accepted even if the device's record does not list it.
     pub(in crate::apply) fn may_lack_reports(&self, device: &Device) -> bool {
-        self.meta.restored.is_some_and(|restored| {
-            !restored.confirmed
-                || device.last_contact <= restored.state_time && !device.id.is_name_derived()
-        })
+        let Some(restore) = self.meta.restored else { return false };
+        let is_silent = device.last_contact <= restore.state_time && !device.id.is_name_derived();
+        !restore.confirmed || is_silent
     }
 
     fn is_known_certificate(
@@ -111,34 +120,34 @@ impl Batch<'_> {
         device: DeviceId,
         certificate: Fingerprint,
     ) -> Result<bool, StoreError> {
-        Ok(enrolment_from(&self.txn, device)?.is_some_and(|known| known.lists(&certificate))
+        Ok(enrolment_from(&self.txn, device)?
+            .is_some_and(|enrolment| enrolment.lists(&certificate))
             || adopted_certificate_from(&self.txn, device)? == Some(certificate))
     }
 
-    /// Returns true if a device's command may come from another machine, which enrolled the same id
-    /// on 0.1.0 after the backup. Such a sender does not describe the device until its certificate
-    /// is adopted. Its keys are accepted, because it may be the device itself after a lost renewal.
+    /// Returns true if a device's command may come from another machine, which enrolled with the
+    /// same id under version 0.1.0 after the backup was taken. The sender's reports are not stored
+    /// until its certificate is adopted. Its keys are accepted, because it may be the device
+    /// itself, whose renewal the restore has lost.
     pub(in crate::apply) fn may_be_other_machine(
         &self,
         context: &Context<'_>,
         device: &Device,
     ) -> Result<bool, StoreError> {
-        let Some((restored, presented)) =
-            self.meta.restored.zip(cluster_issued_certificate(context))
-        else {
-            return Ok(false);
-        };
+        let Some(restore) = self.meta.restored else { return Ok(false) };
+        let Some(presented) = cluster_issued_certificate(context) else { return Ok(false) };
 
         let id = device.id;
-        let is_in_backup = device.first_seen < restored.state_time;
+        let is_in_backup = device.first_seen < restore.state_time;
         Ok(!id.is_assigned()
             && (is_in_backup || has_known_certificate(&self.txn, id)?)
             && !self.is_known_certificate(id, presented)?)
     }
 
-    /// Records the certificate of a device's command if the cluster issued it, and a restore or a
-    /// deletion has removed it. Marks the device as unplaced if its group may be lost too.
-    /// A rule calls this after its checks, and before it writes the device.
+    /// Records the certificate of a device's command as unknown, if the cluster issued it but a
+    /// restore or a deletion has removed it from the state. Also marks the device as unplaced if
+    /// its group may have been lost. Call this after the rule's checks, and before writing the
+    /// device.
     pub(in crate::apply) fn mark_if_unknown(
         &mut self,
         context: &Context<'_>,
@@ -146,20 +155,21 @@ impl Batch<'_> {
     ) -> Result<(), StoreError> {
         let Some(presented) = cluster_issued_certificate(context) else { return Ok(()) };
 
-        // An import can create the record of a deleted device again before the device returns.
+        // The mere existence of a record does not show an earlier contact, because an import can
+        // recreate the record of a deleted device. Its `last_contact` is then still zero.
         let is_first_contact =
-            self.device(device)?.is_none_or(|known| known.last_contact.as_millis() == 0);
+            self.device(device)?.is_none_or(|record| record.last_contact.as_millis() == 0);
         let may_be_lost = self.meta.restored.is_some()
-            || is_first_contact && !has_known_certificate(&self.txn, device)?;
+            || (is_first_contact && !has_known_certificate(&self.txn, device)?);
         if !may_be_lost || self.is_known_certificate(device, presented)? {
             return Ok(());
         }
 
-        let unknown = unknown_certificates_from(&self.txn, device)?;
-        if unknown.contains(&presented) {
+        let unknown_certificates = unknown_certificates_from(&self.txn, device)?;
+        if unknown_certificates.contains(&presented) {
             return Ok(());
         }
-        if unknown.len() < MAX_UNKNOWN_CERTIFICATES {
+        if unknown_certificates.len() < MAX_UNKNOWN_CERTIFICATES {
             self.txn.put(
                 Table::MarkedDevices,
                 &keys::unknown_certificate(device, &presented),
@@ -167,8 +177,9 @@ impl Batch<'_> {
             )?;
         }
 
-        // An assigned id has one enrolment, so another certificate is a renewal. Under an id from
-        // 0.1.0, it may be another machine's enrolment.
+        // An id that the cluster assigned is enrolled only once, so an unknown certificate for it
+        // comes from a renewal, and the device's group is still correct. With an id from version
+        // 0.1.0, the certificate may come from another machine's enrolment.
         if device.is_assigned() && has_known_certificate(&self.txn, device)? {
             return Ok(());
         }
@@ -184,8 +195,12 @@ impl Batch<'_> {
         self.txn.put(Table::MarkedDevices, &keys::unplaced_device(device), since)?;
         self.meta.unplaced = self.meta.unplaced.saturating_add(1);
 
-        let details = self.meta.restored.map(|_| cause(AuditCode::Restore));
-        let fields = (device, details.unwrap_or_default()).into();
+        let details = if self.meta.restored.is_some() {
+            cause(AuditCode::Restore)
+        } else {
+            AuditDetails::default()
+        };
+        let fields = (device, details).into();
         self.record(context, AuditAction::DeviceUnplaced, AuditOutcome::Ok, fields);
         Ok(())
     }

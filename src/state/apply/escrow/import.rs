@@ -27,27 +27,28 @@ impl Batch<'_> {
     pub(in crate::apply) fn import(
         &mut self,
         context: &Context<'_>,
-        imported: &[ImportedKey],
+        imported_keys: &[ImportedKey],
     ) -> RuleResult<Accepted> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ImportKeys)? {
             return Ok(accepted);
         }
 
-        // A device that is known only by its host name belongs to no group.
+        // An importer must not be limited to groups, because an imported device that is known only
+        // by its host name belongs to no group.
         if self.authorize(context, Right::ImportKeys)?.scope.is_limited() {
             return Err(Rejection::OutsideGroups.into());
         }
-        for key in imported {
-            for sealed in [Some(&key.key), key.package.as_ref()].into_iter().flatten() {
-                self.check_epoch(sealed)?;
+        for key in imported_keys {
+            self.check_epoch(&key.key)?;
+            if let Some(package) = &key.package {
+                self.check_epoch(package)?;
             }
         }
 
         let importer = Grantee::of(&context.command.actor);
         let mut changed = false;
-        for key in imported {
-            let known = key_record(&self.txn, key.protector, KeyVersion::IMPORTED)?;
-            if known.is_none() {
+        for key in imported_keys {
+            if key_record(&self.txn, key.protector, KeyVersion::IMPORTED)?.is_none() {
                 self.store_import(context, key, importer.clone())?;
                 changed = true;
             }
@@ -62,26 +63,25 @@ impl Batch<'_> {
         imported: &ImportedKey,
         importer: Option<Grantee>,
     ) -> RuleResult<()> {
-        if let Some(derived) = imported.derived_id
-            && let Some(mut first) = key_record(&self.txn, derived, KeyVersion::IMPORTED)?
+        if let Some(derived_id) = imported.derived_id
+            && let Some(mut first_key) = key_record(&self.txn, derived_id, KeyVersion::IMPORTED)?
         {
-            first.other_id.get_or_insert(imported.protector);
-            self.txn.put(Table::Keys, &keys::key(first.at), codec::encode(&first))?;
+            first_key.other_id.get_or_insert(imported.protector);
+            self.txn.put(Table::Keys, &keys::key(first_key.at), codec::encode(&first_key))?;
         }
 
         let device =
             self.device_for_import(imported.device, &imported.host_name, &imported.serial_number)?;
         self.retain_key(context, imported.device, AuditCode::KeyImported)?;
 
-        let at = KeyRef { protector: imported.protector, version: KeyVersion::IMPORTED };
+        let key_ref = KeyRef { protector: imported.protector, version: KeyVersion::IMPORTED };
         let now = self.meta.time;
         let created = Some(imported.created).filter(|created| *created != Timestamp::default());
         let escrowed_at = created.map_or(now, |created| created.min(now));
-        let source_volume = |id| SourceVolume { id, created, superseded: false };
         let mut key = KeyRecord {
-            at,
+            at: key_ref,
             device: device.id,
-            volume: imported.source_volume.unwrap_or(VolumeId::new(at.protector.uuid())),
+            volume: imported.source_volume.unwrap_or(VolumeId::new(key_ref.protector.uuid())),
             protector_kind: imported.protector_kind,
             volume_kind: imported.volume_kind,
             sealed: imported.key.clone(),
@@ -103,20 +103,28 @@ impl Batch<'_> {
             other_id: imported.derived_id,
             is_replaced: false,
             is_undated: created.is_none(),
-            source_volume: imported.source_volume.map(source_volume),
+            source_volume: imported.source_volume.map(|id| SourceVolume {
+                id,
+                created,
+                superseded: false,
+            }),
             certificate: None,
             host_name: imported.host_name.clone(),
-            users: Vec::from_iter(imported.user.clone()),
+            users: imported.user.as_slice().to_vec(),
         };
 
         self.supersede_older_imports(&mut key)?;
         if let Some(package) = &imported.package {
-            self.txn.insert(Table::Packages, keys::key(at), codec::encode(package));
+            self.txn.insert(Table::Packages, keys::key(key_ref), codec::encode(package));
         }
-        self.txn.insert(Table::Imports, keys::import(device.id, at.protector), Default::default());
+        self.txn.insert(
+            Table::Imports,
+            keys::import(device.id, key_ref.protector),
+            Default::default(),
+        );
         self.assign_to_volume(device, &mut key);
         self.index_origins(&key)?;
-        self.txn.insert(Table::Keys, keys::key(at), codec::encode(&key));
+        self.txn.insert(Table::Keys, keys::key(key_ref), codec::encode(&key));
         self.show_imported_users(&key)
     }
 
@@ -136,7 +144,8 @@ impl Batch<'_> {
         self.keep_claims(id, origins)
     }
 
-    /// Indexes the origins of all imported keys, which the state of a preview lacks.
+    /// Indexes the origins of all imported keys. A state from a preview release does not have this
+    /// index.
     pub(in crate::apply) fn index_all_origins(&mut self) -> Result<(), StoreError> {
         for (entry, _) in self.txn.range(Table::Imports, &[], &[], usize::MAX)? {
             let protector = imported_key_id(&entry)?;
@@ -152,9 +161,11 @@ impl Batch<'_> {
         key: &KeyRecord,
         edit: impl FnOnce(&mut Device),
     ) -> RuleResult<()> {
-        let known = self.device(key.imported_as().unwrap_or(key.device))?;
-        if let Some(known) = known.filter(|known| known.last_contact == Timestamp::default()) {
-            let mut device = self.take_device(known);
+        let id = key.imported_as().unwrap_or(key.device);
+        if let Some(device) = self.device(id)?
+            && device.last_contact == Timestamp::default()
+        {
+            let mut device = self.take_device(device);
             edit(&mut device);
             self.put_device(device);
         }
@@ -166,11 +177,11 @@ impl Batch<'_> {
     pub(super) fn show_imported_users(&mut self, key: &KeyRecord) -> RuleResult<()> {
         for user in &key.users {
             let id = key.imported_as().unwrap_or(key.device);
-            let (claims, removed) = users_and_removals(&self.txn, id)?;
+            let (claims, removals) = users_and_removals(&self.txn, id)?;
             let domains = setting_from(&self.txn, "user.domains")?;
-            if claims.users.is_unset() && removed.index_of(user, &domains).is_none() {
+            if claims.users.is_unset() && removals.index_of(user, &domains).is_none() {
                 self.edit_imported_record(key, |device| {
-                    let is_new = device.users.iter().all(|known| !known.is_same(user));
+                    let is_new = device.users.iter().all(|other| !other.is_same(user));
                     if is_new && device.users.len() < limits::MAX_DEVICE_USERS {
                         device.users.push(user.clone());
                     }
@@ -188,20 +199,20 @@ impl Batch<'_> {
         }
 
         for protector in imports_from(&self.txn, new.device, None, limits::MAX_COMPARED_IMPORTS)? {
-            let at = KeyRef { protector, version: KeyVersion::IMPORTED };
-            let mut key = referenced_key(&self.txn, at)?;
+            let key_ref = KeyRef { protector, version: KeyVersion::IMPORTED };
+            let mut key = referenced_key(&self.txn, key_ref)?;
             let is_older = key.supersedes_import(new);
             let is_newer = new.supersedes_import(&key);
 
-            if let Some(source) = &mut new.source_volume {
-                source.superseded |= is_older;
+            if is_older && let Some(source) = &mut new.source_volume {
+                source.superseded = true;
             }
             if is_newer
                 && let Some(other) = &mut key.source_volume
                 && !other.superseded
             {
                 other.superseded = true;
-                self.txn.put(Table::Keys, &keys::key(at), codec::encode(&key))?;
+                self.txn.put(Table::Keys, &keys::key(key_ref), codec::encode(&key))?;
             }
         }
         Ok(())
@@ -214,18 +225,22 @@ impl Batch<'_> {
         host_name: &Text,
         serial_number: &Text,
     ) -> RuleResult<Arc<Device>> {
-        if let Some(known) = self.device(id)? {
-            return Ok(match known.merged_into.filter(|new| moves_imports(known.id, *new)) {
-                Some(new) => self.device(new)?.unwrap_or(known),
-                None => known,
-            });
-        }
+        let Some(device) = self.device(id)? else {
+            let device = Device {
+                host_name: host_name.clone(),
+                serial_number: serial_number.clone(),
+                ..Device::new(id, self.meta.time)
+            };
+            return Ok(self.put_device(device));
+        };
 
-        let new = Device::new(id, self.meta.time);
-        let host_name = host_name.clone();
-        let serial_number = serial_number.clone();
-        let new = Device { host_name, serial_number, ..new };
-        Ok(self.put_device(new))
+        if let Some(target_id) = device.merged_into
+            && moves_imports(device.id, target_id)
+            && let Some(target) = self.device(target_id)?
+        {
+            return Ok(target);
+        }
+        Ok(device)
     }
 
     /// Assigns an imported key to the volume that it unlocks, if the device has reported that
@@ -238,34 +253,37 @@ impl Batch<'_> {
         if let Some(volume) = device.volume_with(key.at.protector) {
             key.move_to_volume(volume);
             if key.disclosed_at.is_some() {
-                let mut changed = self.take_device(device);
-                rotate_disclosed_key(&mut changed, volume, key);
-                self.put_device(changed);
+                let mut device = self.take_device(device);
+                rotate_disclosed_key(&mut device, volume, key);
+                self.put_device(device);
             }
         }
     }
 
-    /// Handles the key ids that a device reports for the first time. Its imported keys are assigned
-    /// to their volumes, and a password of another tool is replaced if it was disclosed.
+    /// Handles the key ids that a device reports for the first time. The device's imported keys are
+    /// assigned to their volumes. If an imported or foreign key was disclosed, the device is asked
+    /// to replace it.
     pub(in crate::apply) fn claim_imports(
         &mut self,
         device: &mut Device,
-        new: &[ProtectorId],
+        new_key_ids: &[ProtectorId],
     ) -> RuleResult<()> {
-        for protector in new {
+        for protector in new_key_ids {
             for mut key in keys_with_id(&self.txn, *protector, 1)? {
                 let Some(volume) = device.volume_with(*protector) else { continue };
                 let is_import = key.at.version == KeyVersion::IMPORTED;
-                let disclosed_at = if is_import && key.device == device.id {
+                let is_disclosed = if is_import && key.device == device.id {
                     key.move_to_volume(volume);
                     self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
-                    key.disclosed_at
+                    key.disclosed_at.is_some()
                 } else {
-                    // The source's own record of a disclosure counts only after a merge.
-                    key.first_disclosed_at.filter(|_| is_import || key.at.version.is_foreign())
+                    // This key is not one of the device's own imports, so only a disclosure by this
+                    // cluster counts. A disclosure that the source system recorded counts only once
+                    // a merge has moved the key to the device.
+                    key.first_disclosed_at.is_some() && (is_import || key.at.version.is_foreign())
                 };
 
-                if disclosed_at.is_some() {
+                if is_disclosed {
                     rotate_disclosed_key(device, volume, &key);
                 }
             }
@@ -295,12 +313,14 @@ impl Batch<'_> {
         device: DeviceId,
         automatic: bool,
     ) -> RuleResult<()> {
-        let added = groups_from(&self.txn, imported)?;
+        let imported_groups = groups_from(&self.txn, imported)?;
         self.edit_groups(device, |groups| {
             if automatic {
                 groups.unconfirmed_merges.extend([imported]);
             } else {
-                added.iter().for_each(|group| groups.add(group));
+                for group in &imported_groups {
+                    groups.add(group);
+                }
             }
         })?;
 

@@ -17,8 +17,9 @@ use crate::records::{Claim, KeyRecord, KeyRef, SourceVolume, keys};
 use crate::{Accepted, ImportAmendment, Rejection, Table, codec};
 
 impl Batch<'_> {
-    /// Fills in what imported keys lack. With `correct`, which has the right and the class of a
-    /// merge, it also replaces values and moves keys.
+    /// Fills in the missing metadata of imported keys. With `correct`, it also replaces existing
+    /// values and moves keys to other devices. A correction therefore needs the same right and
+    /// approval as a merge.
     pub(in crate::apply) fn amend_imports(
         &mut self,
         context: &Context<'_>,
@@ -37,29 +38,38 @@ impl Batch<'_> {
             self.check_epoch(package)?;
         }
 
-        // Only the command's own record is marked as sensitive, because each mark causes a mail.
+        // Clear `needs_two` during the loop, so that the records of the single keys are not flagged
+        // as sensitive. Each flagged record causes a mail, so only the command's own record is
+        // flagged.
         let needs_two = std::mem::take(&mut self.auditing.needs_two);
-        let mut touched = BTreeSet::new();
+        let mut amended_devices = BTreeSet::new();
         for new in amendments {
-            let key = key_record(&self.txn, new.protector, KeyVersion::IMPORTED)?;
-            let Some(key) = key.filter(|key| key.device == new.holder) else { continue };
+            let Some(key) = key_record(&self.txn, new.protector, KeyVersion::IMPORTED)? else {
+                continue;
+            };
+            if key.device != new.holder {
+                continue;
+            }
 
             let mut differences = differences_from(&self.txn, &key, new, self.meta.time)?;
             differences.retain(|difference| correct || difference.is_fillable);
             if !differences.is_empty() {
-                touched.extend([key.device, self.amend_import(context, key, new, &differences)?]);
+                let old_device = key.device;
+                let new_device = self.amend_import(context, key, new, &differences)?;
+                amended_devices.extend([old_device, new_device]);
             }
         }
 
-        for device in &touched {
+        for device in &amended_devices {
             self.update_amended_device(context, *device)?;
         }
 
         self.auditing.needs_two = needs_two;
-        self.finish_change(context, !touched.is_empty())
+        self.finish_change(context, !amended_devices.is_empty())
     }
 
-    /// Stores and audits the import's values of these fields. Returns the key's device.
+    /// Applies the amendment's value for each of the `differences` to the key, and audits the
+    /// change. Returns the key's device afterwards.
     fn amend_import(
         &mut self,
         context: &Context<'_>,
@@ -74,7 +84,8 @@ impl Batch<'_> {
         for difference in differences {
             match difference.field {
                 ImportField::Computer => {
-                    // A record without a name is only a placeholder, until it has a disclosure.
+                    // Remember the previous computer, unless it was only a nameless placeholder and
+                    // the key has never been disclosed.
                     if !difference.is_fillable || key.first_disclosed_at.is_some() {
                         remember_computer(&mut key);
                     }
@@ -83,7 +94,9 @@ impl Batch<'_> {
                 }
                 ImportField::HostName => {
                     key.host_name = new.host_name.clone();
-                    // The importer chooses a key's name, so another name of the record stays.
+                    // Rename the record only if it has no name or the key's old name. The importer
+                    // can choose a key's name freely, and must not overwrite a name from another
+                    // source.
                     self.edit_imported_record(&key, |device| {
                         let name = device.host_name.as_str();
                         if name.is_empty() || name.eq_ignore_ascii_case(old.host_name.as_str()) {
@@ -102,7 +115,7 @@ impl Batch<'_> {
                     key.escrowed_at = new.created;
                     key.is_undated = false;
                 }
-                ImportField::User => key.users = Vec::from_iter(new.user.clone()),
+                ImportField::User => key.users = new.user.as_slice().to_vec(),
                 ImportField::Disclosed => key.disclosed_at = Some(key.escrowed_at),
                 ImportField::Package => {
                     if let Some(package) = &new.package {
@@ -124,14 +137,16 @@ impl Batch<'_> {
         let device = self.device(key.device)?.ok_or(Rejection::UnknownDevice)?;
         self.assign_to_volume(device, &mut key);
 
-        // The correction may be wrong, so the devices with a previous volume remain holders.
+        // The correction may be wrong, so remember the previous volumes. The devices that have one
+        // of them still count as holders of the key.
         key.former_volumes.extend(&old.volumes() - &key.volumes());
         self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
         self.index_origins(&key)?;
         self.withdraw_imported_users(&old)?;
         self.show_imported_users(&key)?;
 
-        // The comparison of the next key reads the transaction, and not the cache.
+        // Flush the cache, because the comparison of the next key reads devices from the
+        // transaction.
         self.flush_devices()?;
         let fields = amendment_fields(&old, &key, differences);
         self.record(context, AuditAction::Import, AuditOutcome::Ok, fields);
@@ -153,29 +168,36 @@ impl Batch<'_> {
             self.unassign_key(key)?;
         }
 
-        let entry = |device| keys::import(device, new.protector);
-        self.txn.remove(Table::Imports, &entry(key.device))?;
-        self.txn.put(Table::Imports, &entry(target.id), Default::default())?;
+        self.txn.remove(Table::Imports, &keys::import(key.device, new.protector))?;
+        self.txn.put(
+            Table::Imports,
+            &keys::import(target.id, new.protector),
+            Default::default(),
+        )?;
 
-        let stays = key.imported_as() == Some(new.device);
+        let is_same_record = key.imported_as() == Some(new.device);
         key.device = target.id;
         key.corrected_to = Some(new.device);
         key.host_name = new.host_name.clone();
 
-        // A firmware UUID identifies one record under any name.
+        // A record that is identified by its firmware UUID stays the same record when the name
+        // changes, so rename it.
         self.edit_imported_record(key, |device| {
-            if stays || device.host_name.is_empty() {
+            if is_same_record || device.host_name.is_empty() {
                 device.rename(&new.host_name);
                 device.serial_number = new.serial_number.clone();
             }
         })
     }
 
-    /// Returns the first imported keys of a device.
+    /// Returns the imported keys of a device, up to [`limits::MAX_COMPARED_IMPORTS`].
     fn compared_imports(&self, device: DeviceId) -> RuleResult<Vec<KeyRecord>> {
-        let ids = imports_from(&self.txn, device, None, limits::MAX_COMPARED_IMPORTS)?.into_iter();
-        let at = |protector| KeyRef { protector, version: KeyVersion::IMPORTED };
-        Ok(ids.map(|id| referenced_key(&self.txn, at(id))).collect::<Result<_, _>>()?)
+        let mut imports = Vec::new();
+        for protector in imports_from(&self.txn, device, None, limits::MAX_COMPARED_IMPORTS)? {
+            let key_ref = KeyRef { protector, version: KeyVersion::IMPORTED };
+            imports.push(referenced_key(&self.txn, key_ref)?);
+        }
+        Ok(imports)
     }
 
     /// Removes a key's former users from its former record, unless another key there has them.
@@ -183,20 +205,22 @@ impl Batch<'_> {
         for user in &old.users {
             if self.compared_imports(old.device)?.iter().all(|key| !key.users.contains(user)) {
                 self.edit_imported_record(old, |device| {
-                    device.users.retain(|known| known != user)
+                    device.users.retain(|other| other != user)
                 })?;
             }
         }
         Ok(())
     }
 
-    /// Decides again which imported keys of a device are superseded. Deletes a record that an
-    /// import has created, once it stores no key, holds no moved key and has no restriction.
+    /// Recomputes which imported keys of a device are superseded. Deletes the device's record if an
+    /// import created it and it is now empty: it stores no key, is not the former device of a moved
+    /// key, and has no restriction.
     fn update_amended_device(&mut self, context: &Context<'_>, id: DeviceId) -> RuleResult<()> {
         let imports = self.compared_imports(id)?;
         for key in &imports {
             let superseded = imports.iter().any(|other| other.supersedes_import(key));
-            if let Some(volume) = key.source_volume.filter(|source| source.superseded != superseded)
+            if let Some(volume) = key.source_volume
+                && volume.superseded != superseded
             {
                 let source_volume = Some(SourceVolume { superseded, ..volume });
                 let key = KeyRecord { source_volume, ..key.clone() };
@@ -204,8 +228,9 @@ impl Batch<'_> {
             }
         }
 
-        if let Some(device) =
-            self.device(id)?.filter(|_| imports.is_empty() && id.is_name_derived())
+        if let Some(device) = self.device(id)?
+            && imports.is_empty()
+            && id.is_name_derived()
             && device.last_contact == Timestamp::default()
             && device.volumes.is_empty()
             && device.merged_into.is_none()
@@ -230,9 +255,9 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let key = key_record(&self.txn, protector, KeyVersion::IMPORTED)?;
-        let key = key.filter(|key| key.disclosed_at.is_some());
-        let mut key = key.ok_or(Rejection::NoDisclosedImport)?;
+        let mut key = key_record(&self.txn, protector, KeyVersion::IMPORTED)?
+            .filter(|key| key.disclosed_at.is_some())
+            .ok_or(Rejection::NoDisclosedImport)?;
         self.managed_device(context, key.device)?;
 
         let changed = !key.is_replaced;
@@ -263,15 +288,16 @@ fn amendment_fields(
     } else {
         AuditCode::ImportCorrected
     };
+    let other_device = (old.device != new.device).then_some(old.device);
     let details = event(code)
         .with_all(Detail::Fields, differences.iter().map(|difference| difference.field.as_str()))
-        .with_all(Detail::OtherDevice, Some(old.device).filter(|id| *id != new.device));
+        .with_all(Detail::OtherDevice, other_device);
 
     AuditFields {
         volume: Some(new.volume),
         protector: Some(new.at.protector),
         version: new.at.version,
-        user: new.users.first().filter(|_| new.users != old.users).cloned(),
+        user: if new.users == old.users { None } else { new.users.first().cloned() },
         ..(new.device, details).into()
     }
 }

@@ -1,8 +1,8 @@
 //! Decides whether another device relies on the keys that a report lists.
 //!
 //! The result only tells an agent which keys it must leave on a disk. It changes no record and
-//! gives no access. Silence is no evidence that a device has ended, because the second
-//! system of a computer may be started once a year.
+//! gives no access. A device that has stopped reporting is still considered in use, because the
+//! second operating system of a computer may be started only once a year.
 
 use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, VolumeKind};
 
@@ -34,7 +34,9 @@ impl Batch<'_> {
         for volume in report.volumes.iter().filter(|volume| volume.verified_key.is_none()) {
             for id in &volume.recovery_keys {
                 let Some(key) = key_record(&self.txn, *id, KeyVersion::NONE)? else {
-                    listed.replaceable.extend(deleted_key_from(&self.txn, *id)?.map(|_| *id));
+                    if deleted_key_from(&self.txn, *id)?.is_some() {
+                        listed.replaceable.push(*id);
+                    }
                     continue;
                 };
                 if key.volume != volume.volume || key.is_imported() {
@@ -67,7 +69,8 @@ impl Batch<'_> {
         sender: &Device,
         other_systems: &[DeviceId],
     ) -> Result<bool, StoreError> {
-        // The machines of a shared record cannot report that they are still in use.
+        // A shared record always counts as in use, because its machines cannot report and so cannot
+        // show that they are still running.
         let Some(owner) = self.device(owner)?.filter(|owner| !owner.is_shared) else {
             return Ok(false);
         };

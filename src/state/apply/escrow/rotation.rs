@@ -20,20 +20,23 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
-        let is_complete = !self.may_lack_reports(&known);
-        if is_complete && volume.is_some_and(|id| known.volume(id).is_none()) {
+        let record = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
+        let is_complete = !self.may_lack_reports(&record);
+        if is_complete && volume.is_some_and(|id| record.volume(id).is_none()) {
             return Err(Rejection::UnknownVolume.into());
         }
-        let mut selected =
-            known.volumes.iter().filter(|candidate| volume.is_none_or(|id| id == candidate.id));
-        if is_complete && selected.all(|candidate| candidate.key.is_none()) {
+        let has_key = record
+            .volumes
+            .iter()
+            .filter(|candidate| volume.is_none_or(|id| id == candidate.id))
+            .any(|candidate| candidate.key.is_some());
+        if is_complete && !has_key {
             return Err(Rejection::NoRecoveryKey.into());
         }
 
-        let mut ordered = Device::clone(&known);
-        let changed = self.set_rotation_due(context, &mut ordered, volume);
-        self.put_device(ordered);
+        let mut updated_record = Device::clone(&record);
+        let changed = self.set_rotation_due(context, &mut updated_record, volume);
+        self.put_device(updated_record);
         self.finish_change(context, changed || !is_complete)
     }
 
@@ -52,21 +55,26 @@ impl Batch<'_> {
         let mut changed = false;
         for candidate in &mut device.volumes {
             if volume.is_none_or(|id| id == candidate.id) && candidate.key.is_some() {
-                changed |= candidate.set_rotation_due(true);
+                let has_changed = candidate.set_rotation_due(true);
+                if has_changed {
+                    changed = true;
+                }
             }
         }
         changed
     }
 
-    /// Returns true if an escrowed key may be older than the device's last rotation order, because
-    /// a restore had lost it. That holds for a device's first key, and for a key of an earlier
-    /// epoch, because every restore starts an epoch. It holds at most once for each volume.
+    /// Returns true if an escrowed key may be older than the device's last rotation order, and is
+    /// only sent again because a restore has lost it. Such a key does not complete the order. A key
+    /// may be that old if it is the device's first key, or if it was encrypted to an earlier epoch,
+    /// because every restore starts a new epoch. The result is true at most once for each volume.
     pub(super) fn may_precede_order(
         &self,
         device: &Device,
         escrow: &Escrow,
     ) -> Result<bool, StoreError> {
-        if device.rotation_order_index == 0 {
+        let has_order_since_restore = device.rotation_order_index != 0;
+        if !has_order_since_restore {
             return Ok(false);
         }
         if let Some(newest) = device.volume(escrow.volume).and_then(|volume| volume.key)
@@ -82,18 +90,19 @@ impl Batch<'_> {
     }
 }
 
-/// Makes the agent replace a disclosed key that unlocks a volume. The policy may defer that, and
-/// does by default if the user needs the key to set a new passphrase or PIN.
+/// Makes the agent replace a disclosed key that unlocks a volume. The policy may defer the
+/// replacement. By default it is deferred if the user needs the key to set a new passphrase or PIN.
 pub(in crate::apply) fn rotate_disclosed_key(
     device: &mut Device,
     volume: VolumeId,
     key: &KeyRecord,
 ) {
-    // The agents of that release cannot replace a forgotten PIN.
+    // Agents of version 0.1 cannot replace a forgotten PIN.
     let offers_pin = !device.agent_version.as_str().starts_with("0.1.");
     let Some(volume) = device.volume_mut(volume) else { return };
 
-    // A disclosure in the source system of an import is long past.
+    // Only a disclosure by this cluster can be deferred. If only the source system of an import has
+    // disclosed the key, that disclosure was long ago.
     let is_deferrable = key.first_disclosed_at.is_some();
     let allows_new_secret = match key.protector_kind {
         ProtectorKind::Luks2RecoveryKey => !key.is_imported(),
@@ -101,12 +110,15 @@ pub(in crate::apply) fn rotate_disclosed_key(
         ProtectorKind::SnapdRecoveryKey | ProtectorKind::FleetPassphrase => false,
     };
 
-    // A further disclosure neither extends a deferral nor defers an ordered rotation.
+    // If a rotation is already due, a deferrable disclosure changes nothing: it must neither extend
+    // a deferral nor defer an ordered rotation.
     if volume.key.is_some() && !(volume.rotation_due && is_deferrable) {
         volume.set_rotation_due(true);
         volume.rotation_deferrable = is_deferrable;
     }
-    volume.deferral_needs_rule |= volume.rotation_deferrable && !allows_new_secret;
+    if volume.rotation_deferrable && !allows_new_secret {
+        volume.deferral_needs_rule = true;
+    }
 
     if volume.key.is_none_or(|newest| newest.protector != key.at.protector) {
         volume.exposed.insert(key.at.protector);

@@ -26,11 +26,11 @@ impl Batch<'_> {
 
         let mut statuses = syncs_from(&self.txn)?;
         let now = self.meta.time;
-        let wanted = (report.source.as_str(), service.as_str());
+        let sort_key = (report.source.as_str(), service.as_str());
         let search = statuses.binary_search_by(|status| {
-            (status.report.source.as_str(), status.service.as_str()).cmp(&wanted)
+            (status.report.source.as_str(), status.service.as_str()).cmp(&sort_key)
         });
-        let (index, earlier) = match search {
+        let (index, previous_status) = match search {
             Ok(index) => (index, Some(statuses.remove(index))),
             Err(_) if statuses.len() >= limits::MAX_SYNC_STATUSES => {
                 return Err(Rejection::TooManySyncs(statuses.len()).into());
@@ -38,12 +38,16 @@ impl Batch<'_> {
             Err(index) => (index, None),
         };
 
-        let succeeded_at = (report.outcome == SyncOutcome::Succeeded).then_some(now);
+        let succeeded_at = if report.outcome == SyncOutcome::Succeeded {
+            Some(now)
+        } else {
+            previous_status.as_ref().and_then(|status| status.succeeded_at)
+        };
         let status = SyncStatus {
             service: service.clone(),
             report: report.clone(),
-            first_reported_at: earlier.as_ref().map_or(now, |earlier| earlier.first_reported_at),
-            succeeded_at: succeeded_at.or(earlier.and_then(|earlier| earlier.succeeded_at)),
+            first_reported_at: previous_status.map_or(now, |status| status.first_reported_at),
+            succeeded_at,
         };
 
         statuses.insert(index, status);
@@ -51,7 +55,8 @@ impl Batch<'_> {
         Ok(Accepted::Done { changed: true })
     }
 
-    /// Removes the statuses of a source. A service that still runs reports again.
+    /// Removes the statuses of a source. If a service is still running, its next report creates its
+    /// status again.
     pub(in crate::apply) fn forget_sync(
         &mut self,
         context: &Context<'_>,
@@ -61,13 +66,13 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let (forgotten, statuses): (Vec<_>, _) =
-            syncs_from(&self.txn)?.into_iter().partition(|status| status.report.source == *source);
-        if forgotten.is_empty() {
+        let mut statuses = syncs_from(&self.txn)?;
+        if !statuses.iter().any(|status| status.report.source == *source) {
             return Err(Rejection::UnknownSyncSource.into());
         }
 
+        statuses.retain(|status| status.report.source != *source);
         self.txn.put(Table::Controls, &keys::SYNCS.into(), codec::encode(&Syncs { statuses }))?;
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 }

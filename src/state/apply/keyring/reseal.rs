@@ -9,21 +9,21 @@ use crate::records::{RememberedResponse, keys};
 use crate::{Accepted, Rejection, Reseal, ResealedKey, Table, codec};
 
 impl Batch<'_> {
-    /// Stores keys that an administrator had re-encrypted to a newer epoch. Keys that were written
-    /// in the meantime are left unchanged. Only the ciphertext is replaced: the key keeps its
-    /// receipt and the digest of the ciphertext as first received, which identifies a repeated
-    /// escrow.
+    /// Stores keys that an administrator has re-encrypted to a newer epoch. A key that was written
+    /// in the meantime is left unchanged. Only the ciphertext is replaced. The key keeps its
+    /// receipt, and the digest of its original ciphertext, so that a repeated escrow is still
+    /// recognised.
     pub(in crate::apply) fn reseal(
         &mut self,
         context: &Context<'_>,
         reseal: &Reseal,
     ) -> RuleResult<Accepted> {
-        let recalled = self.earlier_request(context);
-        if !matches!(recalled, Ok(Some(_))) {
+        let earlier_request = self.earlier_request(context);
+        if !matches!(earlier_request, Ok(Some(_))) {
             self.authorize(context, Right::ChangeKeyring)?;
         }
 
-        if let Some(request) = recalled? {
+        if let Some(request) = earlier_request? {
             let RememberedResponse::Resealed(count) = request.answer else {
                 return Err(Rejection::RequestIdReused.into());
             };
@@ -41,7 +41,9 @@ impl Batch<'_> {
 
         let mut count = 0;
         for key in &reseal.keys {
-            count += u32::from(self.replace_ciphertext(key)?);
+            if self.replace_ciphertext(key)? {
+                count += 1;
+            }
         }
 
         let body = &context.command.body;
@@ -57,8 +59,9 @@ impl Batch<'_> {
             return Ok(false);
         }
 
-        let stored = key_record(&self.txn, new.at.protector, new.at.version)?;
-        let Some(mut key) = stored else { return Ok(false) };
+        let Some(mut key) = key_record(&self.txn, new.at.protector, new.at.version)? else {
+            return Ok(false);
+        };
 
         let record_key = keys::key(new.at);
         let package =

@@ -8,9 +8,9 @@ use crate::records::{Seal, keys};
 use crate::{Accepted, Rejection, Table, Unseal, UnsealedBy, codec};
 
 impl Batch<'_> {
-    /// Seals all nodes. Sealing a sealed cluster keeps the record of who sealed it first, but still
-    /// increments the seal count: an unseal in progress must start again, and a node that holds
-    /// decrypted keys discards them.
+    /// Seals all nodes. If the cluster is already sealed, the record of who sealed it first is
+    /// kept, but the seal count is still incremented. A new count makes any unseal in progress
+    /// start again, and makes a node that holds decrypted keys discard them.
     pub(in crate::apply) fn seal(
         &mut self,
         context: &Context<'_>,
@@ -111,6 +111,6 @@ impl Batch<'_> {
         if self.earlier_request(context)?.is_some() {
             return Ok(Accepted::Done { changed: false });
         }
-        self.finish_change(context, false)
+        self.finish_ineffective_change(context)
     }
 }

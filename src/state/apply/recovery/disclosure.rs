@@ -32,6 +32,19 @@ enum Clearance {
     Quota(QuotaCharge),
 }
 
+/// A key that is about to be disclosed, with the fields of its audit record.
+pub(super) struct AuditedKey {
+    pub(super) key: KeyRecord,
+    pub(super) audit_fields: AuditFields,
+}
+
+/// The key versions that were disclosed for an earlier request.
+pub(super) struct DisclosedKeys {
+    pub(super) requested: KeyRef,
+    /// The other keys that the same boot needs.
+    pub(super) others: Vec<KeyRef>,
+}
+
 impl Batch<'_> {
     /// Discloses keys to the help desk. Grants are checked for a repeated request too, so that a
     /// revoked role cannot obtain a key.
@@ -44,8 +57,8 @@ impl Batch<'_> {
         let user = disclose.user.as_ref();
         check_user_named(&permitted, user)?;
 
-        // Checked here and not only on the nodes: no node decrypts a key for an entry that follows
-        // a seal in the log, not even a node that has not yet learnt of the seal.
+        // The seal is checked here as well as on the nodes. A disclosure that follows a seal in the
+        // log is thus always rejected, even if the proposing node had not yet learnt of the seal.
         if self.meta.sealed {
             return Err(Rejection::Sealed.into());
         }
@@ -65,26 +78,31 @@ impl Batch<'_> {
         };
         let keys = self.with_disclosable_keys(&permitted, user, key, &others)?;
 
-        let clearance = self.clearance(context, approval, &keys)?;
+        let clearance = self.determine_clearance(context, approval, &keys)?;
         let approver = match &clearance {
-            Clearance::Approval(used) => used.decision.as_ref().map(|decision| &decision.by),
+            Clearance::Approval(approval) => {
+                approval.decision.as_ref().map(|decision| &decision.by)
+            }
             Clearance::MassRecovery | Clearance::Quota(_) => None,
         };
         let mut keys = self.with_audit_fields(context, keys, disclose, approver);
-        if let Clearance::Approval(used) = &clearance
-            && self.is_self_approved(used)?
+        if let Clearance::Approval(approval) = &clearance
+            && self.is_self_approved(approval)?
         {
-            for (_, AuditFields { details, .. }) in &mut keys {
+            for key in &mut keys {
+                let details = &mut key.audit_fields.details;
                 *details = std::mem::take(details).with_flag(Detail::SelfApproved, true);
             }
         }
 
         match clearance {
-            Clearance::Approval(used) => self.put_approval(&used)?,
+            Clearance::Approval(approval) => self.put_approval(&approval)?,
             Clearance::MassRecovery => {}
             Clearance::Quota(charge) => self.write_charge(&charge)?,
         }
-        self.commit_disclosure(context, keys, false)
+
+        let repeated = false;
+        self.commit_disclosure(context, keys, repeated)
     }
 
     /// Appends an audit record for each key, and returns the response. The requested key comes
@@ -92,30 +110,30 @@ impl Batch<'_> {
     pub(super) fn commit_disclosure(
         &mut self,
         context: &Context<'_>,
-        audited: Vec<(KeyRecord, AuditFields)>,
+        audited_keys: Vec<AuditedKey>,
         repeated: bool,
     ) -> RuleResult<Accepted> {
-        let mut disclosed = Vec::new();
-        for (mut key, audit_fields) in audited {
+        let mut disclosed_keys = Vec::new();
+        for AuditedKey { mut key, audit_fields } in audited_keys {
             if !repeated {
                 self.mark_disclosed(&mut key)?;
             }
             let outcome = if repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
             self.record(context, AuditAction::Disclose, outcome, audit_fields);
-            disclosed.push(key);
+            disclosed_keys.push(key);
         }
 
         if !repeated {
-            let versions = disclosed.iter().map(|key| key.at).collect();
+            let versions = disclosed_keys.iter().map(|key| key.at).collect();
             self.remember(context, RememberedResponse::Keys(versions))?;
         }
 
         let mut keys = Vec::new();
         let mut omitted = Vec::new();
-        for key in &disclosed {
+        for key in &disclosed_keys {
             let device = self.device_of(key)?;
             if keys.is_empty() {
-                omitted = BootLayout::of(key, &device).omitted(&disclosed);
+                omitted = BootLayout::of(key, &device).omitted(&disclosed_keys);
             }
             keys.push(summary_of(&self.txn, key, &device)?);
         }
@@ -125,13 +143,16 @@ impl Batch<'_> {
     /// Marks a key as disclosed, so that it must be rotated.
     fn mark_disclosed(&mut self, key: &mut KeyRecord) -> RuleResult<()> {
         let device = self.device_of(key)?;
-        // The audit records of a key's disclosures are found by these times.
+        // Use the audit log's time, because these times are used to find the audit records of the
+        // key's disclosures.
         key.first_disclosed_at.get_or_insert(self.meta.audit_time());
         key.disclosed_at = Some(self.meta.audit_time());
 
-        // A key that is needed again may still be on its volume.
+        // Clear the mark: if the key is needed again, it may still be on its volume.
         key.is_replaced = false;
 
+        // Find the volume on which the key must be replaced. For an imported or foreign key, that
+        // is the volume that reports its id. An escrowed key is replaced only if it is the newest.
         let (device, volume) = if key.sealed_for.is_some() || key.at.version.is_foreign() {
             let volume = device.volume_with(key.at.protector);
             (self.note_disclosed_import(device), volume)
@@ -140,32 +161,38 @@ impl Batch<'_> {
             (device, volume)
         };
 
-        // The previous key still unlocks the volume while a rotation is incomplete.
+        // Limit the life of the bindings also for a previous key that still unlocks the volume,
+        // because a rotation is incomplete.
         let is_current = key.status(&device, device.volume(key.volume)).is_current();
-        if let Some(volume) = volume.or(is_current.then_some(key.volume)) {
+        if let Some(volume) = volume {
             self.expire_bindings(&device, volume)?;
+        } else if is_current {
+            self.expire_bindings(&device, key.volume)?;
         }
         if let Some(volume) = volume {
-            // Any other key is encrypted for the volume that its record names.
+            // Only an imported key can be moved. Any other key is encrypted for the volume that its
+            // record names.
             if key.sealed_for.is_some() {
                 key.move_to_volume(volume);
             }
-            let mut changed = self.take_device(device);
-            rotate_disclosed_key(&mut changed, volume, key);
-            self.put_device(changed);
+            let mut record = self.take_device(device);
+            rotate_disclosed_key(&mut record, volume, key);
+            self.put_device(record);
         }
 
         self.rotate_on_holders(key, Some(key.device))?;
         if let Some(protector) = key.other_id {
-            let at = KeyRef { protector, ..key.at };
-            self.rotate_on_holders(&KeyRecord { at, ..key.clone() }, None)?;
+            let key_ref = KeyRef { protector, ..key.at };
+            self.rotate_on_holders(&KeyRecord { at: key_ref, ..key.clone() }, None)?;
         }
 
-        Ok(self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&*key))?)
+        self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&*key))?;
+        Ok(())
     }
 
-    /// Makes the holders replace a disclosed key on the volumes that report its id. Their
-    /// bindings do not expire: the key may be a false copy, which must not stop another boot.
+    /// Makes the devices that hold a disclosed key replace it on the volumes that report its id.
+    /// Their network unlock bindings do not expire. The stored key may be a false copy with the
+    /// same id, and its disclosure must not stop another machine from booting.
     fn rotate_on_holders(
         &mut self,
         key: &KeyRecord,
@@ -206,16 +233,17 @@ impl Batch<'_> {
     }
 
     /// Determines the basis on which the keys may be disclosed. An approval satisfies dual control,
-    /// overrides exhausted quotas and is not charged to any quota. Without one, the restrictions of
-    /// each key apply to all of them. A mass recovery suspends only the quotas of people.
-    fn clearance(
+    /// overrides exhausted quotas and is not charged to any quota. Without an approval, the whole
+    /// disclosure is rejected if any of its keys needs one. A mass recovery suspends the quotas of
+    /// people, but not those of service accounts.
+    fn determine_clearance(
         &mut self,
         context: &Context<'_>,
         approval: Option<Approval>,
         keys: &[KeyRecord],
     ) -> RuleResult<Clearance> {
-        if let Some(used) = approval {
-            return Ok(Clearance::Approval(Box::new(used)));
+        if let Some(approval) = approval {
+            return Ok(Clearance::Approval(Box::new(approval)));
         }
 
         for key in keys {
@@ -224,10 +252,10 @@ impl Batch<'_> {
             }
         }
 
-        match self.active_mass_recovery().filter(|_| context.command.actor.is_operator()) {
-            Some(_) => Ok(Clearance::MassRecovery),
-            None => self.charge(context).map(Clearance::Quota),
+        if context.command.actor.is_operator() && self.active_mass_recovery().is_some() {
+            return Ok(Clearance::MassRecovery);
         }
+        self.charge(context).map(Clearance::Quota)
     }
 
     /// Pairs each key of a permitted disclosure with its audit fields.
@@ -237,10 +265,12 @@ impl Batch<'_> {
         keys: Vec<KeyRecord>,
         disclose: &Disclose,
         approver: Option<&Actor>,
-    ) -> Vec<(KeyRecord, AuditFields)> {
+    ) -> Vec<AuditedKey> {
         let mass_recovery =
-            self.active_mass_recovery().filter(|_| context.command.actor.is_operator());
-        let audited = |key: KeyRecord| {
+            if context.command.actor.is_operator() { self.active_mass_recovery() } else { None };
+
+        let mut audited_keys = Vec::new();
+        for key in keys {
             let requested = disclosure(disclose);
             // Only the package of the requested key is disclosed.
             let with_package = disclose.with_package && key.at.protector == disclose.protector;
@@ -250,9 +280,9 @@ impl Batch<'_> {
                 .with_all(Detail::MassRecovery, mass_recovery)
                 .with_flag(Detail::WithPackage, with_package && key.has_package);
             let audit_fields = AuditFields { details, ..requested }.for_key(&key);
-            (key, audit_fields)
-        };
-        keys.into_iter().map(audited).collect()
+            audited_keys.push(AuditedKey { key, audit_fields });
+        }
+        audited_keys
     }
 
     /// Answers a retried disclosure within [`limits::DISCLOSURE_RETRY_WINDOW_MS`] with the key
@@ -265,7 +295,7 @@ impl Batch<'_> {
         request: &RequestRecord,
         permitted: &Authorization,
     ) -> RuleResult<Accepted> {
-        let (requested, others) = self.previously_disclosed_keys(request)?;
+        let DisclosedKeys { requested, others } = self.previously_disclosed_keys(request)?;
         let user = disclose.user.as_ref();
         let (key, _) = self.disclosable_key(permitted, user, requested)?;
         let keys = self.with_disclosable_keys(permitted, user, key, &others)?;
@@ -278,7 +308,8 @@ impl Batch<'_> {
         }
 
         let keys = self.with_audit_fields(context, keys, disclose, None);
-        self.commit_disclosure(context, keys, true)
+        let repeated = true;
+        self.commit_disclosure(context, keys, repeated)
     }
 
     /// Returns the requested key and the other keys that were disclosed for `request`, unless the
@@ -286,7 +317,7 @@ impl Batch<'_> {
     pub(super) fn previously_disclosed_keys(
         &self,
         request: &RequestRecord,
-    ) -> RuleResult<(KeyRef, Vec<KeyRef>)> {
+    ) -> RuleResult<DisclosedKeys> {
         let age = self.meta.time.as_millis().abs_diff(request.time.as_millis());
         if age > limits::DISCLOSURE_RETRY_WINDOW_MS {
             return Err(Rejection::RepeatTooLate.into());
@@ -295,14 +326,14 @@ impl Batch<'_> {
         if let RememberedResponse::Keys(keys) = &request.answer
             && let Some((requested, others)) = keys.split_first()
         {
-            return Ok((*requested, others.to_vec()));
+            return Ok(DisclosedKeys { requested: *requested, others: others.to_vec() });
         }
         let problem = "a remembered disclosure names no key".to_owned();
         Err(StoreError::Corrupt { table: Table::Requests, problem }.into())
     }
 
-    /// Returns `requested`, followed by those of `others` that the actor could also request on
-    /// their own. A key that the actor may not disclose is left out, so that it does not block the
+    /// Returns `requested`, followed by each of `others` that the actor could also request
+    /// separately. A key that the actor may not disclose is left out, so that it does not block the
     /// recovery of the other volumes.
     pub(in crate::apply) fn with_disclosable_keys(
         &mut self,
@@ -312,8 +343,8 @@ impl Batch<'_> {
         others: &[KeyRef],
     ) -> RuleResult<Vec<KeyRecord>> {
         let mut keys = vec![requested];
-        for at in others {
-            match self.disclosable_key(permitted, user, *at) {
+        for key_ref in others {
+            match self.disclosable_key(permitted, user, *key_ref) {
                 Ok((key, _)) => keys.push(key),
                 Err(RuleError::Refused(_) | RuleError::OutOfScope(_)) => {}
                 Err(fault @ RuleError::Fault(_)) => return Err(fault),
@@ -327,17 +358,19 @@ impl Batch<'_> {
         &mut self,
         permitted: &Authorization,
         user: Option<&User>,
-        at: KeyRef,
+        key_ref: KeyRef,
     ) -> RuleResult<(KeyRecord, Arc<Device>)> {
-        let Some(key) = requested_key(&self.txn, at, &permitted.scope)? else {
-            if let Some(deleted) = deleted_key_from(&self.txn, at.protector)?
+        let Some(key) = requested_key(&self.txn, key_ref, &permitted.scope)? else {
+            if let Some(deleted) = deleted_key_from(&self.txn, key_ref.protector)?
                 && permitted.scope.covers(&deleted.groups)
             {
                 return Err(Rejection::KeyDeleted(deleted.audit_sequence).into());
             }
-            let is_limited = permitted.scope.is_limited();
-            let rejection =
-                if is_limited { Rejection::OutsideGroups } else { Rejection::UnknownKey };
+            let rejection = if permitted.scope.is_limited() {
+                Rejection::OutsideGroups
+            } else {
+                Rejection::UnknownKey
+            };
             return Err(rejection.into());
         };
 

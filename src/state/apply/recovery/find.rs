@@ -5,7 +5,8 @@ use holdfast_core::domain::{AuditAction, AuditOutcome, Right, VolumeId, limits::
 use crate::apply::access::Authorization;
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{
-    matching_devices, summaries_by_prefix, summaries_of_records, volume_from, with_merged,
+    SearchResults, matching_devices, summaries_by_prefix, summaries_of_records, volume_from,
+    with_merged,
 };
 use crate::records::{Device, RememberedResponse};
 use crate::{Accepted, DeviceMatch, FindQuery, KeySummary, Rejection, StoreError};
@@ -23,13 +24,14 @@ impl Batch<'_> {
         let repeated = self.earlier_request(context)?.is_some();
 
         let records = self.searched_records(&permitted, query)?;
-        // Every node finds the devices, because the audit record names a single match.
-        let (matches, more_devices) = match query {
+        // Find the devices even if no caller is waiting. The audit record names the device if
+        // exactly one matches, and it must be the same on every node.
+        let SearchResults { items: matches, truncated: more_devices } = match query {
             FindQuery::Term(term) => matching_devices(&self.txn, term, &permitted.scope)?,
             FindQuery::Prefix(_)
             | FindQuery::Protector(_)
             | FindQuery::Device(_)
-            | FindQuery::Volume(..) => Default::default(),
+            | FindQuery::Volume(..) => SearchResults::default(),
         };
 
         // The keys do not affect the state and may require disk reads, so skip the search if no
@@ -37,9 +39,10 @@ impl Batch<'_> {
         let mut keys = Vec::new();
         let mut truncated = false;
         if self.is_awaited {
-            (keys, truncated) = self.search(&permitted, query, &records)?;
-            truncated |= self.add_keys_of_matches(&mut keys, &matches, &permitted.scope)?;
-            truncated |= more_devices;
+            SearchResults { items: keys, truncated } = self.search(&permitted, query, &records)?;
+            let has_omitted_keys =
+                self.add_keys_of_matches(&mut keys, &matches, &permitted.scope)?;
+            truncated = truncated || has_omitted_keys || more_devices;
         }
         let devices: Vec<_> = matches.iter().map(DeviceMatch::of).collect();
 
@@ -85,7 +88,7 @@ impl Batch<'_> {
         permitted: &Authorization,
         query: &FindQuery,
         records: &[Device],
-    ) -> Result<(Vec<KeySummary>, bool), StoreError> {
+    ) -> Result<SearchResults<KeySummary>, StoreError> {
         let by_prefix =
             |bytes| summaries_by_prefix(&self.txn, bytes, MAX_REPLY_KEYS, &permitted.scope);
         let of_device = |volume: Option<VolumeId>| {
@@ -97,7 +100,7 @@ impl Batch<'_> {
             FindQuery::Protector(protector) => by_prefix(&protector.as_bytes()[..]),
             FindQuery::Term(_) => match query.key_id_query() {
                 Some(by_id) => self.search(permitted, &by_id, &[]),
-                None => Ok(Default::default()),
+                None => Ok(SearchResults::default()),
             },
             FindQuery::Device(_) => of_device(None),
             FindQuery::Volume(_, volume) => of_device(Some(*volume)),

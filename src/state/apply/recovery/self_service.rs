@@ -4,6 +4,7 @@
 use holdfast_core::domain::Actor;
 
 use crate::apply::audit::fields::AuditFields;
+use crate::apply::recovery::disclosure::AuditedKey;
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{BootLayout, SelfServiceUser, key_record, trusted_user_domains_from};
 use crate::{Accepted, DiscloseOwn, Rejection};
@@ -25,7 +26,7 @@ impl Batch<'_> {
             return Err(Rejection::Sealed.into());
         }
 
-        let repeated = match self.earlier_request(context)? {
+        let earlier_keys = match self.earlier_request(context)? {
             Some(request) => Some(self.previously_disclosed_keys(&request)?),
             None => None,
         };
@@ -36,15 +37,15 @@ impl Batch<'_> {
             now: self.meta.time,
         };
 
-        let key = match &repeated {
-            Some((at, _)) => key_record(&self.txn, disclose.protector, at.version)?,
+        let key = match &earlier_keys {
+            Some(keys) => key_record(&self.txn, disclose.protector, keys.requested.version)?,
             None => user.requested_key(&self.txn, disclose.protector)?,
         };
         let key = key.ok_or(Rejection::UnknownKey)?;
         let device = self.device_of(&key)?;
-        let is_repeated = repeated.is_some();
-        let others = match repeated {
-            Some((_, others)) => others,
+        let is_repeated = earlier_keys.is_some();
+        let others = match earlier_keys {
+            Some(keys) => keys.others,
             None => BootLayout::of(&key, &device).other_keys(&self.txn)?,
         };
 
@@ -53,7 +54,7 @@ impl Batch<'_> {
             let reason = Some(disclose.reason.clone());
             let user = Some(account.clone());
             let audit_fields = AuditFields { reason, user, ..AuditFields::default() }.for_key(&key);
-            keys.push((key, audit_fields));
+            keys.push(AuditedKey { key, audit_fields });
         }
         if keys.is_empty() {
             return Err(Rejection::UnknownKey.into());

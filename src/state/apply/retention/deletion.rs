@@ -1,7 +1,8 @@
 //! The schedule of deletions: who may schedule one, its waiting period, and what cancels it.
 //!
-//! A clock that jumps forward advances the state's clock permanently, so the waiting period is also
-//! counted in days, one command for each.
+//! A clock that jumps forward can advance the state's clock permanently. To keep such a jump from
+//! ending the waiting period, the period is also counted in days, and each day needs its own
+//! command.
 
 use std::sync::Arc;
 
@@ -42,10 +43,11 @@ impl Batch<'_> {
         }
         self.meta.deletions += 1;
 
-        let administrators = [&context.command.actor].into_iter().chain(context.approver);
+        let administrators =
+            [&context.command.actor].into_iter().chain(context.approver).cloned().collect();
         let deletion = Deletion {
             device,
-            administrators: administrators.cloned().collect(),
+            administrators,
             certificate: context.command.certificate.map(|certificate| certificate.fingerprint),
             reason: reason.clone(),
             scheduled_at: self.meta.time,
@@ -86,10 +88,15 @@ impl Batch<'_> {
         let now = context.command.time;
 
         if let Some(cause) = cancellation_cause_from(&self.txn, &deletion)? {
-            self.cancel(context, device, cause)?;
-        } else if !deletion.is_due(&self.meta, now) {
+            self.cancel_and_audit_deletion(context, device, cause)?;
+            return Ok(true);
+        }
+        if !deletion.is_due(&self.meta, now) {
             return Ok(false);
-        } else if self.delete_next_records(context, device)? {
+        }
+
+        let is_finished = self.delete_next_records(context, device)?;
+        if is_finished {
             self.unschedule(device)?;
         }
 
@@ -107,13 +114,14 @@ impl Batch<'_> {
         }
 
         deletion_from(&self.txn, device)?.ok_or(Rejection::NoDeletion)?;
-        self.cancel(context, device, cause(AuditCode::Cancelled))?;
+        self.cancel_and_audit_deletion(context, device, cause(AuditCode::Cancelled))?;
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
 
-    /// Cancels the deletions that an accepted command interrupts: any sign that a device or one of
-    /// its keys is in use, and any change to what the administrators decided on.
+    /// Cancels the scheduled deletions that an accepted command interrupts. A deletion is
+    /// interrupted by any sign that the device or one of its keys is in use, and by any change to
+    /// the device after the administrators decided to delete it.
     pub(in crate::apply) fn cancel_interrupted_deletions(
         &mut self,
         context: &Context<'_>,
@@ -156,7 +164,7 @@ impl Batch<'_> {
         for id in devices {
             for record in self.with_merge_targets(id)? {
                 if deletion_from(&self.txn, record.id)?.is_some() {
-                    self.cancel(context, record.id, cause(code))?;
+                    self.cancel_and_audit_deletion(context, record.id, cause(code))?;
                 }
             }
         }
@@ -164,8 +172,9 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Keeps a newly added or disclosed key of a retired record, or of one that is merged into it,
-    /// out of a deletion that was proposed earlier.
+    /// Protects a key of `device` that was just added or disclosed from a deletion that was
+    /// proposed earlier. Voids the proposals to delete the device, or a record that it is merged
+    /// into, if that record is retired.
     pub(in crate::apply) fn retain_key(
         &mut self,
         context: &Context<'_>,
@@ -185,7 +194,9 @@ impl Batch<'_> {
     fn with_merge_targets(&mut self, id: DeviceId) -> Result<Vec<Arc<Device>>, StoreError> {
         let mut records = Vec::new();
         let mut next = Some(id);
-        while let Some(id) = next.filter(|_| records.len() < limits::MAX_MERGED_DEVICES) {
+        while let Some(id) = next
+            && records.len() < limits::MAX_MERGED_DEVICES
+        {
             let Some(record) = self.device(id)? else { break };
             next = record.merged_into;
             records.push(record);
@@ -215,11 +226,13 @@ impl Batch<'_> {
         code: AuditCode,
     ) -> Result<(), StoreError> {
         let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
-        let deletions = deletions_from(&self.txn, None, limit)?;
-        deletions.iter().try_for_each(|deletion| self.cancel(context, deletion.device, cause(code)))
+        for deletion in deletions_from(&self.txn, None, limit)? {
+            self.cancel_and_audit_deletion(context, deletion.device, cause(code))?;
+        }
+        Ok(())
     }
 
-    fn cancel(
+    fn cancel_and_audit_deletion(
         &mut self,
         context: &Context<'_>,
         device: DeviceId,

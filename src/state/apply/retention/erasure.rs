@@ -40,30 +40,35 @@ impl Batch<'_> {
         // An erasure is for people who have left. It must not hide what current staff have done.
         let requester = credentials_from(&self.txn, &context.command.actor)?;
         let own_login = erase.person.logins.iter().find(|login| requester.contains(login));
-        if let Some(login) = own_login.or(credential_with_role(&self.txn, &erase.person)?) {
+        let login_with_role = credential_with_role(&self.txn, &erase.person)?;
+        if let Some(login) = own_login.or(login_with_role) {
             return Err(Rejection::LoginInUse(login.clone()).into());
         }
 
-        let stored = erasures_from(&self.txn)?;
-        // Pending erasures count too, so that none is discarded for lack of room after its wait.
+        let erasures = erasures_from(&self.txn)?;
+        // Count the pending erasures too. Otherwise an erasure could be discarded for lack of room
+        // after it has already waited.
         let mut pending = self.pending_changes()?;
         pending.retain(|change| {
             let body = &change.command.body;
             matches!(body, CommandBody::EraseUser(other) if other.person != erase.person)
         });
-        let unfinished = stored.iter().filter(|erasure| erasure.stage != ErasureStage::Finished);
-        let open = pending.len() + unfinished.count();
-        if open >= limits::MAX_ERASURES {
-            return Err(Rejection::TooManyErasures(open).into());
+        let unfinished_count =
+            erasures.iter().filter(|erasure| erasure.stage != ErasureStage::Finished).count();
+        let open_count = pending.len() + unfinished_count;
+        if open_count >= limits::MAX_ERASURES {
+            return Err(Rejection::TooManyErasures(open_count).into());
         }
 
-        // Erasures finish in order, so the oldest of a full list has finished.
-        let displaced = stored.first().filter(|_| stored.len() >= limits::MAX_ERASURES);
         if let Some(approver) = context.approver {
             self.check_not_subject(approver, &erase.person)?;
         }
 
-        if let Some(oldest) = displaced {
+        // Make room by removing the oldest erasure. It has finished, because erasures finish in
+        // order and fewer than the limit are unfinished.
+        if erasures.len() >= limits::MAX_ERASURES
+            && let Some(oldest) = erasures.first()
+        {
             self.txn.remove(Table::Controls, &keys::erasure(oldest.number))?;
         }
         self.put_erasure(&Erasure {
@@ -78,11 +83,12 @@ impl Batch<'_> {
             finished_at: Timestamp::default(),
         })?;
 
-        self.finish_change(context, true)
+        self.finish_effective_change(context)
     }
 
-    /// Checks that the approver of an erasure is not the person who would be erased. A name proves
-    /// nothing, but an equal name is reason enough to require another approver.
+    /// Checks that the approver of an erasure is not the person who would be erased. An equal name
+    /// does not prove that they are the same person, but it is reason enough to require another
+    /// approver.
     fn check_not_subject(&self, approver: &Actor, person: &DataSubject) -> RuleResult<()> {
         let domains = user_domains_from(&self.txn)?;
         let has_name = |name: &str| {
@@ -101,10 +107,15 @@ impl Batch<'_> {
             }
         }
 
-        // Whether a login holds a certificate of the subject follows from that certificate's link,
-        // which a person who has left may never have had. Only the approver's link is required.
-        let mut logins = person.logins.iter().filter(|login| matches!(login, Actor::Oidc(_)));
-        logins.try_for_each(|login| self.check_two_people(approver, login))
+        // Compare the approver only with the person's logins, not with their certificates.
+        // Comparing with a certificate needs that certificate's link, which a person who has left
+        // may never have had. Comparing with a login needs only the approver's link.
+        for login in &person.logins {
+            if matches!(login, Actor::Oidc(_)) {
+                self.check_two_people(approver, login)?;
+            }
+        }
+        Ok(())
     }
 
     /// Takes one step of the oldest unfinished erasure, unless one of `feeds` has yet to receive a
@@ -116,16 +127,17 @@ impl Batch<'_> {
     ) -> RuleResult<Accepted> {
         require_node(context)?;
 
-        let due = due_erasure_from(&self.txn, feeds)?;
-        let Some((person, mut erasure)) =
-            due.and_then(|erasure| Some((erasure.person.clone()?, erasure)))
-        else {
+        let Some(mut erasure) = due_erasure_from(&self.txn, feeds)? else {
+            return Ok(Accepted::Done { changed: false });
+        };
+        let Some(person) = erasure.person.clone() else {
             return Ok(Accepted::Done { changed: false });
         };
 
         match erasure.stage {
             ErasureStage::Devices => {
-                if self.erase_user_outside_audit_log(&person.user)? {
+                let is_finished = self.erase_user_outside_audit_log(&person.user)?;
+                if is_finished {
                     self.erase_controls(context, &person)?;
                     erasure.stage = ErasureStage::AuditLog;
                 }
@@ -171,10 +183,10 @@ impl Batch<'_> {
                 users.extend(rows.iter().map(|row| Some(&row.user)));
             }
 
-            let is_named = |user| {
+            let names_person = users.into_iter().any(|user| {
                 all_details.iter().any(|details| person.is_named_by(user, details, &domains))
-            };
-            if users.into_iter().any(is_named) {
+            });
+            if names_person {
                 self.void_change(context, &change, AuditCode::UserErased)?;
             }
         }
@@ -182,8 +194,9 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Erases the person's parts of the next page of the audit log, and appends the record that
-    /// lists them. That record is also written by the last step, and never names the person.
+    /// Erases the person's parts in the next page of the audit log, and appends an audit record
+    /// that lists the erased parts. The last step always appends this record, even if it erased
+    /// nothing. The record never names the person.
     fn erase_audit_records(
         &mut self,
         context: &Context<'_>,
@@ -193,7 +206,7 @@ impl Batch<'_> {
         let rules = ErasureRules::read(&self.txn, &self.meta, person)?;
         let erased_by = self.meta.audit.sequence + 1;
         let mut parts = ErasedParts::default();
-        let mut matched = 0;
+        let mut match_count = 0;
 
         let page = self.next_page(erasure)?;
         if page.is_empty() {
@@ -201,13 +214,13 @@ impl Batch<'_> {
         }
 
         for mut record in page {
-            if matched == limits::MAX_RECORDS_ERASED_PER_STEP {
+            if match_count == limits::MAX_RECORDS_ERASED_PER_STEP {
                 break;
             }
 
             erasure.read = record.sequence;
             let Some(effect) = rules.decide(&self.txn, &record)? else { continue };
-            matched += 1;
+            match_count += 1;
             erasure.held += u64::from(effect.kept == Some(KeptBecause::LegalHold));
             erasure.privileged += u64::from(effect.kept == Some(KeptBecause::PrivilegedAction));
             if !effect.erases_caller && !effect.erases_subject {
@@ -239,8 +252,9 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Marks an erasure as finished, forgets whom it concerned, and returns its audit details. The
-    /// person's logins and links remain if a later erasure needs them to find the kept records.
+    /// Marks an erasure as finished, forgets whom it concerned, and returns its audit details. If
+    /// some audit records had to be kept, the person's logins and links are kept too, because a
+    /// later erasure needs them to find those records.
     fn finish_erasure(
         &mut self,
         erasure: &mut Erasure,
@@ -251,9 +265,10 @@ impl Batch<'_> {
             for login in &person.logins {
                 self.txn.remove(Table::Logins, &keys::login(login))?;
                 self.txn.remove(Table::Controls, &keys::group_member(login))?;
-                // The other credentials may rely on their link, for example to stay denied.
-                let linked = credentials_from(&self.txn, login)?;
-                if linked.is_subset(&person.logins) && !self.is_denied(login)? {
+                // Remove the link only if it has no other credentials and no denial. Other
+                // credentials may rely on the link, for example to stay denied.
+                let credentials = credentials_from(&self.txn, login)?;
+                if credentials.is_subset(&person.logins) && !self.is_denied(login)? {
                     self.txn.remove(Table::Controls, &keys::person(login))?;
                 }
             }

@@ -26,26 +26,30 @@ impl Batch<'_> {
         context: &Context<'_>,
         id: DeviceId,
     ) -> Result<bool, StoreError> {
-        // This comes first, because the heirs of an archived volume are unknown without it.
+        // Copy the restrictions before deleting anything. Once an archived volume is deleted, the
+        // heirs through that volume can no longer be found.
         self.copy_restrictions_to_heirs(id)?;
 
         let Some(device) = device_from(&self.txn, id)? else { return Ok(true) };
         let mut records = with_merged(&self.txn, device)?;
-        let mut deleted = BTreeSet::new();
+        let mut deleted_keys = BTreeSet::new();
         for record in &mut records {
-            self.delete_keys(context, record, &mut deleted)?;
+            self.delete_keys(context, record, &mut deleted_keys)?;
         }
 
         for approval in all_approvals(&self.txn)? {
-            if approval.keys().any(|key| deleted.contains(&key)) {
+            if approval.keys().any(|key| deleted_keys.contains(&key)) {
                 self.txn.remove(Table::Approvals, &keys::approval(approval.id))?;
                 self.meta.approvals_kept = self.meta.approvals_kept.saturating_sub(1);
             }
         }
 
-        // A step that has used its whole budget may have left something.
-        if deleted.len() == limits::MAX_DELETED_RECORDS {
-            records.into_iter().for_each(|record| drop(self.put_device(record)));
+        // If this step has reached its limit, keys may remain. Store the records and continue in
+        // the next step.
+        if deleted_keys.len() == limits::MAX_DELETED_RECORDS {
+            for record in records {
+                self.put_device(record);
+            }
             return Ok(false);
         }
 
@@ -65,8 +69,9 @@ impl Batch<'_> {
         device: &mut Device,
         deleted: &mut BTreeSet<KeyRef>,
     ) -> Result<(), StoreError> {
-        let remaining = |deleted: &BTreeSet<KeyRef>| limits::MAX_DELETED_RECORDS - deleted.len();
-        for protector in imports_from(&self.txn, device.id, None, remaining(deleted))? {
+        let remaining_budget =
+            |deleted: &BTreeSet<KeyRef>| limits::MAX_DELETED_RECORDS - deleted.len();
+        for protector in imports_from(&self.txn, device.id, None, remaining_budget(deleted))? {
             let key_ref = KeyRef { protector, version: KeyVersion::IMPORTED };
             let key = self.delete_key(context, key_ref)?;
             self.unassign_key(&key)?;
@@ -75,13 +80,13 @@ impl Batch<'_> {
         }
 
         self.delete_key_list(context, &mut device.foreign_key, deleted)?;
-        let archived = self.txn.range(
+        let archived_volumes = self.txn.range(
             Table::ArchivedVolumes,
             device.id.as_bytes(),
             &[],
-            remaining(deleted),
+            remaining_budget(deleted),
         )?;
-        for mut volume in decode_records::<Volume>(Table::ArchivedVolumes, &archived)? {
+        for mut volume in decode_records::<Volume>(Table::ArchivedVolumes, &archived_volumes)? {
             self.delete_key_list(context, &mut volume.key, deleted)?;
             let key = keys::archived_volume(device.id, volume.id);
             if volume.key.is_some() {
@@ -92,10 +97,10 @@ impl Batch<'_> {
             }
         }
 
-        device
-            .volumes
-            .iter_mut()
-            .try_for_each(|volume| self.delete_key_list(context, &mut volume.key, deleted))
+        for volume in &mut device.volumes {
+            self.delete_key_list(context, &mut volume.key, deleted)?;
+        }
+        Ok(())
     }
 
     /// Deletes a list of keys, newest first, because each key refers to the one before it.
@@ -105,7 +110,9 @@ impl Batch<'_> {
         newest: &mut Option<KeyRef>,
         deleted: &mut BTreeSet<KeyRef>,
     ) -> Result<(), StoreError> {
-        while let Some(key_ref) = newest.filter(|_| deleted.len() < limits::MAX_DELETED_RECORDS) {
+        while let Some(key_ref) = *newest
+            && deleted.len() < limits::MAX_DELETED_RECORDS
+        {
             *newest = self.delete_key(context, key_ref)?.previous;
             deleted.insert(key_ref);
         }
@@ -175,15 +182,17 @@ impl Batch<'_> {
         update_search_index(&mut self.txn, id, None)?;
         self.devices.remove(&id);
 
-        [
+        let tables = [
             Table::Bindings,
             Table::Enrolments,
             Table::DeviceGroups,
             Table::DeviceClaims,
             Table::RemovedUsers,
             Table::Devices,
-        ]
-        .into_iter()
-        .try_for_each(|table| self.txn.remove(table, &key))
+        ];
+        for table in tables {
+            self.txn.remove(table, &key)?;
+        }
+        Ok(())
     }
 }

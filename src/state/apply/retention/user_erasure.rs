@@ -1,7 +1,7 @@
 //! Removes an erased user from the tables other than the audit log.
 //!
-//! The tables are read in full, in bounded steps. An index would miss the names in key records,
-//! which outlive the entries of their device.
+//! The tables are read in full, in bounded steps. An index of the devices' users would not be
+//! enough, because key records keep a name after the device no longer lists it.
 
 use bytes::Bytes;
 use holdfast_core::domain::{DeviceId, Text, User, UserDomains};
@@ -25,17 +25,20 @@ impl Batch<'_> {
     pub(super) fn erase_user_outside_audit_log(&mut self, user: &User) -> Result<bool, StoreError> {
         let cursor_key = Bytes::from_static(keys::USER_ERASURE_CURSOR);
         let cursor = self.txn.get(Table::Controls, &cursor_key)?.unwrap_or_default();
-        let (tag, mut from) = match cursor.split_first() {
+        let (tag, mut start_key) = match cursor.split_first() {
             Some((tag, key)) => (Some(*tag), key),
             None => (None, &[][..]),
         };
 
         let domains = user_domains_from(&self.txn)?;
         let mut budget = SCAN_RECORDS;
-        let is_done = |table: &Table| tag.is_some_and(|tag| tag != table.tag());
-        for table in TABLES_WITH_USERS.into_iter().skip_while(is_done) {
+        let remaining_tables = TABLES_WITH_USERS
+            .into_iter()
+            .skip_while(|table| tag.is_some_and(|tag| tag != table.tag()));
+        for table in remaining_tables {
             self.flush_devices()?;
-            let records = self.txn.range(table, &[], std::mem::take(&mut from), budget)?;
+            let records = self.txn.range(table, &[], start_key, budget)?;
+            start_key = &[];
             for record in &records {
                 if names_user(table, record, user, &domains)? {
                     self.erase_from_record(table, record, user, &domains)?;
@@ -43,7 +46,9 @@ impl Batch<'_> {
             }
 
             budget = budget.saturating_sub(records.len());
-            if let Some((last, _)) = records.last().filter(|_| budget == 0) {
+            if budget == 0
+                && let Some((last, _)) = records.last()
+            {
                 let cursor = [&[table.tag()][..], &key_successor(last)].concat();
                 self.txn.put(Table::Controls, &cursor_key, cursor.into())?;
                 return Ok(false);
@@ -69,10 +74,11 @@ impl Batch<'_> {
             Table::Devices => {
                 let mut device: Device = decode(table, record)?;
                 if !self.is_held(device.id)? {
-                    let main = device.main_users().iter().filter(|name| is_other(name)).count();
+                    let main_count =
+                        device.main_users().iter().filter(|name| is_other(name)).count();
                     device.users.retain(is_other);
-                    let occasional = device.users.len().saturating_sub(main);
-                    device.occasional_users = u32::try_from(occasional).unwrap_or(u32::MAX);
+                    let occasional_count = device.users.len().saturating_sub(main_count);
+                    device.occasional_users = u32::try_from(occasional_count).unwrap_or(u32::MAX);
                     self.put_device(device);
                 }
             }
@@ -114,7 +120,8 @@ impl Batch<'_> {
 
         let mut claims: DeviceClaims = decode(Table::DeviceClaims, record)?;
         claims.users.erase(user, domains, self.meta.time);
-        // A retired device sends no more reports, so its hashes would never expire.
+        // The hashes of erased names expire only when the device reports. A retired or shared
+        // device sends no more reports, so clear them now.
         if self.device(device)?.is_none_or(|device| device.retired.is_some() || device.is_shared) {
             claims.users.erased_names.clear();
         }

@@ -17,8 +17,9 @@ pub fn has_two_administrators(store: &impl Store) -> Result<bool, StoreError> {
     has_two_people(store, &administrator_certificates(store)?)
 }
 
-/// Returns the certificate names that have the administrator role and are not denied. The role of
-/// a provider's group does not apply to a certificate, even if that is linked to a member's login.
+/// Returns the certificate names that have the administrator role and are not denied. A role that
+/// is granted to a group of the login provider does not apply to a certificate, even if the
+/// certificate is linked to the login of a group member.
 pub(crate) fn administrator_certificates(
     source: &impl Source,
 ) -> Result<BTreeSet<Actor>, StoreError> {
@@ -48,33 +49,49 @@ pub struct OrphanedTokens {
 /// Returns the orphaned tokens that still work at `now`. This reads all tokens, so it is not for
 /// the state machine.
 pub fn orphaned_tokens(store: &impl Store, now: Timestamp) -> Result<OrphanedTokens, StoreError> {
-    // Thousands of enrolment tokens have only a few creators.
-    let mut verdicts = BTreeMap::new();
-    let mut is_orphaned = |creator: &Actor, certificate| -> Result<bool, StoreError> {
-        let credential = (creator.clone(), certificate);
-        if let Some(verdict) = verdicts.get(&credential) {
-            return Ok(*verdict);
-        }
-
-        let verdict = has_lost_access(store, creator, certificate)?;
-        verdicts.insert(credential, verdict);
-        Ok(verdict)
-    };
-
+    let mut creators = CreatorCache::default();
     let mut orphaned = OrphanedTokens::default();
     for token in service_tokens(store)? {
-        if now < token.expires_at && is_orphaned(&token.issued_by, token.certificate)? {
+        if now < token.expires_at
+            && creators.has_lost_access(store, &token.issued_by, token.certificate)?
+        {
             orphaned.service.push(token);
         }
     }
 
     for token in all_tokens(store)? {
-        if token.admits(now).is_ok() && is_orphaned(&token.issued_by, token.certificate)? {
+        if token.admits(now).is_ok()
+            && creators.has_lost_access(store, &token.issued_by, token.certificate)?
+        {
             orphaned.enrolment.push(token);
         }
     }
 
     Ok(orphaned)
+}
+
+/// A cache of [`has_lost_access`], because thousands of enrolment tokens have only a few creators.
+#[derive(Default)]
+struct CreatorCache {
+    verdicts: BTreeMap<(Actor, Option<Fingerprint>), bool>,
+}
+
+impl CreatorCache {
+    fn has_lost_access(
+        &mut self,
+        store: &impl Store,
+        creator: &Actor,
+        certificate: Option<Fingerprint>,
+    ) -> Result<bool, StoreError> {
+        let credential = (creator.clone(), certificate);
+        if let Some(verdict) = self.verdicts.get(&credential) {
+            return Ok(*verdict);
+        }
+
+        let verdict = has_lost_access(store, creator, certificate)?;
+        self.verdicts.insert(credential, verdict);
+        Ok(verdict)
+    }
 }
 
 /// Returns whether the certificate that created a token is denied, or whether its creator can no

@@ -34,9 +34,11 @@ pub struct CredentialStatus {
     pub identity: Actor,
     /// All credentials of the same person.
     pub person: BTreeSet<Actor>,
-    /// What was asserted at the last use; `None` if the credential has never logged in.
+    /// What the login provider asserted at the last login; `None` if the credential has never
+    /// logged in.
     pub login: Option<KnownLogin>,
-    /// Whether this is a certificate that needs a link to count as another person than a login.
+    /// Whether this is a certificate without a link. Two-person mode counts a certificate and a
+    /// login as two people only if the certificate is linked.
     pub needs_link: bool,
     pub grants: Vec<Grant>,
     /// Whether this identity itself is on the deny-list.
@@ -80,31 +82,33 @@ pub fn credentials(
     }
 
     let needs_links = StateMeta::load(store)?.mode.is_two_person() && has_login(store)?;
-    let page = selected.into_iter().filter(|actor| Some(actor) > after).take(limit);
-    page.map(|identity| {
+    let mut page = Vec::new();
+    for identity in selected.into_iter().filter(|actor| Some(actor) > after).take(limit) {
         let is_certificate = matches!(identity, Actor::Operator(_));
-        Ok(CredentialStatus {
+        page.push(CredentialStatus {
             person: credentials_from(store, &identity)?,
             login: known_login_from(store, &identity)?,
             needs_link: needs_links && is_certificate && !is_linked_from(store, &identity)?,
             grants: last_known_grants(store, &identity)?,
             is_denied: is_listed_as_denied(store, &identity)?,
             identity,
-        })
-    })
-    .collect()
+        });
+    }
+    Ok(page)
 }
 
 fn newest_logins_without_role(store: &impl Store) -> Result<BTreeSet<Actor>, StoreError> {
-    let configured = configured_credentials(store)?;
+    let configured_actors = configured_credentials(store)?;
     let groups = granted_groups(store)?;
 
     let mut newest = BTreeSet::new();
     visit_logins(store, |actor, login| {
-        let is_staff = configured.contains(&actor) || !login.groups.is_disjoint(&groups);
+        let is_staff = configured_actors.contains(&actor) || !login.groups.is_disjoint(&groups);
         if matches!(actor, Actor::Oidc(_)) && !is_staff && !is_listed_as_denied(store, &actor)? {
             newest.insert((login.seen_at, actor));
         }
+
+        // The set is ordered by the time of the last use, so this drops the oldest login.
         if newest.len() > MAX_LOGINS_WITHOUT_ROLE {
             newest.pop_first();
         }

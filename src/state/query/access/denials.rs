@@ -50,7 +50,8 @@ pub fn denials(
     after_subject: Option<&DenialSubject>,
     limit: usize,
 ) -> Result<Vec<Denial>, StoreError> {
-    let start = after_subject.map(|subject| key_successor(&keys::denial(subject)));
-    let records = store.scan(Table::Denials, &[], start.as_deref().unwrap_or_default(), limit)?;
+    let start =
+        after_subject.map(|subject| key_successor(&keys::denial(subject))).unwrap_or_default();
+    let records = store.scan(Table::Denials, &[], &start, limit)?;
     decode_records(Table::Denials, &records)
 }

@@ -45,9 +45,13 @@ pub fn login_name(store: &impl Store, actor: &Actor) -> Result<Text, StoreError>
         return Ok(login.display_name);
     }
 
-    let grants = applicable_grants(store, actor, &LoginClaims::default())?.into_iter();
-    let own_grants = grants.filter(|grant| grant.grantee.credential().as_ref() == Some(actor));
-    Ok(own_grants.map(|grant| grant.name).max().unwrap_or_default())
+    let name = applicable_grants(store, actor, &LoginClaims::default())?
+        .into_iter()
+        .filter(|grant| grant.grantee.credential().as_ref() == Some(actor))
+        .map(|grant| grant.name)
+        .max()
+        .unwrap_or_default();
+    Ok(name)
 }
 
 /// Returns the grants from which a caller has their roles.
@@ -68,20 +72,25 @@ pub(crate) fn applicable_grants(
     }
 
     let is_login = matches!(actor, Actor::Oidc(_));
-    let credentials = credentials_from(source, actor)?;
-    let groups = claims.groups.iter().filter(|_| is_login).cloned().map(Grantee::Group);
+    let mut grantees: Vec<_> =
+        credentials_from(source, actor)?.iter().filter_map(Grantee::of).collect();
+    if is_login {
+        grantees.extend(claims.groups.iter().cloned().map(Grantee::Group));
+    }
 
     let mut grants = Vec::new();
-    for grantee in credentials.iter().filter_map(Grantee::of).chain(groups) {
+    for grantee in grantees {
         grants.extend(grants_from(source, &keys::grants_of(&grantee))?);
     }
 
-    grants.retain(|grant| !(is_login && grant.role == Role::DataMigration));
+    if is_login {
+        grants.retain(|grant| grant.role != Role::DataMigration);
+    }
     Ok(grants)
 }
 
-/// Returns the grants of a credential that is not the caller. A login has the groups with which it
-/// was last used, because only the identity provider knows the current ones.
+/// Returns the grants of a credential other than the caller's. For a login, this uses the groups
+/// that it had when it was last used, because only the identity provider knows the current groups.
 pub(crate) fn last_known_grants(
     source: &impl Source,
     actor: &Actor,
@@ -102,13 +111,13 @@ pub(crate) fn is_still_administrator(
 
 /// Returns the groups of the identity provider that have a grant.
 pub fn granted_groups(store: &impl Store) -> Result<BTreeSet<ProviderGroup>, StoreError> {
-    let group = |grant: Grant| match grant.grantee {
-        Grantee::Group(group) => Some(group),
-        Grantee::Operator(_) | Grantee::Login(_) | Grantee::Service(_) => None,
-    };
-
-    let grants = grants_from(store, Grantee::GROUP_PREFIX.as_bytes())?;
-    Ok(grants.into_iter().filter_map(group).collect())
+    let mut groups = BTreeSet::new();
+    for grant in grants_from(store, Grantee::GROUP_PREFIX.as_bytes())? {
+        if let Grantee::Group(group) = grant.grantee {
+            groups.insert(group);
+        }
+    }
+    Ok(groups)
 }
 
 /// Returns at most `limit` grants, ordered by grantee and then by role, starting after
@@ -118,8 +127,10 @@ pub fn grants(
     after_grant: Option<(Grantee, Role)>,
     limit: usize,
 ) -> Result<Vec<Grant>, StoreError> {
-    let start = after_grant.map(|(grantee, role)| key_successor(&codec::grant_key(&grantee, role)));
-    let records = store.scan(Table::Grants, &[], start.as_deref().unwrap_or_default(), limit)?;
+    let start = after_grant
+        .map(|(grantee, role)| key_successor(&codec::grant_key(&grantee, role)))
+        .unwrap_or_default();
+    let records = store.scan(Table::Grants, &[], &start, limit)?;
     decode_records(Table::Grants, &records)
 }
 

@@ -15,7 +15,7 @@ pub(crate) fn person_from(
     source: &impl Source,
     credential: &Actor,
 ) -> Result<Option<Person>, StoreError> {
-    // Devices make most calls, and have no links.
+    // Most calls come from devices. Devices have no links, so the read is skipped for them.
     if !credential.is_operator() {
         return Ok(None);
     }
@@ -31,12 +31,14 @@ pub(crate) fn credentials_from(
     source: &impl Source,
     actor: &Actor,
 ) -> Result<BTreeSet<Actor>, StoreError> {
-    let person = person_from(source, actor)?;
-    Ok(person.map_or_else(|| [actor.clone()].into(), |person| person.credentials))
+    match person_from(source, actor)? {
+        Some(person) => Ok(person.credentials),
+        None => Ok(BTreeSet::from([actor.clone()])),
+    }
 }
 
-/// Returns whether a link states which logins the holder of a certificate has at the identity
-/// provider that is configured now. A link to logins of another issuer does not state that.
+/// Returns whether the certificate has a link that states which logins its holder has at the
+/// currently configured identity provider. A link to the logins of another issuer does not count.
 pub(crate) fn is_linked_from(
     source: &impl Source,
     certificate: &Actor,
@@ -44,8 +46,13 @@ pub(crate) fn is_linked_from(
     let Some(person) = person_from(source, certificate)? else { return Ok(false) };
     let settings = settings_from(source, &[SettingGroup::Login])?;
 
-    let is_current = |credential| is_current_login(&settings, credential);
-    let logins: Vec<bool> = person.credentials.iter().filter_map(is_current).collect();
+    // One entry per linked login: whether it belongs to the configured provider. A link without any
+    // login is valid, and states that the holder has no login.
+    let logins: Vec<bool> = person
+        .credentials
+        .iter()
+        .filter_map(|credential| is_current_login(&settings, credential))
+        .collect();
     Ok(person.provider == settings.provider_digest()
         && (logins.is_empty() || logins.contains(&true)))
 }
@@ -78,8 +85,8 @@ pub(crate) fn has_two_people(
 }
 
 /// Returns the reason why two credentials do not count as two people, or `None` if they do. A
-/// certificate counts as another person than a login only if its link states which logins its
-/// holder has.
+/// certificate and a login could belong to the same person. They therefore count as two people only
+/// if the certificate has a link that states which logins its holder has.
 pub(crate) fn two_people_refusal(
     source: &impl Source,
     first: &Actor,
@@ -95,16 +102,19 @@ pub(crate) fn two_people_refusal(
         _ => return Ok(None),
     };
 
-    let is_linked = is_linked_from(source, certificate)?;
-    Ok((!is_linked).then(|| Rejection::CertificateNotLinked(certificate.clone())))
+    if is_linked_from(source, certificate)? {
+        return Ok(None);
+    }
+    Ok(Some(Rejection::CertificateNotLinked(certificate.clone())))
 }
 
 pub(crate) fn provider_digest_from(source: &impl Source) -> Result<[u8; 32], StoreError> {
     Ok(settings_from(source, &[SettingGroup::Login])?.provider_digest())
 }
 
-/// Returns what was asserted when a login was last used, or `None` if it never was or if it was
-/// erased. A certificate has only the time at which it last used a login link.
+/// Returns what the provider asserted when a login was last used, or `None` if the login was never
+/// used or was erased. For a certificate, the record holds only the time at which it last used a
+/// login link.
 pub fn known_login(store: &impl Store, actor: &Actor) -> Result<Option<KnownLogin>, StoreError> {
     known_login_from(store, actor)
 }
@@ -144,8 +154,9 @@ pub(super) fn visit_logins(
         from = key_successor(last);
 
         for (key, value) in &records {
-            let actor = keys::parse_login(key).ok_or(CodecError::Missing("login"));
-            let actor = actor.map_err(corruption_error(Table::Logins))?;
+            let actor = keys::parse_login(key)
+                .ok_or(CodecError::Missing("login"))
+                .map_err(corruption_error(Table::Logins))?;
             let login = codec::decode(key, value).map_err(corruption_error(Table::Logins))?;
             visit(actor, login)?;
         }
@@ -156,7 +167,10 @@ pub(super) fn visit_logins(
 pub(in crate::query) fn group_members(source: &impl Source) -> Result<Vec<Actor>, StoreError> {
     let prefix = keys::GROUP_MEMBER_PREFIX;
     let records = source.range(Table::Controls, prefix, &[], usize::MAX)?;
-    let members = records.iter().map(|(key, _)| keys::parse_login(key.strip_prefix(prefix)?));
-    let members = members.collect::<Option<_>>().ok_or(CodecError::Missing("login"));
-    members.map_err(corruption_error(Table::Controls))
+    records
+        .iter()
+        .map(|(key, _)| keys::parse_login(key.strip_prefix(prefix)?))
+        .collect::<Option<_>>()
+        .ok_or(CodecError::Missing("login"))
+        .map_err(corruption_error(Table::Controls))
 }

@@ -1,7 +1,8 @@
 //! The rule that decides which person a name selects.
 //!
-//! Many identity providers let people choose their own full name, user name and mail address. Such
-//! a name only finds candidates, among which an administrator chooses by identity.
+//! Many identity providers let people choose their own full name, user name and mail address. A
+//! self-chosen name therefore never selects a person. It only finds candidates, and an
+//! administrator then chooses one of them by identity.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,8 @@ use crate::{Store, StoreError};
 pub enum PersonLookup {
     /// The name proves that this credential is meant.
     Selected(Actor),
-    /// The name selects nobody. These credentials, of which there may be none, have it.
+    /// The name selects nobody. The set holds the credentials that have this name, and may be
+    /// empty.
     Candidates(BTreeSet<Actor>),
 }
 
@@ -36,32 +38,40 @@ pub fn look_up_person(store: &impl Store, text: &str) -> Result<PersonLookup, St
     let settings = settings_from(store, &[SettingGroup::Login])?;
     let name = text.strip_prefix(Grantee::LOGIN_PREFIX).unwrap_or(text);
     let domains: Vec<_> = settings.table("self_service.claims").into_keys().collect();
-    let mut proven = select_logins(store, |actor, login| {
+    let mut proven_matches = select_logins(store, |actor, login| {
         has_trusted_name(&settings, &domains, actor, login, name)
     })?;
 
-    // A chosen name cannot obstruct a login's trusted name. It does conflict with a certificate's,
-    // because the holder may have an unlinked login, which a denial would miss.
-    let mut candidates = match proven.is_empty() {
-        true => select_logins(store, |_, login| !name.is_empty() && login.is_named(name))?,
-        false => proven.clone(),
+    // If the name is the trusted name of a login, ignore the logins that merely chose it, so that
+    // they cannot make the name ambiguous. Otherwise they are candidates, even if a certificate has
+    // the name too: its holder may have an unlinked login, which a denial of the certificate would
+    // miss.
+    let mut candidates = if proven_matches.is_empty() {
+        select_logins(store, |_, login| !name.is_empty() && login.is_named(name))?
+    } else {
+        proven_matches.clone()
     };
 
-    // While nobody can log in, any name is that of a certificate, which may be issued later.
+    // If no login provider is configured and no login has the name, the name must mean a
+    // certificate. The certificate need not be known yet, because it may be issued later.
+    let must_be_certificate = !settings.has_login() && candidates.is_empty();
     if let Ok(certificate) = text.parse().map(Actor::Operator)
-        && (!settings.has_login() && candidates.is_empty() || is_known(store, &certificate)?)
+        && (must_be_certificate || is_known(store, &certificate)?)
     {
-        proven.insert(certificate.clone());
+        proven_matches.insert(certificate.clone());
         candidates.insert(certificate);
     }
 
-    let Some(first) = proven.pop_first() else { return Ok(PersonLookup::Candidates(candidates)) };
+    let Some(first) = proven_matches.pop_first() else {
+        return Ok(PersonLookup::Candidates(candidates));
+    };
     let person = credentials_from(store, &first)?;
     if !candidates.is_subset(&person) {
         return Ok(PersonLookup::Candidates(candidates));
     }
 
-    // A denial is lifted under the identity that it names.
+    // All candidates belong to one person. Prefer a denied credential, because a denial can be
+    // lifted only under the identity that it names.
     for credential in candidates {
         if is_listed_as_denied(store, &credential)? {
             return Ok(PersonLookup::Selected(credential));
@@ -77,9 +87,10 @@ fn is_known(store: &impl Store, certificate: &Actor) -> Result<bool, StoreError>
         || known_login_from(store, certificate)?.is_some())
 }
 
-/// Returns whether `name` is one that a login of the configured provider cannot have chosen: its
-/// subject, its account name in Active Directory, or its newest account in one of `domains`, for
-/// which an administrator has named the claim.
+/// Returns whether `name` is a trusted name of a login of the configured provider, that is, a name
+/// that the login cannot have chosen itself. The trusted names are the login's subject, its account
+/// name in Active Directory, and its newest account in one of `domains`. `domains` are the domains
+/// for which an administrator has configured the claim that holds the account.
 fn has_trusted_name(
     settings: &Settings,
     domains: &[String],
@@ -88,23 +99,28 @@ fn has_trusted_name(
     name: &str,
 ) -> bool {
     let Actor::Oidc(identity) = actor else { return false };
+    if is_current_login(settings, actor) != Some(true) {
+        return false;
+    }
 
-    let is_account = |wanted: User| {
-        let domain = match (wanted.domain(), domains) {
-            ("", [only]) => Some(only),
-            (named, _) => {
-                domains.iter().find(|domain_name| domain_name.eq_ignore_ascii_case(named))
-            }
-        };
-        let is_in_domain =
-            |account: &&User| domain.is_some_and(|domain_name| domain_name == account.domain());
-        let newest = login.accounts.iter().find(is_in_domain);
-        newest.is_some_and(|account| account.name().eq_ignore_ascii_case(wanted.name()))
+    let is_directory_name =
+        identity.issuer().is_none() && login.account_name.as_str().eq_ignore_ascii_case(name);
+    identity.subject() == name
+        || is_directory_name
+        || name.parse().is_ok_and(|user| is_newest_account(&user, login, domains))
+}
+
+/// Returns whether `user` is the login's newest account in one of `domains`.
+fn is_newest_account(user: &User, login: &KnownLogin, domains: &[String]) -> bool {
+    let domain = match (user.domain(), domains) {
+        ("", [only]) => Some(only),
+        (name, _) => domains.iter().find(|domain| domain.eq_ignore_ascii_case(name)),
     };
+    let Some(domain) = domain else { return false };
 
-    let is_of_directory = identity.issuer().is_none();
-    is_current_login(settings, actor) == Some(true)
-        && (identity.subject() == name
-            || is_of_directory && login.account_name.as_str().eq_ignore_ascii_case(name)
-            || name.parse().is_ok_and(is_account))
+    login
+        .accounts
+        .iter()
+        .find(|account| domain == account.domain())
+        .is_some_and(|account| account.name().eq_ignore_ascii_case(user.name()))
 }

@@ -17,7 +17,7 @@ pub fn removed_grantee(record: &AuditRecord) -> Option<Grantee> {
     let details = &record.details;
     let had_role = details.has(Detail::OldAllDevices) || details.has(Detail::OldGroups);
     let is_removal =
-        record.action == AuditAction::Deny || record.action == AuditAction::Revoke && had_role;
+        record.action == AuditAction::Deny || (record.action == AuditAction::Revoke && had_role);
     if !is_removal || record.outcome != AuditOutcome::Ok {
         return None;
     }
@@ -28,16 +28,15 @@ pub fn removed_grantee(record: &AuditRecord) -> Option<Grantee> {
 
     let naming_details = [Detail::Grantee, Detail::GranteeLogin, Detail::Identity];
     let name = naming_details.into_iter().find_map(|detail| details.get(detail))?;
-    let grantee: Grantee = name.parse().ok()?;
-    (!matches!(grantee, Grantee::Service(_))).then_some(grantee)
+    name.parse::<Grantee>().ok().filter(|grantee| !matches!(grantee, Grantee::Service(_)))
 }
 
 /// Returns the credentials whose role or access an audit record has ended. The members of a group
 /// are the logins that were last used with it.
 pub fn removed_people(store: &impl Store, record: &AuditRecord) -> Result<Vec<Actor>, StoreError> {
-    let grantee = removed_grantee(record);
-    let Some(Grantee::Group(group)) = &grantee else {
-        return Ok(grantee.and_then(|grantee| grantee.credential()).into_iter().collect());
+    let Some(grantee) = removed_grantee(record) else { return Ok(Vec::new()) };
+    let Grantee::Group(group) = &grantee else {
+        return Ok(grantee.credential().into_iter().collect());
     };
 
     let mut members = Vec::new();
@@ -51,7 +50,8 @@ pub fn removed_people(store: &impl Store, record: &AuditRecord) -> Result<Vec<Ac
     Ok(members)
 }
 
-/// Returns the administrators, and those who were removed in the 90 days before the record `last`.
+/// Returns the current administrators, and the administrators who were removed in the 90 days
+/// before the record `last`.
 /// This reads all audit records of those days.
 pub fn recent_administrators(
     store: &impl Store,
@@ -64,16 +64,18 @@ pub fn recent_administrators(
     let role = Role::Administrator;
     for from in span.step_by(SCAN_RECORDS) {
         for record in audit_records(store, from, last.sequence, SCAN_RECORDS)? {
-            // A login that is refused after the revocation loses its groups, so a former member of
-            // the administrators' group is known only by their earlier logins.
-            let roles = record.details.all(Detail::Roles);
-            if record.action == AuditAction::Login && roles.iter().any(|name| name == role.as_str())
-            {
+            // Also count everyone who logged in as an administrator. When a group's role is revoked
+            // and a member's next login is refused, the member's stored groups are cleared. Only
+            // the earlier logins then show that the member was an administrator.
+            let has_role =
+                record.details.all(Detail::Roles).iter().any(|name| name == role.as_str());
+            if record.action == AuditAction::Login && has_role {
                 people.extend(record.actor.clone());
             }
 
             for person in removed_people(store, &record)? {
-                // A denial keeps the grants.
+                // A revocation names the role in its record. A denial does not, but it leaves the
+                // grants in place, so the role is looked up there.
                 if record.details.get(Detail::Role) == Some(role.as_str())
                     || last_known_grants(store, &person)?.iter().any(|grant| grant.role == role)
                 {

@@ -26,5 +26,6 @@ pub fn service_tokens(store: &impl Store) -> Result<Vec<ServiceToken>, StoreErro
 pub(crate) fn service_tokens_from(source: &impl Source) -> Result<Vec<ServiceToken>, StoreError> {
     let prefix = keys::SERVICE_TOKEN_PREFIX;
     let limit = limits::MAX_SERVICE_TOKENS;
-    decode_records(Table::Controls, &source.range(Table::Controls, prefix, &[], limit)?)
+    let records = source.range(Table::Controls, prefix, &[], limit)?;
+    decode_records(Table::Controls, &records)
 }

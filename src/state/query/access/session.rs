@@ -47,7 +47,7 @@ pub fn admits_login_attempt(
     attempt: &LoginAttempt,
     now: Timestamp,
 ) -> Result<bool, StoreError> {
-    Ok(login_attempts_from(store, &attempt.login)?.with(attempt, now).is_some())
+    Ok(login_attempts_from(store, &attempt.login)?.try_add_attempt(attempt, now).is_some())
 }
 
 pub(crate) fn login_attempts_from(

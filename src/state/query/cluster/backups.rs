@@ -23,9 +23,10 @@ pub fn archive_files(store: &impl Store) -> Result<Vec<StoredFile>, StoreError> 
     decode_records(Table::Controls, &records)
 }
 
-/// Returns at most `limit` audit records after number `after` of what users have changed since an
-/// unconfirmed restore, beginning with the restore. Administrators cannot otherwise read the audit
-/// log, so the list is empty after the confirmation.
+/// Returns the audit record of an unconfirmed restore, followed by the records of what users have
+/// changed since. At most `limit` records with a sequence number above `after` are returned.
+/// Administrators may not otherwise read the audit log, so the list is empty once the restore is
+/// confirmed.
 pub fn changes_since_restore(
     store: &impl Store,
     after: u64,
@@ -35,9 +36,12 @@ pub fn changes_since_restore(
     let Some(restore) = meta.unconfirmed_restore() else { return Ok(Vec::new()) };
 
     let last = meta.audit.sequence;
-    let first = match restore.first_record {
-        0 => audit_span(store, restore.state_time..Timestamp::from_millis(u64::MAX), last)?.start,
-        first => first,
+    // Preview releases did not store the restore's record number, so it is searched by time.
+    let is_first_record_unknown = restore.first_record == 0;
+    let first = if is_first_record_unknown {
+        audit_span(store, restore.state_time..Timestamp::from_millis(u64::MAX), last)?.start
+    } else {
+        restore.first_record
     };
 
     let mut changes = Vec::new();

@@ -31,14 +31,6 @@ pub fn keys_after_backup(
     store: &impl Store,
     order: &FenceFields,
 ) -> Result<Vec<NewerKey>, StoreError> {
-    // The index alone does not decide. A backup of one disk may end with entries that a later term
-    // has replaced, and another restore or a rollback uses the same positions again.
-    let is_newer = |key: &KeyRecord| {
-        key.position.index > order.backup_index
-            || key.position.term > order.backup_term
-            || key.escrowed_at > order.backup_time
-    };
-
     let mut newer_keys = Vec::new();
     let mut from = Vec::new();
     loop {
@@ -46,12 +38,24 @@ pub fn keys_after_backup(
         let Some((last, _)) = records.last() else { break };
         from = key_successor(last);
 
-        for key in decode_records(Table::Keys, &records)?.into_iter().filter(is_newer) {
-            let KeyRecord { at, device, host_name, escrowed_at, .. } = key;
-            newer_keys.push(NewerKey { at, device, host_name, escrowed_at });
+        for key in decode_records::<KeyRecord>(Table::Keys, &records)? {
+            if is_after_backup(&key, order) {
+                let KeyRecord { at, device, host_name, escrowed_at, .. } = key;
+                newer_keys.push(NewerKey { at, device, host_name, escrowed_at });
+            }
         }
     }
 
     newer_keys.sort_by_key(|key| key.escrowed_at);
     Ok(newer_keys)
+}
+
+/// Returns true if the key is newer than the backup which a fence order names.
+fn is_after_backup(key: &KeyRecord, order: &FenceFields) -> bool {
+    // A key can be newer than the backup without having a higher log index. The backup of one disk
+    // may end with entries that a later term has replaced, so the term is compared too. Another
+    // restore or a rollback reuses the same positions, so the time is compared as well.
+    key.position.index > order.backup_index
+        || key.position.term > order.backup_term
+        || key.escrowed_at > order.backup_time
 }

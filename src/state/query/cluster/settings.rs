@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use holdfast_core::domain::{
-    AuditRecord, FieldError, SettingDefinition, SettingGroup, Settings, SettingsVersion,
+    AuditRecord, FieldError, PendingEdits, SettingDefinition, SettingGroup, Settings,
+    SettingsVersion,
 };
 
 use crate::query::{Source, audit_records, corruption_error, keys, read_record};
@@ -29,7 +30,8 @@ pub(crate) fn settings_from(
     Ok(settings)
 }
 
-/// Returns whether the state in a preview's backup has automatic deletion switched on.
+/// Returns whether automatic deletion, a setting that only preview releases had, is switched on in
+/// the state of a backup.
 pub fn has_removed_setting(store: &impl Store) -> Result<bool, StoreError> {
     let stored = store.value(Table::Controls, &keys::settings(SettingGroup::Retention))?;
     codec::has_removed_setting(&stored.unwrap_or_default())
@@ -38,11 +40,13 @@ pub fn has_removed_setting(store: &impl Store) -> Result<bool, StoreError> {
 
 /// Returns the version of the settings, given all groups and all pending changes.
 pub fn settings_version(settings: &Settings, pending: &[PendingChange]) -> SettingsVersion {
-    let edits = pending.iter().filter_map(|change| {
-        let CommandBody::EditSettings(edits) = &change.command.body else { return None };
-        Some((change.id, &**edits))
-    });
-    SettingsVersion::of(settings, &edits.collect::<Vec<_>>())
+    let mut pending_edits = Vec::new();
+    for change in pending {
+        if let CommandBody::EditSettings(edits) = &change.command.body {
+            pending_edits.push(PendingEdits { number: change.id, edits: &edits.values });
+        }
+    }
+    SettingsVersion::of(settings, &pending_edits)
 }
 
 /// Returns the period with this name in days, or `None` if it is `off`.
@@ -54,7 +58,7 @@ pub(crate) fn setting_days_from(
     source: &impl Source,
     name: &'static str,
 ) -> Result<Option<u32>, StoreError> {
-    Ok(group_of(source, name)?.days(name))
+    Ok(read_group_of_setting(source, name)?.days(name))
 }
 
 /// Returns the parsed value of the setting with this name, or of its default.
@@ -62,14 +66,16 @@ pub(crate) fn setting_from<T: FromStr<Err = FieldError>>(
     source: &impl Source,
     name: &'static str,
 ) -> Result<T, StoreError> {
-    group_of(source, name)?.get_or_default(name).parse().map_err(invalid_setting)
+    read_group_of_setting(source, name)?.get_or_default(name).parse().map_err(invalid_setting)
 }
 
-/// Reads only the record of the setting's own group. Frequent commands therefore never decode the
-/// certificates of the other groups.
-fn group_of(source: &impl Source, name: &'static str) -> Result<Settings, StoreError> {
-    let unknown = || invalid_setting(FieldError::new(name, "is not in the catalogue of settings"));
-    settings_from(source, &[SettingDefinition::of(name).ok_or_else(unknown)?.group])
+/// Returns the settings of the group that contains the setting `name`. Only this group's record is
+/// read, so that frequent commands never decode the certificates in the other groups.
+fn read_group_of_setting(source: &impl Source, name: &'static str) -> Result<Settings, StoreError> {
+    let Some(definition) = SettingDefinition::of(name) else {
+        return Err(invalid_setting(FieldError::new(name, "is not in the catalogue of settings")));
+    };
+    settings_from(source, &[definition.group])
 }
 
 fn invalid_setting(error: FieldError) -> StoreError {

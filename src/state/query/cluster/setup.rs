@@ -31,7 +31,8 @@ pub struct SetupProgress {
     /// Done once an auditor has logged in.
     pub auditor: SetupStep,
     /// Done once a member of the help desk has logged in with the provider that is configured now.
-    /// Certificates do not count, because the set-up grants the role to one for its test.
+    /// Certificates do not count, because the set-up itself grants the role to a certificate for
+    /// its test.
     pub help_desk: SetupStep,
     /// Configured once a sync service has reported, and done once an imported key is stored.
     pub import: SetupStep,
@@ -52,7 +53,7 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
     let settings = settings_from(store, &SettingGroup::ALL)?;
     let meta = StateMeta::load(store)?;
 
-    let mut active = Vec::new();
+    let mut active_staff = Vec::new();
     let mut administrators = BTreeSet::new();
     for credential in credentials(store, &CredentialFilter::Staff, None, usize::MAX)? {
         if !can_authenticate(&settings, &credential.identity)
@@ -65,16 +66,11 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
             administrators.insert(credential.identity.clone());
         }
         if credential.login.is_some() && !credential.grants.is_empty() {
-            active.push(credential);
+            active_staff.push(credential);
         }
     }
 
     let grants = grants_from(store, &[])?;
-    let has_auditor = |grants: &[Grant]| grants.iter().any(|grant| grant.role == Role::Auditor);
-    let is_help_desk = |grant: &Grant| {
-        matches!(grant.role, Role::HelpDesk | Role::AdvancedHelpDesk)
-            && matches!(grant.grantee, Grantee::Login(_) | Grantee::Group(_))
-    };
     let is_scheduled = settings.get("backup.to").is_some();
 
     Ok(SetupProgress {
@@ -84,15 +80,17 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
         },
         login: SetupStep {
             is_configured: settings.has_login(),
-            is_done: active.iter().any(|credential| matches!(credential.identity, Actor::Oidc(_))),
+            is_done: active_staff
+                .iter()
+                .any(|credential| matches!(credential.identity, Actor::Oidc(_))),
         },
         auditor: SetupStep {
             is_configured: has_auditor(&grants),
-            is_done: active.iter().any(|credential| has_auditor(&credential.grants)),
+            is_done: active_staff.iter().any(|credential| has_auditor(&credential.grants)),
         },
         help_desk: SetupStep {
             is_configured: grants.iter().any(is_help_desk),
-            is_done: active.iter().any(|person| person.grants.iter().any(is_help_desk)),
+            is_done: active_staff.iter().any(|person| person.grants.iter().any(is_help_desk)),
         },
         import: SetupStep {
             is_configured: !syncs_from(store)?.is_empty(),
@@ -113,6 +111,16 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
         has_stored_key: meta.keys_deleted > 0 || !store.scan(Table::Keys, &[], &[], 1)?.is_empty(),
         is_rehearsed: meta.rehearsed_at != Timestamp::default(),
     })
+}
+
+fn has_auditor(grants: &[Grant]) -> bool {
+    grants.iter().any(|grant| grant.role == Role::Auditor)
+}
+
+/// Returns true if the grant gives a help-desk role to a login or to a group of logins.
+fn is_help_desk(grant: &Grant) -> bool {
+    matches!(grant.role, Role::HelpDesk | Role::AdvancedHelpDesk)
+        && matches!(grant.grantee, Grantee::Login(_) | Grantee::Group(_))
 }
 
 /// Counts the stored keys. This reads all of them, so it is not for the state machine.

@@ -23,40 +23,39 @@ pub fn device_exemptions(
 impl DeviceExemptions {
     /// Returns the exemption that the whole device, or one volume individually, has at `now`.
     pub fn of(&self, subject: &ExemptionSubject, now: Timestamp) -> Exemption {
-        let record = self.0.iter().find(|record| record.subject == *subject);
-        record.map(|record| record.grants(now)).unwrap_or_default()
+        self.0
+            .iter()
+            .find(|record| record.subject == *subject)
+            .map(|record| record.grants(now))
+            .unwrap_or_default()
     }
 
-    /// Returns the codes of which an exemption covers all of a volume's `findings` at `now`,
-    /// because it was given after they had appeared.
+    /// Returns the finding codes that are excused for a volume at `now`. A code is excused if one
+    /// exemption was granted after all of the volume's `findings` with that code had appeared.
     pub fn covered(
         &self,
         volume: VolumeId,
         findings: &[FindingRecord],
         now: Timestamp,
     ) -> ReasonCodes {
-        let covers = |record: &ExemptionRecord, code: u32| {
-            let mut open =
-                findings.iter().filter(|finding| finding.code == code && !finding.is_dismissed);
-
-            // Missing evidence needs an exemption of the volume itself.
-            let is_in_scope = match record.subject.volume() {
-                Some(id) => id == volume,
-                None => code != ReasonCodes::METHOD_UNEXAMINED,
-            };
-            is_in_scope
-                && record.grants(now) != Exemption::None
-                && open.all(|finding| finding.since < record.sequence)
-        };
-
-        let codes = ReasonCodes::FINDINGS.iter();
-        codes.filter(|code| self.0.iter().any(|record| covers(record, *code))).collect()
+        ReasonCodes::FINDINGS
+            .iter()
+            .filter(|code| {
+                self.0.iter().any(|record| {
+                    record.grants(now) != Exemption::None
+                        && covers_findings(record, volume, findings, *code)
+                })
+            })
+            .collect()
     }
 
     /// Returns the volumes that are individually exempt at `now`.
     pub fn volumes(&self, now: Timestamp) -> Vec<VolumeId> {
-        let exempt = self.0.iter().filter(|record| record.grants(now) != Exemption::None);
-        exempt.filter_map(|record| record.subject.volume()).collect()
+        self.0
+            .iter()
+            .filter(|record| record.grants(now) != Exemption::None)
+            .filter_map(|record| record.subject.volume())
+            .collect()
     }
 
     /// Returns the exemption that each of these volumes has individually at `now`.
@@ -67,4 +66,26 @@ impl DeviceExemptions {
     ) -> Vec<Exemption> {
         ids.map(|id| self.of(&ExemptionSubject::Volume(id), now)).collect()
     }
+}
+
+/// Returns true if an exemption applies to the volume, and is newer than all of its open findings
+/// with this code.
+fn covers_findings(
+    record: &ExemptionRecord,
+    volume: VolumeId,
+    findings: &[FindingRecord],
+    code: u32,
+) -> bool {
+    // An unexamined unlock method is excused only by an exemption of the volume itself, not by an
+    // exemption of the whole device.
+    let is_in_scope = match record.subject.volume() {
+        Some(id) => id == volume,
+        None => code != ReasonCodes::METHOD_UNEXAMINED,
+    };
+
+    is_in_scope
+        && findings
+            .iter()
+            .filter(|finding| finding.code == code && !finding.is_dismissed)
+            .all(|finding| finding.since < record.sequence)
 }

@@ -10,9 +10,9 @@ use holdfast_core::domain::{
 use crate::query::devices::names::{SimilarRecord, similar_records};
 use crate::query::escrow::holders::claimed_ids;
 use crate::query::{
-    DeviceEvaluation, SCAN_RECORDS, UnlockOverview, all_keys_of, audit_records, audit_span,
-    device_from, device_restrictions, foreign_copies, held_keys, key_record, merge_family,
-    referenced_key, summary_of, unlock_overview,
+    DeviceEvaluation, SCAN_RECORDS, SearchResults, UnlockOverview, all_keys_of, audit_records,
+    audit_span, device_from, device_restrictions, foreign_copies, held_keys, key_record,
+    merge_family, referenced_key, summary_of, unlock_overview,
 };
 use crate::records::{Device, KeyRecord, KeyRef, Mark};
 use crate::{KeySummary, StateMeta, Store, StoreError, Table};
@@ -26,13 +26,13 @@ pub struct DeviceEvidence {
     /// by a later policy, by exemptions, by the lost mark or by other devices' claims to a volume.
     pub last_verdict: DeviceEvaluation,
     /// The names of the unexamined methods that the policy accepted at the time of the last report.
-    /// The device's groups are the present ones. They count for `last_verdict`.
+    /// The rules are selected by the device's present groups. `last_verdict` accepts these methods.
     pub accepted: BTreeSet<String>,
     /// The other records of the same machine.
     pub merged: Vec<Device>,
     /// The other records with the device's firmware UUID, serial number or name.
     pub similar: Vec<SimilarRecord>,
-    /// Whether there may be more such records than are listed.
+    /// Whether there may be more similar records than `similar` lists.
     pub has_more_similar: bool,
     /// The lost mark that applies to the device, which may be that of a linked record.
     pub lost: Option<Mark>,
@@ -40,7 +40,8 @@ pub struct DeviceEvidence {
     pub hold: Option<Mark>,
     /// The newest key of each of the device's volumes that has one.
     pub newest_keys: BTreeMap<VolumeId, KeySummary>,
-    /// The stored keys that the device lists, by id: its own foreign copy, or else any version.
+    /// The stored keys that the device lists, by id. For each id this is the device's own foreign
+    /// copy if it has one, and otherwise the newest version.
     pub listed_keys: BTreeMap<ProtectorId, KeyRef>,
     /// The state of network unlock; `None` if no record of the machine has a binding.
     pub network_unlock: Option<UnlockOverview>,
@@ -64,7 +65,9 @@ fn last_verdict(
     accepted: BTreeSet<String>,
 ) -> Result<DeviceEvaluation, StoreError> {
     device.lost = None;
-    device.volumes.iter_mut().for_each(|volume| volume.moved_to = None);
+    for volume in &mut device.volumes {
+        volume.moved_to = None;
+    }
 
     let mut policy = CompliancePolicy::built_in().for_groups(&BTreeSet::new());
     policy.rules.accept_unexamined = Some(accepted);
@@ -89,9 +92,9 @@ fn accepted_methods(store: &impl Store, device: &Device) -> Result<BTreeSet<Stri
         return Ok(BTreeSet::new());
     };
 
-    let policy = crate::query::parsed_policy(version)?
-        .for_groups(&crate::query::groups_of(store, device.id)?);
-    Ok(policy.rules.accept_unexamined.unwrap_or_default())
+    let policy = crate::query::parsed_policy(version)?;
+    let groups = crate::query::groups_of(store, device.id)?;
+    Ok(policy.for_groups(&groups).rules.accept_unexamined.unwrap_or_default())
 }
 
 /// Returns the facts about a device, or `None` if it is unknown. The disclosures cover the keys of
@@ -106,7 +109,8 @@ pub fn device_evidence(
     let Some(device) = device_from(store, id)? else { return Ok(None) };
     let mut merged = merge_family(store, id)?;
 
-    // The end of a claim must not remove a disclosure from the evidence.
+    // Include the keys whose claims have ended, because ending a claim must not remove a disclosure
+    // from the evidence.
     let held = held_keys(store, &merged, usize::MAX)?;
     let ended_claims = held.ended.iter().map(|key| key.at).collect();
     let mut keys = [held.keys, held.ended].concat();
@@ -120,6 +124,9 @@ pub fn device_evidence(
     let mut disclosed_without_record = BTreeSet::new();
     for key in keys {
         let records = disclosures_of(store, &key, head.sequence)?;
+
+        // A key that was disclosed before its first stored audit record, or that has no record at
+        // all, has a disclosure that the log does not show.
         let first_recorded = records.first().map(|record| record.time);
         if key.disclosed_at.is_some()
             && (first_recorded.is_none() || first_recorded > key.first_disclosed_at)
@@ -132,21 +139,24 @@ pub fn device_evidence(
     merged.retain(|record| record.id != id);
     let mut newest_keys = BTreeMap::new();
     for volume in &device.volumes {
-        let Some(at) = volume.key else { continue };
-        newest_keys.insert(volume.id, summary_of(store, &referenced_key(store, at)?, &device)?);
+        let Some(key_ref) = volume.key else { continue };
+        let key = referenced_key(store, key_ref)?;
+        newest_keys.insert(volume.id, summary_of(store, &key, &device)?);
     }
 
     let mut listed_keys = BTreeMap::new();
-    for listed in device.listed_key_ids() {
-        let copy = foreign_copies(store, listed)?.into_iter().find(|key| key.device == id);
-        let newest = key_record(store, listed, KeyVersion::NONE)?;
-        listed_keys.extend(copy.or(newest).map(|key| (listed, key.at)));
+    for protector in device.listed_key_ids() {
+        let copy = foreign_copies(store, protector)?.into_iter().find(|key| key.device == id);
+        let newest = key_record(store, protector, KeyVersion::NONE)?;
+        if let Some(key) = copy.or(newest) {
+            listed_keys.insert(protector, key.at);
+        }
     }
 
     let restrictions = device_restrictions(store, id)?;
     let accepted = accepted_methods(store, &device)?;
     let last_verdict = last_verdict(store, device.clone(), accepted.clone())?;
-    let (mut similar, truncated) = similar_records(store, &device)?;
+    let SearchResults { items: mut similar, truncated } = similar_records(store, &device)?;
     let has_more_similar = truncated || similar.len() > limits::MAX_REPLY_DEVICES;
     similar.truncate(limits::MAX_REPLY_DEVICES);
 
@@ -171,8 +181,9 @@ pub fn device_evidence(
     }))
 }
 
-/// Returns the stored audit records, up to `last`, of a key's disclosures. Only the period from the
-/// first disclosure to the last possible retry is read, because the audit log has no index.
+/// Returns the stored audit records of a key's disclosures, up to the sequence number `last`. The
+/// audit log has no index by key, so this scans the period from the first disclosure to the last
+/// possible retry.
 fn disclosures_of(
     store: &impl Store,
     key: &KeyRecord,
@@ -183,6 +194,8 @@ fn disclosures_of(
         return Ok(disclosures);
     };
 
+    // The end of the period is exclusive, so `+ 1` includes the last millisecond of the retry
+    // window. `min` and `max` keep the period valid even if the two times are out of order.
     let end = newest.max(first).as_millis().saturating_add(limits::DISCLOSURE_RETRY_WINDOW_MS + 1);
     let span = audit_span(store, first.min(newest)..Timestamp::from_millis(end), last)?;
 
@@ -195,7 +208,8 @@ fn disclosures_of(
         disclosures.extend(page.into_iter().filter(|record| {
             record.action == AuditAction::Disclose
                 && !matches!(record.outcome, AuditOutcome::Refused(_))
-                && (record.protector, record.version) == (Some(key.at.protector), key.at.version)
+                && record.protector == Some(key.at.protector)
+                && record.version == key.at.version
         }));
     }
 }

@@ -10,7 +10,7 @@ use holdfast_core::domain::{
 
 use crate::query::{codec, corruption_error};
 use crate::records::{Device, DeviceGroups, ExemptionRecord, KeyRecord, PolicyVersion};
-use crate::{DayTotal, StoreError, Table};
+use crate::{CodecError, DayTotal, StoreError, Table};
 
 /// The decoded content of a state record for the tabular export, without any secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,53 +46,58 @@ pub struct ExportedKey {
 }
 
 /// Decodes a record for export. Returns `None` if its table is not exported.
-pub fn exported(
+pub fn decode_for_export(
     table: Table,
     key: &[u8],
     value: &Bytes,
 ) -> Result<Option<ExportedRecord>, StoreError> {
-    let read = || {
-        Ok(Some(match table {
-            Table::Devices => ExportedRecord::Device(Box::new(codec::decode(key, value)?)),
-            Table::Keys => ExportedRecord::Key(codec::decode::<KeyRecord>(key, value)?.exported()),
-            Table::Audit => ExportedRecord::Audit(Box::new(codec::decode(key, value)?)),
-            Table::DeviceGroups => {
-                let groups: DeviceGroups = codec::decode(key, value)?;
-                ExportedRecord::Groups(DeviceId::from_slice(key)?, groups.groups)
-            }
-            Table::Policies => ExportedRecord::Policy(codec::decode(key, value)?),
-            Table::Exemptions => ExportedRecord::Exemption(codec::decode(key, value)?),
-            Table::Totals => ExportedRecord::Total(codec::decode(key, value)?),
-            Table::Meta
-            | Table::Enrolments
-            | Table::Packages
-            | Table::Requests
-            | Table::Grants
-            | Table::Keyring
-            | Table::ArchivedVolumes
-            | Table::Denials
-            | Table::Tokens
-            | Table::Approvals
-            | Table::Tallies
-            | Table::Controls
-            | Table::Sessions
-            | Table::Deletions
-            | Table::DeletedKeys
-            | Table::Imports
-            | Table::Logins
-            | Table::DeviceClaims
-            | Table::Bindings
-            | Table::RemovedUsers
-            | Table::VolumeHolders
-            | Table::Inheritances
-            | Table::ClonedVolumes
-            | Table::VolumeKeys
-            | Table::MarkedDevices
-            | Table::Claims => return Ok(None),
-        }))
-    };
+    decode_exported(table, key, value).map_err(corruption_error(table))
+}
 
-    read().map_err(corruption_error(table))
+fn decode_exported(
+    table: Table,
+    key: &[u8],
+    value: &Bytes,
+) -> Result<Option<ExportedRecord>, CodecError> {
+    let record = match table {
+        Table::Devices => ExportedRecord::Device(Box::new(codec::decode(key, value)?)),
+        Table::Keys => ExportedRecord::Key(codec::decode::<KeyRecord>(key, value)?.exported()),
+        Table::Audit => ExportedRecord::Audit(Box::new(codec::decode(key, value)?)),
+        Table::DeviceGroups => {
+            let groups: DeviceGroups = codec::decode(key, value)?;
+            ExportedRecord::Groups(DeviceId::from_slice(key)?, groups.groups)
+        }
+        Table::Policies => ExportedRecord::Policy(codec::decode(key, value)?),
+        Table::Exemptions => ExportedRecord::Exemption(codec::decode(key, value)?),
+        Table::Totals => ExportedRecord::Total(codec::decode(key, value)?),
+        Table::Meta
+        | Table::Enrolments
+        | Table::Packages
+        | Table::Requests
+        | Table::Grants
+        | Table::Keyring
+        | Table::ArchivedVolumes
+        | Table::Denials
+        | Table::Tokens
+        | Table::Approvals
+        | Table::Tallies
+        | Table::Controls
+        | Table::Sessions
+        | Table::Deletions
+        | Table::DeletedKeys
+        | Table::Imports
+        | Table::Logins
+        | Table::DeviceClaims
+        | Table::Bindings
+        | Table::RemovedUsers
+        | Table::VolumeHolders
+        | Table::Inheritances
+        | Table::ClonedVolumes
+        | Table::VolumeKeys
+        | Table::MarkedDevices
+        | Table::Claims => return Ok(None),
+    };
+    Ok(Some(record))
 }
 
 impl KeyRecord {

@@ -1,13 +1,14 @@
 //! The evidence that the servers have a working key of each volume that a device reports.
 //!
-//! A key belongs to its disk, so a key that another device escrowed is evidence too. That is only
-//! an input of the verdict: it gives the reporting device no access to the key, and is no receipt.
+//! A key belongs to its disk, so a key that another device escrowed is evidence too. This evidence
+//! only affects the verdict. It gives the reporting device no access to the key, and does not count
+//! as a receipt.
 
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    DAY_MS, DeviceId, EncryptionState, KeyEvidence, KeyVersion, MAX_UNVERIFIED_DAYS, Timestamp,
-    VolumeNote, VolumePosture,
+    DAY_MS, DeviceId, EncryptionState, IndexedNote, KeyEvidence, KeyVersion, MAX_UNVERIFIED_DAYS,
+    Timestamp, VolumePosture,
 };
 
 use crate::query::{device_from, key_record};
@@ -19,8 +20,8 @@ use crate::{Store, StoreError};
 pub struct ReportedDrives {
     /// One item for each of [`Device::reported`], in the same order.
     pub drives: Vec<VolumePosture>,
-    /// The notes on the volumes, each with its index in `drives`.
-    pub notes: Vec<(usize, VolumeNote)>,
+    /// The notes on the volumes.
+    pub notes: Vec<IndexedNote>,
     /// The other devices whose records were used. A change of one of them can change `drives`.
     pub depends_on: BTreeSet<DeviceId>,
 }
@@ -39,9 +40,10 @@ pub fn reported_drives(store: &impl Store, device: &Device) -> Result<ReportedDr
         } else if verified_key(volume, *reported_at).is_some() {
             KeyEvidence::Verified
         } else {
-            let listed = listed_keys(store, device.id, volume, &mut reported.depends_on)?;
-            if listed == KeyEvidence::Verified {
-                listed
+            let listed_evidence =
+                assess_listed_keys(store, device.id, volume, &mut reported.depends_on)?;
+            if listed_evidence == KeyEvidence::Verified {
+                listed_evidence
             } else if volume.has_lost_its_key() {
                 KeyEvidence::Lost
             } else if volume.moved_to.is_some() {
@@ -49,7 +51,7 @@ pub fn reported_drives(store: &impl Store, device: &Device) -> Result<ReportedDr
             } else if may_have_newest_key(store, volume)? {
                 KeyEvidence::Unverified
             } else {
-                listed
+                listed_evidence
             }
         };
 
@@ -58,18 +60,20 @@ pub fn reported_drives(store: &impl Store, device: &Device) -> Result<ReportedDr
         let (unlocks, notes) =
             volume.assess_findings(volume.unlock_methods().into_iter().collect());
         reported.drives.push(VolumePosture { unlocks, ..posture });
-        reported.notes.extend(notes.into_iter().map(|note| (index, note)));
+        reported
+            .notes
+            .extend(notes.into_iter().map(|note| IndexedNote { volume_index: index, note }));
     }
 
     Ok(reported)
 }
 
 /// Returns the key that a volume's device has verified on it, if that was at most
-/// [`MAX_UNVERIFIED_DAYS`] before `at`.
-fn verified_key(volume: &Volume, at: Timestamp) -> Option<KeyRef> {
+/// [`MAX_UNVERIFIED_DAYS`] before `time`.
+fn verified_key(volume: &Volume, time: Timestamp) -> Option<KeyRef> {
     let key = volume.verified_predecessor().or(volume.key)?;
     let verified_at = volume.status_of(key).verified_at()?;
-    let age_ms = at.as_millis().saturating_sub(verified_at.as_millis());
+    let age_ms = time.as_millis().saturating_sub(verified_at.as_millis());
     (age_ms < MAX_UNVERIFIED_DAYS * DAY_MS).then_some(key)
 }
 
@@ -83,13 +87,15 @@ fn may_have_newest_key(store: &impl Store, volume: &Volume) -> Result<bool, Stor
         return Ok(true);
     }
 
+    // The report omits the key. That proves nothing if agents do not report this kind of key, or if
+    // the key was escrowed after the report.
     let key = key_record(store, newest.protector, newest.version)?;
     Ok(key.is_some_and(|key| !key.is_reportable() || key.escrowed_at >= *reported_at))
 }
 
 /// Returns the best evidence among the key ids that a volume's report lists, and adds the other
 /// devices that escrowed these keys to `owners`.
-fn listed_keys(
+fn assess_listed_keys(
     store: &impl Store,
     reporter: DeviceId,
     volume: &Volume,
@@ -100,7 +106,8 @@ fn listed_keys(
     let mut best = KeyEvidence::None;
     for id in &report.recovery_keys {
         let Some(key) = key_record(store, *id, KeyVersion::NONE)? else { continue };
-        // The source of an import may know the volume by another id.
+        // An imported key counts even if its volume id differs, because the source of the import
+        // may know the volume by another id.
         if key.volume == volume.id || key.device == reporter || key.is_imported() {
             best = best.max(KeyEvidence::Unverified);
         }
@@ -116,26 +123,29 @@ fn listed_keys(
     Ok(best)
 }
 
-/// Returns true if the device that escrowed a key, which another device saw on its volume at
-/// `seen_at`, has recently verified that key, or a key with which it has replaced it since.
+/// Returns true if the device that escrowed `seen_key` has recently verified either that key, or a
+/// replacement that it escrowed after `seen_at`. `seen_at` is the time at which another device saw
+/// the key on its volume.
 fn is_verified_by_owner(
     store: &impl Store,
-    seen: &KeyRecord,
+    seen_key: &KeyRecord,
     seen_at: Timestamp,
 ) -> Result<bool, StoreError> {
-    let owner = device_from(store, seen.device)?;
-    let Some(owner) = owner.filter(|owner| !owner.is_shared && !seen.is_imported()) else {
+    let owner = device_from(store, seen_key.device)?;
+    let Some(owner) = owner.filter(|owner| !owner.is_shared && !seen_key.is_imported()) else {
         return Ok(false);
     };
 
-    let verified = owner.volume(seen.volume).and_then(|volume| verified_key(volume, seen_at));
-    let Some(verified) = verified else { return Ok(false) };
-    if verified == seen.at {
+    let Some(volume) = owner.volume(seen_key.volume) else { return Ok(false) };
+    let Some(verified_ref) = verified_key(volume, seen_at) else { return Ok(false) };
+    if verified_ref == seen_key.at {
         return Ok(true);
     }
 
-    // Two systems on one machine never run at the same time, so one of them replaces its key while
-    // the other cannot report. A key that is seen after its replacement is on a copy of the disk.
-    let successor = key_record(store, verified.protector, verified.version)?;
+    // The owner has verified a replacement of the key. Two systems on one machine never run at the
+    // same time, so the owner can replace its key while the other system cannot report. The
+    // replacement therefore counts if it is newer than the report. If it is older, the other device
+    // saw a key that was already replaced, so its disk is a copy.
+    let successor = key_record(store, verified_ref.protector, verified_ref.version)?;
     Ok(successor.is_some_and(|key| !key.is_imported() && key.escrowed_at > seen_at))
 }

@@ -32,7 +32,8 @@ use crate::{
 
 /// Maximum number of assigned users that the review of the switch names.
 const MAX_REVIEWED_USERS: usize = 100;
-/// The state has only the names of certificates, so the approver of the switch checks the rest.
+/// A warning for the approver of the switch to two-person mode. The state knows only the names of
+/// certificates, so the approver has to check that the certificates work.
 const CERTIFICATES: &str = "Check that two administrators hold a certificate that works. While \
                             the login provider is down, nobody can approve without one.";
 
@@ -53,10 +54,10 @@ pub fn describe_change(
 ) -> Result<ChangeDescription, StoreError> {
     let mut writer = Writer { store, warnings: Vec::new(), notes: Vec::new() };
     let body = &change.command.body;
-    let title = writer.title(body)?.unwrap_or_else(|| body.audit_action().to_string());
+    let title = writer.describe_command(body)?.unwrap_or_else(|| body.audit_action().to_string());
 
-    let mut seen = BTreeSet::new();
-    writer.notes.retain(|note| seen.insert(note.clone()));
+    let mut seen_notes = BTreeSet::new();
+    writer.notes.retain(|note| seen_notes.insert(note.clone()));
     Ok(ChangeDescription { title, warnings: writer.warnings, notes: writer.notes })
 }
 
@@ -76,27 +77,27 @@ struct Writer<'a, S> {
 
 impl<S: Store> Writer<'_, S> {
     #[expect(clippy::wildcard_enum_match_arm, reason = "most commands never wait")]
-    fn title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
+    fn describe_command(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
         Ok(Some(match body {
             CommandBody::Grant { grantee, role, reach, name } => {
-                let name = self.grantee(grantee, name.as_str())?;
+                let name = self.describe_grantee(grantee, name.as_str())?;
                 let gain = match (grantee, role) {
-                    (Grantee::Service(_), Role::AdvancedHelpDesk) => gain(Role::HelpDesk),
-                    _ => gain(*role),
+                    (Grantee::Service(_), Role::AdvancedHelpDesk) => describe_role(Role::HelpDesk),
+                    _ => describe_role(*role),
                 };
                 self.notes.push(format!("This lets {name} {gain}."));
-                format!("Give {name} the role {}", scoped(*role, reach))
+                format!("Give {name} the role {}", format_scoped_role(*role, reach))
             }
             CommandBody::IssueServiceToken { account, ttl_ms, .. } => {
                 let account = Actor::Service(account.clone());
                 self.note_roles("The proposer has the token, and with it", [&account])?;
                 self.note_token_lifetime(*ttl_ms);
-                format!("Create a token for {}", self.credential(&account)?)
+                format!("Create a token for {}", self.describe_credential(&account)?)
             }
             CommandBody::LinkCredentials { credentials } => {
                 let has_login =
                     credentials.iter().any(|credential| matches!(credential, Actor::Oidc(_)));
-                let names = self.people(credentials, "No longer the same person")?;
+                let names = self.describe_people(credentials, "No longer the same person")?;
                 self.note_roles("Each of them gains", credentials)?;
                 format!(
                     "Count {names} as one person{}",
@@ -107,7 +108,7 @@ impl<S: Store> Writer<'_, S> {
                 let name = match subject {
                     DenialSubject::Identity(actor) => {
                         self.note_roles("This person regains", [actor])?;
-                        self.people(&[actor.clone()].into(), SAME_PERSON)?
+                        self.describe_people(&[actor.clone()].into(), SAME_PERSON)?
                     }
                     DenialSubject::Certificate(hash) => format!("the certificate {hash}"),
                     DenialSubject::AgentCa(number) => format!("enrolment CA {number}"),
@@ -117,17 +118,20 @@ impl<S: Store> Writer<'_, S> {
             CommandBody::EraseUser(erase) => {
                 self.notes.push(format!("Reason: {}", erase.reason));
                 if !erase.person.logins.is_empty() {
-                    let names = self.people(&erase.person.logins, SAME_PERSON)?;
+                    let names = self.describe_people(&erase.person.logins, SAME_PERSON)?;
                     self.notes.push(format!("The erasure includes {names}."));
                 }
                 format!("Erase the personal data of {}", erase.person.user)
             }
-            _ => return self.cluster_title(body),
+            _ => return self.describe_cluster_change(body),
         }))
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "most commands never wait")]
-    fn cluster_title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
+    fn describe_cluster_change(
+        &mut self,
+        body: &CommandBody,
+    ) -> Result<Option<String>, StoreError> {
         Ok(Some(match body {
             CommandBody::SetMode(mode) => {
                 self.warnings.push(SWITCH_ENDS.to_owned());
@@ -164,9 +168,15 @@ impl<S: Store> Writer<'_, S> {
             }
             CommandBody::SetDisclosurePolicy(set) => {
                 if let Some(old) = policy_from(self.store)? {
-                    let pairs = limits(&old.policy).into_iter().zip(limits(&set.policy));
-                    for ((label, old), (_, new)) in pairs.filter(|(old, new)| old != new) {
-                        self.notes.push(format!("{label}: from {old} to {new}"));
+                    for (old, new) in
+                        describe_limits(&old.policy).into_iter().zip(describe_limits(&set.policy))
+                    {
+                        if old.value != new.value {
+                            self.notes.push(format!(
+                                "{}: from {} to {}",
+                                old.label, old.value, new.value
+                            ));
+                        }
                     }
                 }
                 "Change the disclosure limits".to_owned()
@@ -181,12 +191,12 @@ impl<S: Store> Writer<'_, S> {
                     groups.iter().map(|group| group.as_str().replace('-', " ")).collect();
                 format!("Change the {} settings", names.join(" and "))
             }
-            _ => return self.device_title(body),
+            _ => return self.describe_device_change(body),
         }))
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "most commands never wait")]
-    fn device_title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
+    fn describe_device_change(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
         Ok(Some(match body {
             CommandBody::ChangeDeviceState(change) => {
                 self.notes.push(format!("Reason: {}", change.reason));
@@ -203,21 +213,25 @@ impl<S: Store> Writer<'_, S> {
                     )
                 };
                 self.notes.push(effect.to_owned());
-                format!("{action} of {}", self.device(change.device)?)
+                format!("{action} of {}", self.describe_device(change.device)?)
             }
             CommandBody::RegisterDevice(registration) => {
-                self.notes.extend(registration.certificate.map(|hash| {
-                    format!("The holder of the certificate {hash} counts as this device.")
-                }));
-                self.notes.extend(
-                    registration.firmware_uuid.map(|uuid| format!("Firmware UUID: {uuid}")),
-                );
-                registration.group.iter().try_for_each(|group| self.note_new_group(group))?;
-                format!("Register {}", self.device(registration.device)?)
+                if let Some(hash) = registration.certificate {
+                    self.notes.push(format!(
+                        "The holder of the certificate {hash} counts as this device."
+                    ));
+                }
+                if let Some(uuid) = registration.firmware_uuid {
+                    self.notes.push(format!("Firmware UUID: {uuid}"));
+                }
+                if let Some(group) = &registration.group {
+                    self.note_new_group(group)?;
+                }
+                format!("Register {}", self.describe_device(registration.device)?)
             }
             CommandBody::AddToGroup { device, group } => {
                 self.note_new_group(group)?;
-                format!("Add {} to the group {group}", self.device(*device)?)
+                format!("Add {} to the group {group}", self.describe_device(*device)?)
             }
             CommandBody::IssueToken(issue) => {
                 let count = issue.binding.count;
@@ -229,7 +243,7 @@ impl<S: Store> Writer<'_, S> {
             CommandBody::RemoveFromGroup { device, group } => {
                 self.notes
                     .push(format!("The restrictions of {group} no longer apply to the keys."));
-                format!("Remove {} from the group {group}", self.device(*device)?)
+                format!("Remove {} from the group {group}", self.describe_device(*device)?)
             }
             CommandBody::MergeDevice { old, new, automatic } => {
                 self.notes.push("Each device gets the restrictions of the other.".to_owned());
@@ -240,17 +254,24 @@ impl<S: Store> Writer<'_, S> {
 
                     let old_groups = groups_from(self.store, *old)?;
                     let new_groups = groups_from(self.store, *new)?;
+
+                    // The symmetric difference contains the groups that only one of the two devices
+                    // is in.
                     self.note_key_readers(&(&old_groups ^ &new_groups))?;
                 }
 
-                format!("Merge {} into {}", self.device(*old)?, self.device(*new)?)
+                format!(
+                    "Merge {} into {}",
+                    self.describe_device(*old)?,
+                    self.describe_device(*new)?
+                )
             }
-            _ => return self.record_title(body),
+            _ => return self.describe_record_change(body),
         }))
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "most commands never wait")]
-    fn record_title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
+    fn describe_record_change(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
         Ok(Some(match body {
             CommandBody::AmendImports { keys, .. } => {
                 self.note_corrections(keys)?;
@@ -260,18 +281,20 @@ impl<S: Store> Writer<'_, S> {
                 if let Some(new) =
                     device_from(self.store, *old)?.and_then(|record| record.merged_into)
                 {
-                    let new = self.device(new)?;
+                    let new = self.describe_device(new)?;
                     self.notes
                         .push(format!("The record and {new} lose each other's restrictions."));
                 }
-                format!("Undo the merge of {}", self.device(*old)?)
+                format!("Undo the merge of {}", self.describe_device(*old)?)
             }
             CommandBody::EndClaim { claimant, device } => {
                 let claimed = claimed_keys(self.store, *claimant, *device)?;
                 let count = claimed.len();
-                let claimant = self.device(*claimant)?;
-                let owner = device.map(|id| self.device(id)).transpose()?;
-                let owner = owner.as_deref().unwrap_or("all other devices");
+                let claimant = self.describe_device(*claimant)?;
+                let owner = match device {
+                    Some(id) => self.describe_device(*id)?,
+                    None => "all other devices".to_owned(),
+                };
 
                 self.notes.push(format!(
                     "Keys that lose the restrictions of {claimant}, even if they open its disks: \
@@ -280,26 +303,30 @@ impl<S: Store> Writer<'_, S> {
 
                 let records: BTreeSet<_> = claimed.iter().flat_map(KeyRecord::records).collect();
                 for id in records.into_iter().take(MAX_RELATED_DEVICES) {
-                    let record = self.device(id)?;
+                    let record = self.describe_device(id)?;
                     self.notes.push(format!("One of them is or was stored under {record}."));
                 }
 
                 format!("End the claim of {claimant} to the keys of {owner}")
             }
             CommandBody::EndInheritance { volume, device } => {
-                let name = device.map(|id| self.device(id)).transpose()?;
+                let name = match device {
+                    Some(id) => self.describe_device(*id)?,
+                    None => "any device, now or later,".to_owned(),
+                };
                 let holders = volume_holders(self.store, volume.as_bytes(), MAX_RELATED_DEVICES)?;
                 for (_, holder) in holders {
-                    let holder = self.device(holder)?;
+                    let holder = self.describe_device(holder)?;
                     self.notes.push(format!("{holder} has reported {volume}."));
                 }
 
-                let name = name.as_deref().unwrap_or("any device, now or later,");
                 format!("End the restrictions that {name} has from drive {:.8}", volume.to_string())
             }
             CommandBody::AssignKeys(rows) => {
                 self.notes.push(SKIPPED_ROWS.to_owned());
-                rows.iter().try_for_each(|row| self.note_key_assignment(row))?;
+                for row in rows {
+                    self.note_key_assignment(row)?;
+                }
                 format!("Assign the imported keys of {} devices to users", rows.len())
             }
             CommandBody::AssignUser(UserChange { device, user, key: Some(key) }) => {
@@ -307,55 +334,69 @@ impl<S: Store> Writer<'_, S> {
                 self.note_moved_key(*key)?;
                 let row =
                     KeyAssignment { device: *device, user: user.clone(), keys: [*key].into() };
-                let doubt = assignment_doubt(self.store, &row)?;
-                self.notes.extend(doubt.map(|doubt| format!("Check the key: {doubt}.")));
-                format!("Assign the imported key {key} of {} to {user}", self.device(*device)?)
+                if let Some(doubt) = assignment_doubt(self.store, &row)? {
+                    self.notes.push(format!("Check the key: {doubt}."));
+                }
+                format!(
+                    "Assign the imported key {key} of {} to {user}",
+                    self.describe_device(*device)?
+                )
             }
             CommandBody::AssignUser(change) => {
                 if !is_reported(self.store, change)? {
                     self.notes.push("The device has not reported this user.".to_owned());
                 }
                 self.notes.push(format!("{} gains the keys through self-service.", change.user));
-                format!("Assign the user {} to {}", change.user, self.device(change.device)?)
+                format!(
+                    "Assign the user {} to {}",
+                    change.user,
+                    self.describe_device(change.device)?
+                )
             }
             CommandBody::DeleteDevice { device, reason } => {
                 self.notes.push(format!("Reason: {reason}"));
                 self.note_deleted_records(*device)?;
-                format!("Delete {} and all its keys", self.device(*device)?)
+                format!("Delete {} and all its keys", self.describe_device(*device)?)
             }
             _ => return Ok(None),
         }))
     }
 
-    /// Notes who gains which keys by a row. It omits the search for the keys' holders, because
-    /// thousands of rows may be pending, and every list of the changes describes them all.
+    /// Notes which keys the user gains by one row. This does not search for the keys' holders,
+    /// which would be too slow: thousands of rows may be pending, and every listing of the changes
+    /// describes them all.
     fn note_key_assignment(&mut self, row: &KeyAssignment) -> Result<(), StoreError> {
-        let stored = imports_from(self.store, row.device, None, row.keys.len() + 1)?;
-        let has_other_keys = stored.iter().any(|id| !row.keys.contains(id));
+        // Read one id more than the row has, so that any further key of the record is detected.
+        let stored_ids = imports_from(self.store, row.device, None, row.keys.len() + 1)?;
+        let has_other_keys = stored_ids.iter().any(|id| !row.keys.contains(id));
         let remark = if has_other_keys { " The record has other imported keys too." } else { "" };
 
         let KeyAssignment { device, user, keys } = row;
         let name =
             device_from(self.store, *device)?.map(|record| record.host_name).unwrap_or_default();
-        let keys = Vec::from_iter(keys.iter().map(ToString::to_string)).join(", ");
+        let keys = keys.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         self.notes.push(format!("{user} gains the key {keys} of {name} (ID {device}).{remark}"));
 
-        row.keys.iter().try_for_each(|id| self.note_moved_key(*id))
+        for id in &row.keys {
+            self.note_moved_key(*id)?;
+        }
+        Ok(())
     }
 
     /// Notes the former computers of an imported key, because one administrator can move a
     /// colleague's key to the record of an accomplice.
     fn note_moved_key(&mut self, id: ProtectorId) -> Result<(), StoreError> {
-        let key = key_record(self.store, id, KeyVersion::IMPORTED)?;
-        if let Some(key) = key.filter(|key| !key.former_devices.is_empty()) {
-            let names = Vec::from_iter(key.host_names().map(ToString::to_string)).join(", ");
+        if let Some(key) = key_record(self.store, id, KeyVersion::IMPORTED)?
+            && !key.former_devices.is_empty()
+        {
+            let names = key.host_names().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             self.notes.push(format!("The key {id} was moved here, and has had the names {names}."));
         }
         Ok(())
     }
 
-    /// Notes what a deletion includes. Among many long-retired devices, the approver must notice a
-    /// recent retirement or a recent key.
+    /// Notes what a deletion includes. The ages of the retirement and of the newest key are noted
+    /// too, so that a recently used device stands out among many long-retired ones.
     fn note_deleted_records(&mut self, id: DeviceId) -> Result<(), StoreError> {
         let Some(device) = device_from(self.store, id)? else { return Ok(()) };
         let retired_at = device.retired.as_ref().map(|mark| mark.at);
@@ -366,7 +407,7 @@ impl<S: Store> Writer<'_, S> {
             let keys = all_keys_of(self.store, &record, usize::MAX)?;
             newest_key = keys.iter().map(|key| key.escrowed_at).chain(newest_key).max();
             if record.id != id {
-                let name = self.device(record.id)?;
+                let name = self.describe_device(record.id)?;
                 self.notes.push(format!("The merged record {name} is deleted too."));
                 if unconfirmed_merges.contains(&record.id) {
                     self.notes.push(format!(
@@ -381,8 +422,10 @@ impl<S: Store> Writer<'_, S> {
         for (event, time) in
             [("the device was retired", retired_at), ("its newest key was created", newest_key)]
         {
-            let days = time.map(|time| now_ms.saturating_sub(time.as_millis()) / DAY_MS);
-            self.notes.extend(days.map(|days| format!("Days since {event}: {days}")));
+            if let Some(time) = time {
+                let days = now_ms.saturating_sub(time.as_millis()) / DAY_MS;
+                self.notes.push(format!("Days since {event}: {days}"));
+            }
         }
 
         Ok(())
@@ -408,19 +451,26 @@ impl<S: Store> Writer<'_, S> {
                 ));
 
                 if difference.field == ImportField::Computer
-                    && let Some(named) = device_from(self.store, amendment.device)?
+                    && let Some(target) = device_from(self.store, amendment.device)?
                 {
-                    let into = named.merged_into.filter(|into| moves_imports(named.id, *into));
-                    let device = into.unwrap_or(named.id);
-                    let corrected_to = Some(named.id);
-                    let moved = KeyRecord { device, corrected_to, ..key.clone() };
-                    groups.extend(&key_scope(self.store, &moved)? - &key_scope(self.store, &key)?);
+                    let device = target
+                        .merged_into
+                        .filter(|into| moves_imports(target.id, *into))
+                        .unwrap_or(target.id);
+                    let moved_key =
+                        KeyRecord { device, corrected_to: Some(target.id), ..key.clone() };
+                    let new_groups = key_scope(self.store, &moved_key)?;
+                    let old_groups = key_scope(self.store, &key)?;
+                    groups.extend(&new_groups - &old_groups);
                     devices.insert(device);
                 }
             }
         }
 
-        devices.into_iter().try_for_each(|id| self.device(id).map(drop))?;
+        // Only the notes that `describe_device` adds are needed here, not the name.
+        for id in devices {
+            self.describe_device(id)?;
+        }
         self.notes.push("A key that moves keeps its restrictions.".to_owned());
         self.note_key_readers(&groups)
     }
@@ -430,26 +480,27 @@ impl<S: Store> Writer<'_, S> {
         self.warnings.extend([KEY_HOLDERS, CERTIFICATES].map(str::to_owned));
         for grant in grants_from(self.store, &[])? {
             let name = match grant.grantee.credential() {
-                Some(credential) => self.credential(&credential)?,
-                None => self.grantee(&grant.grantee, grant.name.as_str())?,
+                Some(credential) => self.describe_credential(&credential)?,
+                None => self.describe_grantee(&grant.grantee, grant.name.as_str())?,
             };
-            self.notes.push(format!("Role of {name}: {}", scoped(grant.role, &grant.reach)));
+            self.notes
+                .push(format!("Role of {name}: {}", format_scoped_role(grant.role, &grant.reach)));
         }
 
-        for (label, value) in
-            policy_from(self.store)?.iter().flat_map(|record| limits(&record.policy))
-        {
-            self.notes.push(format!("{label}: {value}"));
+        if let Some(record) = policy_from(self.store)? {
+            for Limit { label, value } in describe_limits(&record.policy) {
+                self.notes.push(format!("{label}: {value}"));
+            }
         }
 
         let has_login = has_login(self.store)?;
         for status in credentials(self.store, &CredentialFilter::Staff, None, usize::MAX)? {
-            let name = self.credential(&status.identity)?;
+            let name = self.describe_credential(&status.identity)?;
             let is_certificate = matches!(status.identity, Actor::Operator(_));
             let is_linked = is_linked_from(self.store, &status.identity)?;
 
             if status.person.len() > 1 {
-                let names = self.people(&status.person, SAME_PERSON)?;
+                let names = self.describe_people(&status.person, SAME_PERSON)?;
                 self.notes.push(format!("One person: {names}"));
             } else if is_certificate && is_linked {
                 self.notes.push(format!("One person without a login: {name}"));
@@ -461,7 +512,9 @@ impl<S: Store> Writer<'_, S> {
             for group in status.login.iter().flat_map(|login| &login.groups) {
                 self.notes.push(format!("Member of {group} at the last login: {name}"));
             }
-            self.notes.extend(status.is_denied.then(|| format!("Denied: {name}")));
+            if status.is_denied {
+                self.notes.push(format!("Denied: {name}"));
+            }
         }
 
         self.note_unlock_tokens()?;
@@ -474,31 +527,36 @@ impl<S: Store> Writer<'_, S> {
     fn note_assigned_users(&mut self) -> Result<(), StoreError> {
         let table = Table::DeviceClaims;
         let mut from = Vec::new();
-        let mut assigned = BTreeMap::<String, AssignedDevices>::new();
+        let mut devices_by_user = BTreeMap::<String, AssignedDevices>::new();
         loop {
             let page = self.store.scan(table, &[], &from, SCAN_RECORDS)?;
             let Some((last, _)) = page.last() else { break };
             from = key_successor(last);
 
-            let stored = page.iter().zip(decode_records::<DeviceClaims>(table, &page)?);
-            for ((key, _), _) in stored.filter(|(_, claims)| claims.users.assignments() > 0) {
+            let page_claims = decode_records::<DeviceClaims>(table, &page)?;
+            for ((key, _), claims) in page.iter().zip(page_claims) {
+                if claims.users.assignments() == 0 {
+                    continue;
+                }
+
                 let id = DeviceId::from_slice(key).map_err(malformed_key(table))?;
                 let users = users_and_removals(self.store, id)?.0.users.entries;
                 for entry in &users {
                     if entry.is_assigned() || !entry.assigned_keys.is_empty() {
                         let name = entry.user.to_string().to_lowercase();
-                        assigned
+                        let devices = devices_by_user
                             .entry(name)
-                            .or_insert(AssignedDevices { count: 0, first: id })
-                            .count += 1;
+                            .or_insert(AssignedDevices { count: 0, first: id });
+                        devices.count += 1;
                     }
                 }
             }
         }
 
-        let mut assigned = Vec::from_iter(assigned);
-        assigned.sort_by_key(|(_, devices)| Reverse(devices.count));
-        for (user, AssignedDevices { count, first: id }) in assigned.iter().take(MAX_REVIEWED_USERS)
+        let mut assignments: Vec<_> = devices_by_user.into_iter().collect();
+        assignments.sort_by_key(|(_, devices)| Reverse(devices.count));
+        for (user, AssignedDevices { count, first: id }) in
+            assignments.iter().take(MAX_REVIEWED_USERS)
         {
             let name =
                 device_from(self.store, *id)?.map(|record| record.host_name).unwrap_or_default();
@@ -506,8 +564,8 @@ impl<S: Store> Writer<'_, S> {
             self.notes.push(format!("Assigned user {user}: device {name} ({id}){more}"));
         }
 
-        if assigned.len() > MAX_REVIEWED_USERS {
-            let more = assigned.len() - MAX_REVIEWED_USERS;
+        if assignments.len() > MAX_REVIEWED_USERS {
+            let more = assignments.len() - MAX_REVIEWED_USERS;
             self.notes.push(format!("Other assigned users, none with more devices: {more}"));
         }
         Ok(())
@@ -521,10 +579,13 @@ impl<S: Store> Writer<'_, S> {
     ) -> Result<(), StoreError> {
         for holder in holders {
             for grant in last_known_grants(self.store, holder)? {
-                // The role of a group stays with the login that is its member.
+                // Skip the roles of groups. A group's role applies only to the login that is a
+                // member, not to its linked credentials.
                 if grant.grantee.credential().is_some() {
-                    self.notes
-                        .push(format!("{label} the role {}.", scoped(grant.role, &grant.reach)));
+                    self.notes.push(format!(
+                        "{label} the role {}.",
+                        format_scoped_role(grant.role, &grant.reach)
+                    ));
                 }
             }
         }
@@ -551,15 +612,15 @@ impl<S: Store> Writer<'_, S> {
     /// without a further approval.
     fn note_unlock_tokens(&mut self) -> Result<(), StoreError> {
         let now = StateMeta::load(self.store)?.time;
-        let mut unused = BTreeMap::<_, u64>::new();
+        let mut unused_counts = BTreeMap::<_, u64>::new();
         for token in tokens_from(self.store, None, usize::MAX)? {
             if token.admits(now).is_ok() {
                 let count = u64::from(token.binding.count - token.used);
-                *unused.entry(token.binding.group).or_default() += count;
+                *unused_counts.entry(token.binding.group).or_default() += count;
             }
         }
 
-        for (group, count) in unused {
+        for (group, count) in unused_counts {
             if is_unlock_group(self.store, &group)? {
                 self.warnings.push(format!(
                     "Existing tokens can enrol {count} more devices into {group}, which then get \
@@ -589,7 +650,7 @@ impl<S: Store> Writer<'_, S> {
         for grant in grants_from(self.store, &[])? {
             let discloses = Right::DiscloseKeys.roles().contains(&grant.role);
             if discloses && grant.reach.is_limited() && grant.reach.covers(groups) {
-                let name = self.grantee(&grant.grantee, grant.name.as_str())?;
+                let name = self.describe_grantee(&grant.grantee, grant.name.as_str())?;
                 self.notes.push(format!("That includes {name}."));
             }
         }
@@ -605,7 +666,7 @@ impl<S: Store> Writer<'_, S> {
     }
 
     /// Describes a grantee. `name` is its name in Active Directory, and may be empty.
-    fn grantee(&mut self, grantee: &Grantee, name: &str) -> Result<String, StoreError> {
+    fn describe_grantee(&mut self, grantee: &Grantee, name: &str) -> Result<String, StoreError> {
         match grantee {
             Grantee::Group(group) if name.is_empty() => Ok(format!("the members of {group}")),
             Grantee::Group(group) => {
@@ -616,13 +677,13 @@ impl<S: Store> Writer<'_, S> {
                 Ok(wording::named(name, &grantee.to_string(), Form::Exact))
             }
             person @ (Grantee::Operator(_) | Grantee::Login(_) | Grantee::Service(_)) => {
-                self.people(&person.credential().into_iter().collect(), SAME_PERSON)
+                self.describe_people(&person.credential().into_iter().collect(), SAME_PERSON)
             }
         }
     }
 
     /// Returns the name of a device, and notes its restrictions.
-    fn device(&mut self, id: DeviceId) -> Result<String, StoreError> {
+    fn describe_device(&mut self, id: DeviceId) -> Result<String, StoreError> {
         let record = device_from(self.store, id)?;
         let is_lost = record.as_ref().is_some_and(|device| device.lost.is_some());
         let name = match record {
@@ -630,7 +691,7 @@ impl<S: Store> Writer<'_, S> {
             Some(_) | None => format!("unnamed device {:.8}", id.to_string()),
         };
 
-        // A device chooses its own name.
+        // A device chooses its own name, so only the id identifies it reliably.
         self.notes.push(format!("{name} has the ID {id}."));
         for kind in restriction_kinds(self.store, id)? {
             let restriction = match kind {
@@ -651,33 +712,38 @@ impl<S: Store> Writer<'_, S> {
     }
 
     /// Returns the names of credentials, and notes those that are linked to them under `label`.
-    fn people(&mut self, named: &BTreeSet<Actor>, label: &str) -> Result<String, StoreError> {
+    fn describe_people(
+        &mut self,
+        actors: &BTreeSet<Actor>,
+        label: &str,
+    ) -> Result<String, StoreError> {
         let mut names = Vec::new();
-        let mut linked = BTreeSet::new();
-        for actor in named {
-            names.push(self.credential(actor)?);
-            linked.extend(credentials_from(self.store, actor)?);
+        let mut linked_actors = BTreeSet::new();
+        for actor in actors {
+            names.push(self.describe_credential(actor)?);
+            linked_actors.extend(credentials_from(self.store, actor)?);
         }
 
-        for other in linked.difference(named) {
-            let name = self.credential(other)?;
+        for other in linked_actors.difference(actors) {
+            let name = self.describe_credential(other)?;
             self.notes.push(format!("{label}: {name}"));
         }
 
         Ok(names.join(" and "))
     }
 
-    fn credential(&mut self, actor: &Actor) -> Result<String, StoreError> {
+    fn describe_credential(&mut self, actor: &Actor) -> Result<String, StoreError> {
         Ok(match actor {
             Actor::Operator(name) => format!("the certificate of {name}"),
             Actor::Node(id) => format!("server {id}"),
-            Actor::Agent(id) => self.device(*id)?,
+            Actor::Agent(id) => self.describe_device(*id)?,
             Actor::Service(name) => {
-                // The creator of a token has seen it, and so has every role of the account.
+                // Name the creator of each token, because the creator has seen the token and can
+                // therefore use every role of the account.
                 for token in service_tokens(self.store)? {
                     if token.account == *name && token.issued_by.is_operator() {
                         let id = token.id();
-                        let creator = self.credential(&token.issued_by)?;
+                        let creator = self.describe_credential(&token.issued_by)?;
                         self.notes
                             .push(format!("Token {id} of {name} was created with {creator}."));
                     }
@@ -687,12 +753,13 @@ impl<S: Store> Writer<'_, S> {
             }
             Actor::Oidc(login) => {
                 let id = login.subject();
-                let Some(known) = known_login_from(self.store, actor)? else {
+                let Some(known_login) = known_login_from(self.store, actor)? else {
                     return Ok(format!("the unused login {id}"));
                 };
 
-                // People may be able to choose all their names, but not their ID.
-                match known.display_name.as_str() {
+                // Always show the ID, because people may be able to choose all their names, but not
+                // their ID.
+                match known_login.display_name.as_str() {
                     name if name.is_empty() || name == id => format!("the login of {id}"),
                     name => format!("the login of {name} (ID {id})"),
                 }
@@ -704,7 +771,7 @@ impl<S: Store> Writer<'_, S> {
 const SKIPPED_ROWS: &str = "A row is skipped if its user has been removed, its key has moved or \
                             its device has enrolled by the time of the approval.";
 
-/// The label of a credential that is linked to one that a change names.
+/// The label of the note about a credential that is linked to a credential which the change names.
 const SAME_PERSON: &str = "The same person";
 
 const SWITCH_ENDS: &str = "The switch ends all approvals, a mass recovery, the other pending \
@@ -717,12 +784,12 @@ const KEY_HOLDERS: &str =
 const REVIEW: &str = "One administrator may have set up all of the following. Check that nobody \
      controls two of these people, the login provider or a destination.";
 
-fn scoped(role: Role, scope: &DeviceScope) -> String {
+fn format_scoped_role(role: Role, scope: &DeviceScope) -> String {
     format!("{} for {scope}", role.as_str().replace('-', " "))
 }
 
 /// Returns what a role lets its holder do.
-const fn gain(role: Role) -> &'static str {
+const fn describe_role(role: Role) -> &'static str {
     match role {
         Role::HelpDesk => "obtain recovery keys",
         Role::AdvancedHelpDesk => "obtain recovery keys, and approve the requests of others",
@@ -733,18 +800,30 @@ const fn gain(role: Role) -> &'static str {
     }
 }
 
-fn listed<'a>(groups: impl Iterator<Item = &'a GroupName>) -> String {
+fn join_group_names<'a>(groups: impl Iterator<Item = &'a GroupName>) -> String {
     let names: Vec<_> = groups.map(GroupName::as_str).collect();
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
 
-fn limits(policy: &DisclosurePolicy) -> [(&'static str, String); 5] {
+/// One value of the disclosure policy, as the approver reads it.
+struct Limit {
+    label: &'static str,
+    value: String,
+}
+
+fn describe_limits(policy: &DisclosurePolicy) -> [Limit; 5] {
     let parts = policy.parts();
     [
-        ("Keys per person and hour", parts.requester_hour.to_string()),
-        ("Keys per person and day", parts.requester_day.to_string()),
-        ("Keys per hour in total", parts.cluster_hour.to_string()),
-        ("Minutes for which an approval is valid", (parts.approval_ms / 60_000).to_string()),
-        ("Groups under dual control", listed(parts.dual_control.iter())),
+        Limit { label: "Keys per person and hour", value: parts.requester_hour.to_string() },
+        Limit { label: "Keys per person and day", value: parts.requester_day.to_string() },
+        Limit { label: "Keys per hour in total", value: parts.cluster_hour.to_string() },
+        Limit {
+            label: "Minutes for which an approval is valid",
+            value: (parts.approval_ms / 60_000).to_string(),
+        },
+        Limit {
+            label: "Groups under dual control",
+            value: join_group_names(parts.dual_control.iter()),
+        },
     ]
 }

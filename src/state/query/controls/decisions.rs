@@ -17,6 +17,9 @@ use crate::query::{key_record, key_scope, keys, read_record};
 use crate::records::{ApprovalState, ExemptionRecord, Grant, KeyRef};
 use crate::{StateMeta, Store, StoreError, Table};
 
+/// The [`Request::number`] of a request for an exemption, which is not numbered.
+const UNNUMBERED: u64 = 0;
+
 /// The subject of a request that waits for a decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestKind {
@@ -27,16 +30,19 @@ pub enum RequestKind {
 
 impl RequestKind {
     /// Returns the kind of the request that an audit record may have created.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most actions create no request")]
     pub fn of(record: &AuditRecord) -> Option<Self> {
-        let kinds = [
-            (AuditAction::ApprovalRequest, Self::Key),
-            (AuditAction::ExemptionRequest, Self::Exemption),
-            (AuditAction::ChangePropose, Self::Change),
-        ];
-        let (_, kind) = kinds.into_iter().find(|(action, _)| *action == record.action)?;
+        let kind = match record.action {
+            AuditAction::ApprovalRequest => Self::Key,
+            AuditAction::ExemptionRequest => Self::Exemption,
+            AuditAction::ChangePropose => Self::Change,
+            _ => return None,
+        };
 
-        // A proposal of settings has a further record for each value.
-        (record.outcome == AuditOutcome::Ok && !record.details.has(Detail::Setting)).then_some(kind)
+        // A proposal of settings also writes one record for each value. These extra records, which
+        // name a setting, are not requests.
+        let is_request = record.outcome == AuditOutcome::Ok && !record.details.has(Detail::Setting);
+        is_request.then_some(kind)
     }
 
     const fn right(self) -> Right {
@@ -52,7 +58,8 @@ impl RequestKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     pub kind: RequestKind,
-    /// The number of the request among those of its kind; 0 for an exemption.
+    /// The number of the request among those of its kind. Exemption requests are not numbered, and
+    /// have 0.
     pub number: u64,
     pub requester: Actor,
     /// The requested keys, starting with the one that the requester named.
@@ -85,32 +92,43 @@ impl Decider {
 
     /// Returns true if this credential can decide the request.
     pub fn can_decide(&self, store: &impl Store, request: &Request) -> Result<bool, StoreError> {
-        let has_right =
-            |groups: &BTreeSet<GroupName>| has_right(&self.grants, request.kind.right(), groups);
         let is_own = credentials_from(store, &request.requester)?.contains(&self.actor);
-        let refusal = || {
-            let mode = StateMeta::load(store)?.mode;
-            let is_administrator = self.has_role_for(RequestKind::Change);
-            approval_refusal(store, mode, &request.requester, &self.actor, is_administrator)
-        };
-
-        Ok(match request.kind {
-            // Discarding a proposal needs no link, and a refused approval names the missing one.
+        match request.kind {
+            // Links are not checked here. Discarding a proposal needs no link, and an approval that
+            // is refused for lack of a link says which link is missing.
             RequestKind::Exemption | RequestKind::Change => {
-                !is_own && self.has_role_for(request.kind)
+                Ok(!is_own && self.has_role_for(request.kind))
             }
-            RequestKind::Key if refusal()?.is_some() => false,
-            RequestKind::Key if has_right(&BTreeSet::new()) => true,
-            RequestKind::Key => {
-                for key_ref in &request.keys {
-                    match key_record(store, key_ref.protector, key_ref.version)? {
-                        Some(key) if has_right(&key_scope(store, &key)?) => {}
-                        Some(_) | None => return Ok(false),
-                    }
-                }
-                true
+            RequestKind::Key => self.can_approve_keys(store, request),
+        }
+    }
+
+    /// Returns true if this credential can approve the disclosure of all requested keys.
+    fn can_approve_keys(&self, store: &impl Store, request: &Request) -> Result<bool, StoreError> {
+        let mode = StateMeta::load(store)?.mode;
+        let is_administrator = self.has_role_for(RequestKind::Change);
+        if approval_refusal(store, mode, &request.requester, &self.actor, is_administrator)?
+            .is_some()
+        {
+            return Ok(false);
+        }
+
+        let right = request.kind.right();
+
+        // A grant that covers a key without any group is unlimited, so it covers every key.
+        if has_right(&self.grants, right, &BTreeSet::new()) {
+            return Ok(true);
+        }
+
+        for key_ref in &request.keys {
+            let Some(key) = key_record(store, key_ref.protector, key_ref.version)? else {
+                return Ok(false);
+            };
+            if !has_right(&self.grants, right, &key_scope(store, &key)?) {
+                return Ok(false);
             }
-        })
+        }
+        Ok(true)
     }
 }
 
@@ -137,8 +155,8 @@ pub fn numbered_requests(store: &impl Store, now: Timestamp) -> Result<Vec<Reque
     Ok(requests)
 }
 
-/// Returns the request that an audit record has created, if it still waits at `now`. Of several
-/// records of one request, only one returns it.
+/// Returns the request that an audit record has created, if the request still waits at `now`. If
+/// one request has several audit records, it is returned for only one of them.
 pub fn request_of_record(
     store: &impl Store,
     record: &AuditRecord,
@@ -152,10 +170,12 @@ pub fn request_of_record(
     });
 
     let key = record.protector.map(|protector| KeyRef { protector, version: record.version });
-    let is_recorded = |request: &Request| {
-        (request.kind, Some(request.number), request.keys.first()) == (kind, number, key.as_ref())
-    };
-    Ok(numbered_requests(store, now)?.into_iter().find(is_recorded))
+    let request = numbered_requests(store, now)?.into_iter().find(|request| {
+        request.kind == kind
+            && Some(request.number) == number
+            && request.keys.first() == key.as_ref()
+    });
+    Ok(request)
 }
 
 fn exemption_of_record(
@@ -163,20 +183,29 @@ fn exemption_of_record(
     record: &AuditRecord,
     now: Timestamp,
 ) -> Result<Option<Request>, StoreError> {
-    let (subject, other_scope) = match (&record.user, record.volume) {
-        (Some(user), _) => (ExemptionSubject::User(user.clone()), Some(None)),
-        (None, Some(volume)) => (ExemptionSubject::Volume(volume), None),
-        (None, None) => (ExemptionSubject::Device, None),
+    let subject = match (&record.user, record.volume) {
+        (Some(user), _) => ExemptionSubject::User(user.clone()),
+        (None, Some(volume)) => ExemptionSubject::Volume(volume),
+        (None, None) => ExemptionSubject::Device,
     };
 
-    for scope in record.device.map(Some).into_iter().chain(other_scope) {
+    let mut scopes = Vec::new();
+    if record.device.is_some() {
+        scopes.push(record.device);
+    }
+    // The exemption of a user may also apply to all devices.
+    if record.user.is_some() {
+        scopes.push(None);
+    }
+
+    for scope in scopes {
         let key = keys::scoped_exemption(scope, &subject);
         let stored: Option<ExemptionRecord> = read_record(store, Table::Exemptions, &key)?;
         if let Some(exemption) = stored
             && exemption.sequence == record.sequence
             && exemption.is_waiting(now)
         {
-            return Ok(Some(Request::new(RequestKind::Exemption, 0, exemption.by)));
+            return Ok(Some(Request::new(RequestKind::Exemption, UNNUMBERED, exemption.by)));
         }
     }
 
@@ -186,7 +215,7 @@ fn exemption_of_record(
 /// Returns one credential of each person who can decide `request`, or any request if it is `None`.
 /// A login has the groups with which it was last used.
 pub fn deciders(store: &impl Store, request: Option<&Request>) -> Result<Vec<Actor>, StoreError> {
-    staff(store, |decider| match request {
+    select_staff(store, |decider| match request {
         Some(request) => decider.can_decide(store, request),
         None => Ok(decider.has_role_for(RequestKind::Key)),
     })
@@ -194,10 +223,12 @@ pub fn deciders(store: &impl Store, request: Option<&Request>) -> Result<Vec<Act
 
 /// Returns one credential of each administrator who is not denied.
 pub fn administrators(store: &impl Store) -> Result<Vec<Actor>, StoreError> {
-    staff(store, |decider| Ok(decider.grants.iter().any(|grant| grant.role == Role::Administrator)))
+    select_staff(store, |decider| {
+        Ok(decider.grants.iter().any(|grant| grant.role == Role::Administrator))
+    })
 }
 
-fn staff(
+fn select_staff(
     store: &impl Store,
     is_wanted: impl Fn(&Decider) -> Result<bool, StoreError>,
 ) -> Result<Vec<Actor>, StoreError> {

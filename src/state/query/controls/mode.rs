@@ -1,4 +1,4 @@
-//! The queries by which the two modes decide.
+//! Queries on which the rules of standard mode and two-person mode base their decisions.
 
 use std::collections::BTreeSet;
 
@@ -49,11 +49,12 @@ pub(crate) fn restriction_kinds(
     let mut kinds = BTreeSet::new();
 
     for device in merge_family(source, id)? {
-        let stored = all_keys_of(source, &device, limits::MAX_EXAMINED_KEYS + 1)?;
-        if stored.len() > limits::MAX_EXAMINED_KEYS {
+        // Read one key more than the limit, to detect that the device has too many.
+        let stored_keys = all_keys_of(source, &device, limits::MAX_EXAMINED_KEYS + 1)?;
+        if stored_keys.len() > limits::MAX_EXAMINED_KEYS {
             kinds.insert(RestrictionKind::Unknown);
         }
-        for key in &stored {
+        for key in &stored_keys {
             all_restrictions.push(restrictions(source, key)?);
         }
     }
@@ -69,7 +70,7 @@ pub(crate) fn kinds_of(
 ) -> Result<BTreeSet<RestrictionKind>, StoreError> {
     let mut kinds = BTreeSet::new();
     let policy = policy_from(source)?.map(|record| record.policy).unwrap_or_default();
-    let excluded = groups_without_self_service(source)?;
+    let excluded_groups = groups_without_self_service(source)?;
 
     for restrictions in all_restrictions {
         let has_dual_control =
@@ -79,7 +80,7 @@ pub(crate) fn kinds_of(
             (RestrictionKind::DualControl, has_dual_control),
             (RestrictionKind::Unplaced, restrictions.unplaced),
             (RestrictionKind::Hold, restrictions.hold.is_some()),
-            (RestrictionKind::NoSelfService, restrictions.excludes_self_service(&excluded)),
+            (RestrictionKind::NoSelfService, restrictions.excludes_self_service(&excluded_groups)),
         ] {
             if applies {
                 kinds.insert(kind);

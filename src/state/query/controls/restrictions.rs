@@ -41,7 +41,8 @@ pub struct Restrictions {
     pub lost: Option<Mark>,
     /// The legal hold of the nearest device that is under one.
     pub hold: Option<Mark>,
-    /// Whether a restore has lost the groups of one of the devices, so that any may apply.
+    /// Whether a restore has lost the groups of one of the devices. The restrictions of any group
+    /// may then apply.
     pub unplaced: bool,
     /// Whether too many devices are linked to examine them all. The other fields then contain every
     /// restriction that is in use in the cluster.
@@ -73,7 +74,7 @@ pub(crate) fn restrictions(
     key: &KeyRecord,
 ) -> Result<Restrictions, StoreError> {
     let related = Related::of_key(source, key)?.with_removable(source, key)?;
-    combine(source, related, Some(key).filter(|key| !key.is_imported()))
+    combine_restrictions(source, related, Some(key).filter(|key| !key.is_imported()))
 }
 
 /// Returns true if disclosing a key with these restrictions needs a second person's approval,
@@ -83,10 +84,9 @@ pub(crate) fn needs_approval(
     restrictions: &Restrictions,
 ) -> Result<bool, StoreError> {
     let policy = policy_from(source)?.map(|record| record.policy).unwrap_or_default();
-    let is_marked = |group| policy.requires_dual_control(group);
-    Ok(restrictions.lost.is_some()
-        || restrictions.unplaced
-        || restrictions.groups.iter().any(is_marked))
+    let has_dual_control =
+        restrictions.groups.iter().any(|group| policy.requires_dual_control(group));
+    Ok(restrictions.lost.is_some() || restrictions.unplaced || has_dual_control)
 }
 
 /// Returns true if a restore has lost the device's enrolment, and no administrator has added the
@@ -97,9 +97,11 @@ pub(crate) fn is_unplaced(source: &impl Source, device: DeviceId) -> Result<bool
 
 /// Returns the log index at which a device became unplaced; `None` if it is not unplaced.
 fn unplaced_since(source: &impl Source, device: DeviceId) -> Result<Option<u64>, StoreError> {
-    let value = source.value(Table::MarkedDevices, &keys::unplaced_device(device))?;
-    let since = value.map(|value| codec::sequence_from(&value)).transpose();
-    since.map_err(corruption_error(Table::MarkedDevices))
+    source
+        .value(Table::MarkedDevices, &keys::unplaced_device(device))?
+        .map(|value| codec::sequence_from(&value))
+        .transpose()
+        .map_err(corruption_error(Table::MarkedDevices))
 }
 
 /// Returns the latest lost mark that applies to one of the stored key versions, if any.
@@ -116,7 +118,8 @@ pub(crate) fn latest_lost_mark(
 ) -> Result<Option<Mark>, StoreError> {
     let mut marks = Vec::new();
     for key_ref in versions {
-        marks.extend(restrictions(source, &referenced_key(source, key_ref)?)?.lost);
+        let key = referenced_key(source, key_ref)?;
+        marks.extend(restrictions(source, &key)?.lost);
     }
     Ok(marks.into_iter().max_by_key(|mark| mark.at))
 }
@@ -127,48 +130,59 @@ pub(crate) fn device_restrictions(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<Restrictions, StoreError> {
-    combine(source, Related::of_device(source, device)?, None)
+    combine_restrictions(source, Related::of_device(source, device)?, None)
 }
 
 fn restricting_groups(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<BTreeSet<GroupName>, StoreError> {
-    let stored = device_groups_from(source, device)?;
-    Ok(&stored.groups | &stored.restricting)
+    let device_groups = device_groups_from(source, device)?;
+    Ok(&device_groups.groups | &device_groups.restricting)
 }
 
-fn combine(
+/// Combines the groups and marks of all related devices. `escrowed_key` is the key whose
+/// restrictions are wanted; it is `None` for an imported key and for a device.
+fn combine_restrictions(
     source: &impl Source,
     related: Related,
-    escrowed: Option<&KeyRecord>,
+    escrowed_key: Option<&KeyRecord>,
 ) -> Result<Restrictions, StoreError> {
     let mut combined = Restrictions { truncated: related.truncated, ..Restrictions::default() };
-    // A link is only the first step to a device, so it cannot show that all steps are merges.
-    let mut merged = BTreeSet::<DeviceId>::new();
+    // The starting device and the devices that are connected to it by merges alone. Only their lost
+    // marks keep the author and the reason. `device.link` cannot identify these devices, because it
+    // describes only the first step of the path.
+    let mut merged_ids = BTreeSet::<DeviceId>::new();
     for device in related.devices {
         combined.groups.extend(restricting_groups(source, device.id)?);
 
-        // A group that a restore has lost does not restrict the keys that were in the backup.
-        let own_key = escrowed.filter(|key| key.device == device.id);
-        combined.unplaced |= unplaced_since(source, device.id)?
-            .is_some_and(|since| own_key.is_none_or(|key| since <= key.position.index));
+        // If a restore has lost a device's groups, the device restricts its own key only if the key
+        // was escrowed after the device became unplaced. The keys that were in the backup are not
+        // restricted.
+        let own_key = escrowed_key.filter(|key| key.device == device.id);
+        if let Some(since) = unplaced_since(source, device.id)?
+            && own_key.is_none_or(|key| since <= key.position.index)
+        {
+            combined.unplaced = true;
+        }
 
         let Some(record) = device.record else { continue };
         let mut lost = record.lost.clone();
         let hold = record.hold.clone();
-        if device.link.is_none() || merged.contains(&device.id) {
-            merged.extend(record.merged_into.iter().chain(&record.merged_from));
+        if device.link.is_none() || merged_ids.contains(&device.id) {
+            merged_ids.extend(record.merged_into.iter().chain(&record.merged_from));
         } else if matches!(device.link, Some(Link::Key { .. })) {
-            lost = lost.map(|mark| withheld(&mark, HOLDER_REASON)).transpose()?;
+            lost = lost.map(|mark| withhold_details(&mark, HOLDER_REASON)).transpose()?;
         } else {
-            lost = lost.map(|mark| withheld(&mark, INHERITED_REASON)).transpose()?;
+            lost = lost.map(|mark| withhold_details(&mark, INHERITED_REASON)).transpose()?;
         }
 
         combined.lost = combined.lost.or(lost);
         combined.hold = combined.hold.or(hold);
     }
 
+    // Some linked devices were not examined, so assume every restriction that is in use anywhere in
+    // the cluster.
     if combined.truncated {
         if let Some(record) = policy_from(source)? {
             combined.groups.extend(record.policy.parts().dual_control.iter().cloned());
@@ -182,8 +196,9 @@ fn combine(
     Ok(combined)
 }
 
-/// Returns a mark with only the date of `mark`, whose device may be outside the reader's scope.
-fn withheld(mark: &Mark, reason: &str) -> Result<Mark, StoreError> {
+/// Returns a copy of `mark` that keeps only the date, because the marked device may be outside the
+/// reader's scope.
+fn withhold_details(mark: &Mark, reason: &str) -> Result<Mark, StoreError> {
     let malformed = malformed_key(Table::MarkedDevices);
     let by = Actor::Operator(WITHHELD_AUTHOR.parse().map_err(&malformed)?);
     Ok(Mark { by, at: mark.at, reason: Text::free("reason", reason).map_err(&malformed)? })
@@ -196,6 +211,8 @@ fn assumed_mark(source: &impl Source, kind: MarkKind) -> Result<Option<Mark>, St
     let Some((key, _)) = first else { return Ok(None) };
 
     let malformed = malformed_key(Table::MarkedDevices);
+
+    // The key is never empty, because `range` returns only keys with the one-byte prefix.
     let id = DeviceId::from_slice(key.get(1..).unwrap_or_default()).map_err(malformed)?;
     let mark = device_from(source, id)?.and_then(|device| match kind {
         MarkKind::Lost => device.lost,
@@ -209,7 +226,7 @@ fn assumed_mark(source: &impl Source, kind: MarkKind) -> Result<Option<Mark>, St
 
     let problem = format!("device {id} does not have the mark that the index lists");
     let mark = mark.ok_or(StoreError::Corrupt { table: Table::MarkedDevices, problem })?;
-    withheld(&mark, ASSUMED_REASON).map(Some)
+    withhold_details(&mark, ASSUMED_REASON).map(Some)
 }
 
 /// Another device whose restrictions apply to a device, or to some of its keys.
@@ -233,7 +250,7 @@ pub struct RestrictionSources {
     pub devices: Vec<RestrictionSource>,
     /// Whether too many devices are linked, so that every restriction in use applies.
     pub truncated: bool,
-    /// The link behind which there are too many devices, if it is known.
+    /// The link that leads to too many devices, if it is known.
     pub truncated_at: Option<Link>,
 }
 
@@ -244,20 +261,25 @@ pub fn restriction_sources(
 ) -> Result<RestrictionSources, StoreError> {
     let store = &DeviceCache::new(store);
     let policy = policy_from(store)?.map(|record| record.policy).unwrap_or_default();
-    let stored = all_keys_of(store, device, limits::MAX_EXAMINED_KEYS)?;
-    let of_keys = stored.iter().map(|key| Related::of_key(store, key)?.with_removable(store, key));
+    let stored_keys = all_keys_of(store, device, limits::MAX_EXAMINED_KEYS)?;
+    let related_by_keys =
+        stored_keys.iter().map(|key| Related::of_key(store, key)?.with_removable(store, key));
 
     let mut sources = RestrictionSources::default();
-    let mut seen = BTreeSet::new();
+    let mut seen_ids = BTreeSet::new();
     // The links that restrict the whole device come first, so that they are the ones shown.
-    for related in std::iter::once(Related::of_device(store, device.id)).chain(of_keys) {
+    for related in std::iter::once(Related::of_device(store, device.id)).chain(related_by_keys) {
         let related = related?;
         if !sources.truncated {
             sources.truncated = related.truncated;
             sources.truncated_at = related.truncated_at;
         }
 
-        for other in related.devices.into_iter().filter(|other| seen.insert(other.id)) {
+        for other in related.devices {
+            if !seen_ids.insert(other.id) {
+                continue;
+            }
+
             let Some((record, link)) = other.record.zip(other.link) else { continue };
             let groups = restricting_groups(store, other.id)?;
             let dual_control = groups.iter().any(|group| policy.requires_dual_control(group));
@@ -266,6 +288,8 @@ pub fn restriction_sources(
         }
     }
 
+    // `false` sorts first, so the restricted devices come first. The sort is stable, so nearer
+    // devices stay ahead of more distant ones.
     sources.devices.sort_by_key(|source| {
         !source.dual_control && source.device.lost.is_none() && source.device.hold.is_none()
     });

@@ -1,4 +1,5 @@
-//! The records that have restrictions from a device, and the rule that its deletion ends none.
+//! The records that inherit restrictions from a device, and the rule that deleting a device must
+//! not end any of these restrictions.
 //!
 //! `restrictions.rs` follows the same links in the other direction. Any token holder can add links,
 //! so each search is bounded, and an incomplete search prevents the deletion.
@@ -33,7 +34,9 @@ pub(in crate::query) fn dependant_blocker(
     restrictions: &Restrictions,
     removals: &RemovedUsers,
 ) -> Result<Option<Rejection>, StoreError> {
-    // Only a record's own groups and marks count, because a device can withdraw a claim later.
+    // Returns true if `other` would lose a restriction by the deletion. Only the groups and marks
+    // of `other` itself count as a substitute. A restriction that it has through a claim does not
+    // count, because the claiming device can withdraw the claim later.
     let would_lose = |other: &Device, groups: &BTreeSet<GroupName>| {
         Ok::<_, StoreError>(
             !groups.is_subset(&groups_from(source, other.id)?)
@@ -50,7 +53,8 @@ pub(in crate::query) fn dependant_blocker(
         heirs(source, records, &Extent::ALL, MAX_EXAMINED_LINKS)?;
     for heir in devices {
         let Some(record) = device_from(source, heir)? else { continue };
-        // The keys may open the disk that is now under the hold.
+        // If an heir is under a legal hold, the keys must be kept, because they may open the heir's
+        // disk.
         if merge_family(source, heir)?.iter().any(|member| member.hold.is_some()) {
             return Ok(Some(Rejection::DeletionHeld));
         }
@@ -59,7 +63,9 @@ pub(in crate::query) fn dependant_blocker(
         }
     }
 
-    // The deletion copies removals and an exclusion from self-service only to heirs.
+    // Now check the owners of the keys that these records hold. For owners, removed users and
+    // groups without self-service matter too, because the deletion copies these restrictions only
+    // to heirs.
     let excluded = groups_without_self_service(source)?;
     groups.extend(excluded.into_iter().filter(|group| restrictions.groups.contains(group)));
     if !groups.is_empty()
@@ -80,8 +86,9 @@ pub(in crate::query) fn dependant_blocker(
     Ok(is_incomplete.then_some(Rejection::DeletionTooManyLinks))
 }
 
-/// Returns the other devices that inherit restrictions from these records through a volume or
-/// the firmware UUID, to one of these extents. At most `limit` devices with such an id are examined.
+/// Returns the heirs of `records`: the other devices that inherit restrictions from them through a
+/// volume or the firmware UUID, with one of the given `extents`. At most `limit` devices that share
+/// a volume or the firmware UUID are examined.
 pub(crate) fn heirs(
     source: &impl Source,
     records: &[Device],
@@ -96,6 +103,8 @@ pub(crate) fn heirs(
                 continue;
             }
 
+            // The page may contain `records` themselves, which are dropped below. One further entry
+            // shows whether the limit is exceeded.
             let page_size = remaining.saturating_add(records.len() + 1);
             let mut others = volume_holders(source, volume.as_bytes(), page_size)?;
             others.retain(|(_, other)| records.iter().all(|record| record.id != *other));
@@ -129,7 +138,8 @@ fn claimed_volumes(
     Ok(ids.chain(record.firmware().map(FirmwareUuid::as_volume)).collect())
 }
 
-/// Returns true if a device has a user to whom only `removals` deny self-service.
+/// Returns true if `removals` deny self-service to a user of the device who would otherwise have
+/// it.
 fn has_user_among(
     source: &impl Source,
     device: DeviceId,

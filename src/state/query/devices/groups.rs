@@ -41,9 +41,10 @@ pub fn created_groups(store: &impl Store) -> Result<BTreeSet<GroupName>, StoreEr
 
 /// Like [`created_groups`], but reads from any source, for use by the rules.
 pub(crate) fn created_groups_from(source: &impl Source) -> Result<BTreeSet<GroupName>, StoreError> {
-    let records = source.range(Table::Controls, keys::GROUP_PREFIX, &[], usize::MAX)?;
-    let names = records.iter().filter_map(|(key, _)| key.strip_prefix(keys::GROUP_PREFIX));
-    names
+    source
+        .range(Table::Controls, keys::GROUP_PREFIX, &[], usize::MAX)?
+        .iter()
+        .filter_map(|(key, _)| key.strip_prefix(keys::GROUP_PREFIX))
         .map(|name| String::from_utf8_lossy(name).parse().map_err(malformed_key(Table::Controls)))
         .collect()
 }
@@ -51,11 +52,18 @@ pub(crate) fn created_groups_from(source: &impl Source) -> Result<BTreeSet<Group
 /// A device and its groups.
 type DeviceWithGroups = (Device, BTreeSet<GroupName>);
 
+/// The result of [`devices_in`].
+#[derive(Debug)]
+pub struct ScannedDevices {
+    pub devices: Vec<DeviceWithGroups>,
+    /// The last scanned device, if the scan limit was reached first and more devices may exist.
+    pub last_scanned: Option<DeviceId>,
+}
+
 /// Returns devices with their groups in id order, starting after `after_device` if given. A device
 /// is included if it matches `search` and `state`, and its groups pass the filter.
 ///
-/// Returns at most `limit` devices and scans at most `max_scanned`. If the scan limit is reached
-/// first and more devices may exist, the id of the last scanned device is also returned.
+/// Returns at most `limit` devices and scans at most `max_scanned`.
 pub fn devices_in(
     store: &impl Store,
     after_device: Option<DeviceId>,
@@ -64,19 +72,21 @@ pub fn devices_in(
     search: Option<&SearchTerm>,
     state: Option<DeviceState>,
     matches_groups: impl Fn(&BTreeSet<GroupName>) -> bool,
-) -> Result<(Vec<DeviceWithGroups>, Option<DeviceId>), StoreError> {
-    // All index entries are read, so that no number of devices can hide another from a search.
+) -> Result<ScannedDevices, StoreError> {
+    // Read all index entries without a limit. Otherwise a large number of matching devices could
+    // hide another device from the search.
     let search = search.map(|term| Candidates::read(store, term, usize::MAX)).transpose()?;
 
     let mut devices = Vec::new();
-    let mut scanned = 0_usize;
-    let mut last = after_device;
+    let mut scanned_count = 0_usize;
+    let mut last_scanned_id = after_device;
     loop {
-        let page_size = max_scanned.saturating_sub(scanned).min(SCAN_RECORDS);
+        let page_size = max_scanned.saturating_sub(scanned_count).min(SCAN_RECORDS);
         let candidates = match &search {
-            Some(search) => search.records(store, last, page_size)?,
+            Some(search) => search.records(store, last_scanned_id, page_size)?,
             None => {
-                let start = last.map(|id| key_successor(id.as_bytes())).unwrap_or_default();
+                let start =
+                    last_scanned_id.map(|id| key_successor(id.as_bytes())).unwrap_or_default();
                 decode_records(
                     Table::Devices,
                     &store.scan(Table::Devices, &[], &start, page_size)?,
@@ -84,10 +94,10 @@ pub fn devices_in(
             }
         };
         let is_last_page = candidates.is_empty() || candidates.len() < page_size;
-        scanned = scanned.saturating_add(candidates.len());
+        scanned_count = scanned_count.saturating_add(candidates.len());
 
         for device in candidates {
-            last = Some(device.id);
+            last_scanned_id = Some(device.id);
             let is_listed = match &search {
                 // A merged device keeps its keys, so its name and serial number still find it.
                 Some(search) => search.is_listed(store, &device, &matches_groups)?,
@@ -108,15 +118,15 @@ pub fn devices_in(
                 devices.push((device, groups));
             }
             if devices.len() >= limit {
-                return Ok((devices, None));
+                return Ok(ScannedDevices { devices, last_scanned: None });
             }
         }
 
         if is_last_page {
-            return Ok((devices, None));
+            return Ok(ScannedDevices { devices, last_scanned: None });
         }
-        if scanned >= max_scanned {
-            return Ok((devices, last));
+        if scanned_count >= max_scanned {
+            return Ok(ScannedDevices { devices, last_scanned: last_scanned_id });
         }
     }
 }

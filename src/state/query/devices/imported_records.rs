@@ -1,8 +1,8 @@
 //! The link between an imported record and the other records of its machine.
 //!
-//! An imported record never reports, so it stands for every record that has one of its names, its
-//! firmware UUID, or one of its volumes or key ids on a built-in disk. It restricts every key that
-//! such a record would restrict.
+//! An imported record never reports, so it is matched to machines by its data. It stands for every
+//! record that has one of its names, its firmware UUID, or one of its volumes or key ids on a
+//! built-in disk. The imported record restricts every key that a matching record would restrict.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,8 @@ use crate::query::escrow::ownership::{claimants, claims_from};
 use crate::query::{Source, imports_from, is_cloned, key_record, referenced_key, volume_holders};
 use crate::records::{Claim, Device, KeyRecord, KeyRef};
 
-/// The number of records that one lookup reads. A full page exceeds the limit of the search.
+/// The number of records that one lookup reads. It is one more than the limit, so that a full page
+/// shows that the limit was exceeded.
 const PAGE_SIZE: usize = MAX_RELATED_DEVICES + 1;
 
 /// The imported records that stand for a device, or for a record whose restrictions it has.
@@ -24,8 +25,9 @@ const PAGE_SIZE: usize = MAX_RELATED_DEVICES + 1;
 pub(crate) struct ImportedRecords {
     /// The records, without the device itself.
     pub(crate) records: BTreeSet<DeviceId>,
-    /// Whether there are more than [`MAX_RELATED_DEVICES`] records of either kind. None is listed
-    /// then, so that a device that claims thousands of imports adds no work for each key.
+    /// Whether there are more than [`MAX_RELATED_DEVICES`] related devices or imported records.
+    /// `records` is then empty, so that a device that claims thousands of imports does not add work
+    /// for each of its keys.
     pub(crate) is_incomplete: bool,
 }
 
@@ -72,7 +74,8 @@ fn imported_records_by_name(
     source: &impl Source,
     device: &Device,
 ) -> Result<BTreeSet<DeviceId>, StoreError> {
-    // A device lists only its latest names, and must not shed a restriction by renaming.
+    // The device record lists only the latest names. Earlier names are taken from the kept claims,
+    // so that a device cannot escape a restriction by renaming itself.
     let kept_claims = claims_from(source, device.id)?.kept_claims;
     let mut origins: BTreeSet<_> = device.host_names().filter_map(Claim::import_of_name).collect();
     origins.extend(kept_claims.into_iter().map(Claim::import_of_claimed_name));
@@ -97,9 +100,9 @@ fn imported_records_by_name(
     Ok(records)
 }
 
-/// Returns the records under which keys were imported for some volumes, or with an id that `device`
-/// has on one of them. Declared images identify no machine, and are skipped. The search stops beyond
-/// [`MAX_RELATED_DEVICES`] records.
+/// Returns the records under which keys were imported for one of `volumes`, or with a key id that
+/// `device` has on one of these volumes. Volumes that are declared as cloned images identify no
+/// machine, and are skipped. The search stops beyond [`MAX_RELATED_DEVICES`] records.
 pub(in crate::query) fn imported_records_on(
     source: &impl Source,
     device: &Device,
@@ -118,7 +121,8 @@ pub(in crate::query) fn imported_records_on(
 
         records.extend(claimants(source, Claim::import_of_volume(volume), PAGE_SIZE)?);
 
-        // The agent escrows the password of another tool before it removes that password.
+        // Also use the ids of the foreign keys. The agent escrows another tool's password before it
+        // removes that password, so a foreign key preserves an id that the volume no longer lists.
         let mut ids: BTreeSet<ProtectorId> = device.listed_key_ids_of(volume).collect();
         ids.extend(
             foreign_keys.iter().filter(|key| key.volume == volume).map(|key| key.at.protector),
@@ -169,7 +173,8 @@ pub(in crate::query) fn records_matching(
     Ok(devices)
 }
 
-/// Returns the volumes that identify a record's machine, which a removable drive does not.
+/// Returns the volumes that identify a record's machine. Removable drives do not identify a
+/// machine, and are omitted.
 fn built_in_volumes(
     source: &impl Source,
     device: &Device,
@@ -181,7 +186,8 @@ fn built_in_volumes(
         .map(|volume| volume.id)
         .collect();
 
-    // The device can change the kind in its reports, but not that of a stored key.
+    // Also use the volume kinds that are stored with the foreign keys. A device can report another
+    // kind later, but it cannot change the kind in a stored key.
     for key in foreign_keys_of(source, device)? {
         if key.volume_kind != VolumeKind::RemovableData {
             volumes.insert(key.volume);

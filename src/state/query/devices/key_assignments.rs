@@ -78,8 +78,8 @@ pub struct PlannedAssignment {
     pub problem: Option<AssignmentProblem>,
 }
 
-/// Checks the keys that a row names. For a row without keys, proposes those of its device, unless
-/// it is doubtful that they all belong to the user.
+/// Checks the keys that a row names. For a row without keys, proposes the imported keys of its
+/// device, and reports a problem if it is doubtful that they all belong to the user.
 pub fn plan_key_assignment(
     store: &impl Store,
     row: &ComputerUser,
@@ -88,8 +88,8 @@ pub fn plan_key_assignment(
     let device = match &row.computer {
         Computer::Id(id) => *id,
         Computer::Name(name) => {
-            let resolved = resolve_device(store, name, NamePurpose::Change, &DeviceScope::ALL)?;
-            match (resolved.selected, resolved.matches.len()) {
+            let resolution = resolve_device(store, name, NamePurpose::Change, &DeviceScope::ALL)?;
+            match (resolution.selected, resolution.matches.len()) {
                 (_, 0) => return Ok(held_back(AssignmentProblem::UnknownDevice)),
                 (Some(id), 1) => id,
                 _ => return Ok(held_back(AssignmentProblem::AmbiguousDevice)),
@@ -99,12 +99,14 @@ pub fn plan_key_assignment(
 
     let source = &DeviceCache::new(store);
     let is_proposal = row.keys.is_empty();
-    let keys = match is_proposal {
-        true => {
-            let newest = newest_imports(source, device)?.into_iter();
-            newest.take(limits::MAX_ASSIGNMENT_ROW_KEYS).map(|key| key.at.protector).collect()
-        }
-        false => Vec::from_iter(row.keys.iter().copied()),
+    let keys: Vec<_> = if is_proposal {
+        newest_imports(source, device)?
+            .into_iter()
+            .take(limits::MAX_ASSIGNMENT_ROW_KEYS)
+            .map(|key| key.at.protector)
+            .collect()
+    } else {
+        row.keys.iter().copied().collect()
     };
 
     let assignment =
@@ -158,6 +160,8 @@ pub(crate) fn assignment_problem(
         if removals.index_of(&row.user, &domains).is_some() {
             return Ok(Some(AssignmentProblem::RemovedUser));
         }
+
+        // Assign the key in a local copy, only to count the resulting assignments below.
         users.assign_key(&row.user, *id, 0);
     }
 
@@ -180,17 +184,21 @@ pub(in crate::query) fn assignment_doubt(
         return Ok(Some(AssignmentProblem::Retired));
     }
 
-    // A key whose source names no volume counts as a volume of its own.
+    // If the source of a key names no volume, the key counts as being on a separate volume.
     let has_several_volumes = keys.iter().any(|key| key.volume != newest.volume);
-    if has_several_volumes || keys.len() > 1 && is_cloned(source, newest.volume)? {
+    if has_several_volumes || (keys.len() > 1 && is_cloned(source, newest.volume)?) {
         return Ok(Some(AssignmentProblem::SeveralVolumes));
     }
 
     let domains = user_domains_from(source)?;
-    let is_other =
-        |user: &User| !user.is_same(&row.user) && !domains.is_same_person(&row.user, user);
     for key in &keys {
-        if key.users.iter().chain(&assigned_users(source, key)?).any(is_other) {
+        let assignees = assigned_users(source, key)?;
+        let has_other_user = key
+            .users
+            .iter()
+            .chain(&assignees)
+            .any(|user| !user.is_same(&row.user) && !domains.is_same_person(&row.user, user));
+        if has_other_user {
             return Ok(Some(AssignmentProblem::OtherUser));
         }
     }
@@ -198,12 +206,14 @@ pub(in crate::query) fn assignment_doubt(
     Ok(None)
 }
 
-/// Returns the users to whom a key is assigned, under the removals of all its holders.
+/// Returns the users to whom a key is assigned, without those who were removed from any of the
+/// key's holders.
 pub(crate) fn assigned_users(
     source: &impl Source,
     key: &KeyRecord,
 ) -> Result<Vec<User>, StoreError> {
-    // Any device can escrow another key under the same id.
+    // An assignment applies only to the imported version, because any device can escrow another key
+    // under the same id.
     if key.at.version != KeyVersion::IMPORTED {
         return Ok(Vec::new());
     }

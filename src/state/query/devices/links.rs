@@ -40,13 +40,17 @@ pub(crate) fn volume_holders(
     prefix: &[u8],
     limit: usize,
 ) -> Result<Vec<(VolumeId, DeviceId)>, StoreError> {
-    let parse = |key: &[u8]| {
+    let parse_key = |key: &[u8]| {
+        // A key that is too short yields empty slices, which `from_slice` rejects.
         let (volume, device) = key.split_at_checked(16).unwrap_or_default();
         Ok((VolumeId::from_slice(volume)?, DeviceId::from_slice(device)?))
     };
 
     let records = source.range(Table::VolumeHolders, prefix, &[], limit)?;
-    records.iter().map(|(key, _)| parse(key).map_err(malformed_key(Table::VolumeHolders))).collect()
+    records
+        .iter()
+        .map(|(key, _)| parse_key(key).map_err(malformed_key(Table::VolumeHolders)))
+        .collect()
 }
 
 /// Returns true if an administrator has declared that the volume id is that of a cloned image.
@@ -130,7 +134,7 @@ impl Related {
         id: DeviceId,
     ) -> Result<Self, StoreError> {
         let mut related = Self::default();
-        related.add(id, None);
+        related.enqueue(id, None);
         related.search(source)?;
         Ok(related)
     }
@@ -144,19 +148,23 @@ impl Related {
         let holders = key_holders(source, key, MAX_RELATED_DEVICES)?;
         let link_to = |holder| Some(Link::Key { id: key.at.protector, holder });
 
-        // The direct holders come first, so that a false claim is shown even beyond the limit.
+        // Add the direct holders first, so that a false claim is still shown if the search reaches
+        // its limit.
         for holder in holders.devices.iter().filter(|id| !holders.through.contains_key(id)) {
-            related.add(*holder, link_to(*holder));
+            related.enqueue(*holder, link_to(*holder));
         }
 
-        // The link names the holder whose claim an administrator would have to end.
+        // Then add the records that restrict the key through a holder. Their link names the device
+        // whose claim an administrator would have to end: that holder, or the record itself if the
+        // holder is the key's own device.
         for (record, holder) in holders.through {
-            related.add(record, link_to(if holder == key.device { record } else { holder }));
+            related.enqueue(record, link_to(if holder == key.device { record } else { holder }));
         }
 
         related.search(source)?;
 
-        // Too many holders have already truncated the search, so the cause is a claim or the volume.
+        // If the number of holders was the cause, `enqueue` has already recorded the link above.
+        // Any other cause of an incomplete list is a claimant or, failing that, the key's volume.
         if holders.is_incomplete {
             let claimant = holders.incomplete_at.filter(|holder| *holder != key.device);
             related.truncate(claimant.map_or(Some(Link::Disk(key.volume)), link_to));
@@ -165,7 +173,7 @@ impl Related {
     }
 
     /// Adds a device to those that [`Self::search`] visits.
-    fn add(&mut self, id: DeviceId, link: Option<Link>) {
+    fn enqueue(&mut self, id: DeviceId, link: Option<Link>) {
         if self.seen.contains(&id) {
             return;
         }
@@ -177,14 +185,15 @@ impl Related {
         self.queue.push_back((id, link));
     }
 
-    /// Also visits the devices that had the removable volume of a key before the device of any of
-    /// its copies had it.
+    /// Extends the search to the earlier holders of a removable volume: the devices that had the
+    /// volume before the key's device, or before a device with a copy of the key.
     pub(in crate::query) fn with_removable(
         mut self,
         source: &impl Source,
         key: &KeyRecord,
     ) -> Result<Self, StoreError> {
-        // The search has not seen the device of a copy whose claim was ended.
+        // Keep only the copies whose devices the search has seen. This omits the copies whose
+        // claims were ended.
         let mut copies = keys_with_id(source, key.at.protector, MAX_RELATED_DEVICES)?;
         copies.retain(|copy| copy.at != key.at && self.seen.contains(&copy.device));
 
@@ -214,7 +223,7 @@ impl Related {
             let record = source.device(id)?;
             if let Some(device) = &record {
                 for merged in device.merged_into.iter().chain(&device.merged_from) {
-                    self.add(*merged, link.or(Some(Link::Merge)));
+                    self.enqueue(*merged, link.or(Some(Link::Merge)));
                 }
             }
 
@@ -225,6 +234,7 @@ impl Related {
             }
 
             for (key, value) in &disks {
+                // The key is never too short, because `range` returns only keys with the prefix.
                 let volume = VolumeId::from_slice(key.get(prefix.len()..).unwrap_or_default())
                     .map_err(malformed_key(Table::Inheritances))?;
                 if !is_cloned(source, volume)? {
@@ -245,11 +255,12 @@ impl Related {
     }
 
     fn add_holders(&mut self, inheritance: Inheritance, link: Link) {
+        // An empty list means that the volume had too many earlier holders to store them.
         if inheritance.holders.is_empty() {
             self.truncate(Some(link));
         }
         for holder in inheritance.holders {
-            self.add(holder, Some(link));
+            self.enqueue(holder, Some(link));
         }
     }
 

@@ -8,7 +8,8 @@ use holdfast_core::domain::{DeviceId, DeviceScope, SearchTerm, VolumeId};
 use super::links::with_merged;
 use crate::query::recovery::search::Candidates;
 use crate::query::{
-    SCAN_RECORDS, Source, device_from, key_record, own_key_history, summaries_of_volumes,
+    SCAN_RECORDS, SearchResults, Source, device_from, key_record, own_key_history,
+    summaries_of_volumes,
 };
 use crate::records::{Device, KeyRef};
 use crate::{KeySummary, Store, StoreError};
@@ -27,7 +28,7 @@ pub fn key_history(
     scope: &DeviceScope,
 ) -> Result<Vec<KeySummary>, StoreError> {
     let Some(device) = device_from(store, device)? else { return Ok(Vec::new()) };
-    let first = match after_key {
+    let first_device = match after_key {
         Some(key_ref) => {
             key_record(store, key_ref.protector, key_ref.version)?.map(|key| key.device)
         }
@@ -35,16 +36,15 @@ pub fn key_history(
     };
 
     let mut history = Vec::new();
-    for record in with_merged(store, device)?.iter().skip_while(|record| Some(record.id) != first) {
+    for record in
+        with_merged(store, device)?.iter().skip_while(|record| Some(record.id) != first_device)
+    {
         let remaining = limit.saturating_sub(history.len());
-        history.extend(own_key_history(
-            store,
-            record.id,
-            volume,
-            after_key.take(),
-            remaining,
-            scope,
-        )?);
+
+        // Only the first record resumes after `after_key`. All later records are listed from their
+        // start.
+        let start = after_key.take();
+        history.extend(own_key_history(store, record.id, volume, start, remaining, scope)?);
     }
 
     Ok(history)
@@ -58,17 +58,17 @@ pub(crate) fn summaries_of_records(
     volume: Option<VolumeId>,
     limit: usize,
     scope: &DeviceScope,
-) -> Result<(Vec<KeySummary>, bool), StoreError> {
+) -> Result<SearchResults<KeySummary>, StoreError> {
     let mut summaries = Vec::new();
     let mut truncated = false;
     for record in records {
         let remaining = limit.saturating_sub(summaries.len());
-        let (keys, more) = summaries_of_volumes(source, record, volume, remaining, scope)?;
-        summaries.extend(keys);
-        truncated |= more;
+        let found = summaries_of_volumes(source, record, volume, remaining, scope)?;
+        summaries.extend(found.items);
+        truncated |= found.truncated;
     }
 
-    Ok((summaries, truncated))
+    Ok(SearchResults { items: summaries, truncated })
 }
 
 /// The result of [`devices_named`].

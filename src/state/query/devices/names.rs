@@ -10,7 +10,7 @@ use holdfast_core::domain::{
 
 use crate::query::escrow::ownership::claimants;
 use crate::query::recovery::search::{Candidates, matching_devices};
-use crate::query::{SCAN_RECORDS, device_from, groups_from, volume_holders};
+use crate::query::{SCAN_RECORDS, SearchResults, device_from, groups_from, volume_holders};
 use crate::records::{Claim, Device};
 use crate::{Store, StoreError};
 
@@ -42,44 +42,49 @@ pub fn resolve_device(
     purpose: NamePurpose,
     scope: &DeviceScope,
 ) -> Result<ResolvedName, StoreError> {
-    let (matches, truncated) = match purpose {
+    let SearchResults { items: matches, truncated } = match purpose {
         NamePurpose::Unmerge => merged_records(store, name, scope)?,
         NamePurpose::Change | NamePurpose::Read => {
-            let (devices, truncated) = matching_devices(store, name, scope)?;
-            (devices.into_iter().map(|matched| matched.device).collect(), truncated)
+            let found = matching_devices(store, name, scope)?;
+            let items = found.items.into_iter().map(|matched| matched.device).collect();
+            SearchResults { items, truncated: found.truncated }
         }
     };
 
     let is_current = |device: &Device| {
         device.matched_by(name) != MatchKind::FormerHostName && !device.is_replaced_by_merge()
     };
-    let mut fitting: Vec<_> = matches.iter().collect();
+    let mut candidates: Vec<_> = matches.iter().collect();
     if purpose == NamePurpose::Read {
-        prefer(&mut fitting, is_current);
+        retain_preferred(&mut candidates, is_current);
     }
-    prefer(&mut fitting, |device| device.retired.is_none());
+    retain_preferred(&mut candidates, |device| device.retired.is_none());
 
-    let selected = match fitting.as_slice() {
+    let selected = match candidates.as_slice() {
         [only] if purpose != NamePurpose::Change || is_current(only) => Some(only.id),
         _ => None,
     };
-    Ok(ResolvedName { selected: selected.filter(|_| !truncated), matches })
+    if truncated {
+        return Ok(ResolvedName { selected: None, matches });
+    }
+    Ok(ResolvedName { selected, matches })
 }
 
 /// Keeps only the preferred devices, if there are any.
-fn prefer(devices: &mut Vec<&Device>, is_preferred: impl Fn(&Device) -> bool) {
+fn retain_preferred(devices: &mut Vec<&Device>, is_preferred: impl Fn(&Device) -> bool) {
     if devices.iter().any(|device| is_preferred(device)) {
         devices.retain(|device| is_preferred(device));
     }
 }
 
-/// Returns the merged records that match a name, and whether more may match. A search omits those
-/// whose new device matches too.
+/// Returns the merged records that match a name, and whether more may match. The ordinary search
+/// cannot be used, because it omits a merged record if the device that it was merged into matches
+/// too.
 fn merged_records(
     store: &impl Store,
     name: &SearchTerm,
     scope: &DeviceScope,
-) -> Result<(Vec<Device>, bool), StoreError> {
+) -> Result<SearchResults<Device>, StoreError> {
     let candidates = Candidates::read(store, name, SCAN_RECORDS)?;
     let mut records = Vec::new();
     for device in candidates.records(store, None, SCAN_RECORDS)? {
@@ -92,7 +97,7 @@ fn merged_records(
     }
 
     records.sort_by_key(|device| std::cmp::Reverse(device.first_seen));
-    Ok((records, candidates.is_incomplete))
+    Ok(SearchResults { items: records, truncated: candidates.is_incomplete })
 }
 
 /// Another record that has an identifier of a device.
@@ -120,13 +125,19 @@ impl Device {
             !serial.is_empty() && serial.eq_ignore_ascii_case(other.serial_number.as_str());
         let has_same_firmware = self.firmware().is_some() && self.firmware() == other.firmware();
 
-        let kinds = [
-            (MatchKind::FirmwareUuid, has_same_firmware),
-            (MatchKind::SerialNumber, has_same_serial),
-            (MatchKind::HostName, has_same_name),
-            (MatchKind::FormerHostName, had_same_name && !has_same_name),
-        ];
-        kinds.into_iter().filter_map(|(kind, is_shared)| is_shared.then_some(kind)).collect()
+        let mut kinds = Vec::new();
+        if has_same_firmware {
+            kinds.push(MatchKind::FirmwareUuid);
+        }
+        if has_same_serial {
+            kinds.push(MatchKind::SerialNumber);
+        }
+        if has_same_name {
+            kinds.push(MatchKind::HostName);
+        } else if had_same_name {
+            kinds.push(MatchKind::FormerHostName);
+        }
+        kinds
     }
 
     pub(crate) fn host_names(&self) -> impl Iterator<Item = &Text> {
@@ -135,18 +146,19 @@ impl Device {
 }
 
 /// Returns the other records with the firmware UUID, the serial number or a name of a device, and
-/// whether there may be more. Those with the same hardware come first, and among them the oldest,
-/// because no later enrolment can displace those.
+/// whether there may be more. Records with the same hardware come first. Among them the oldest come
+/// first, so that a later enrolment cannot push them out of the list.
 pub(in crate::query) fn similar_records(
     store: &impl Store,
     device: &Device,
-) -> Result<(Vec<SimilarRecord>, bool), StoreError> {
+) -> Result<SearchResults<SimilarRecord>, StoreError> {
     let mut lists = Vec::new();
     for text in device.search_texts() {
         lists.push(claimants(store, Claim::search(text.as_str()), SCAN_RECORDS)?);
     }
     if let Some(firmware) = device.firmware() {
-        // A firmware UUID is among the volume holders, unless it is the id of its device.
+        // A firmware UUID is indexed like a volume id, unless the device uses the UUID as its own
+        // id. Both places are therefore searched.
         let holders = volume_holders(store, firmware.as_bytes(), SCAN_RECORDS)?;
         lists.push(holders.into_iter().map(|(_, id)| id).collect());
         lists.push(vec![DeviceId::new(firmware.uuid())]);
@@ -157,17 +169,18 @@ pub(in crate::query) fn similar_records(
     let mut similar = Vec::new();
     for id in ids {
         if let Some(other) = device_from(store, id)? {
-            similar
-                .push(SimilarRecord { shared: device.shared_identifiers(&other), device: other });
+            let shared = device.shared_identifiers(&other);
+            similar.push(SimilarRecord { device: other, shared });
         }
     }
 
     similar.retain(|record| !record.shared.is_empty());
     similar.sort_by_key(|record| {
-        let best = record.shared.first().copied();
-        let is = |kind| best == Some(kind);
-        (is(MatchKind::FormerHostName), is(MatchKind::HostName), record.device.first_seen)
+        let best_kind = record.shared.first().copied();
+        let shares_only_former_name = best_kind == Some(MatchKind::FormerHostName);
+        let shares_only_name = best_kind == Some(MatchKind::HostName);
+        (shares_only_former_name, shares_only_name, record.device.first_seen)
     });
 
-    Ok((similar, truncated))
+    Ok(SearchResults { items: similar, truncated })
 }

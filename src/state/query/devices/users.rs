@@ -19,8 +19,8 @@ use crate::records::{
 use crate::{Record, StateMeta, Store, StoreError, Table, codec};
 
 /// Returns the rule that decides which user names are one person: the setting `user.domains`
-/// together with the domains that the cluster has seen. Any device can add to those, so access to
-/// keys and notifications use [`trusted_user_domains`] instead.
+/// together with the domains that the cluster has seen. Any device can add to the seen domains, so
+/// access to keys and notifications use [`trusted_user_domains`] instead.
 pub fn user_domains(store: &impl Store) -> Result<UserDomains, StoreError> {
     user_domains_from(store)
 }
@@ -46,7 +46,9 @@ pub(crate) fn trusted_user_domains_from(
     configured: &[Text],
 ) -> Result<UserDomains, StoreError> {
     let domains = configured.iter().map(ToString::to_string).collect();
-    Ok(setting_from::<UserDomains>(source, "user.domains")?.with_observed(domains, false))
+    let has_local_accounts = false;
+    Ok(setting_from::<UserDomains>(source, "user.domains")?
+        .with_observed(domains, has_local_accounts))
 }
 
 pub(crate) fn observed_domains_from(source: &impl Source) -> Result<ObservedDomains, StoreError> {
@@ -62,9 +64,9 @@ pub struct UserSummary {
     pub active_days: u32,
     /// The imported keys that are assigned to the user.
     pub assigned_keys: Vec<ProtectorId>,
-    /// Whether the user can obtain one of those, or else `self_service.users` selects the user on a
-    /// device that escrows keys and has no restriction, such as a lost mark. A single key may still
-    /// be withheld.
+    /// Whether the user has self-service in one of two ways. Either the user can obtain one of
+    /// `assigned_keys`. Or `self_service.users` selects the user, and the device escrows keys and
+    /// has no restriction such as a lost mark. An individual key may still be withheld.
     pub has_self_service: bool,
     /// Whether the name has no domain and gives no self-service until `user.domains` is set.
     pub is_ambiguous: bool,
@@ -83,29 +85,34 @@ pub fn device_users(
     let Some(record) = device_from(store, device)? else { return Ok(None) };
 
     let selection = setting_from(store, "self_service.users")?;
-    let trusted = trusted_user_domains_from(store, claim_domains)?;
+    let trusted_domains = trusted_user_domains_from(store, claim_domains)?;
     let today = StateMeta::load(store)?.verified_ms() / DAY_MS;
     let is_blocked = record.is_shared
         || device_restrictions(store, device)?.blocks_self_service(store, excluded_groups)?;
 
     let mut users = users_and_removals(store, device)?.0.users;
 
-    // A removal also applies to a user whom the device has yet to report.
+    // Also list the removed users whom the device has not reported yet, because a removal applies
+    // to them too.
     let domains: UserDomains = setting_from(store, "user.domains")?;
     for removal in removed_users_from(store, device)?.entries {
-        if !users.entries.iter().any(|entry| domains.may_be_same_person(&removal.user, &entry.user))
-        {
+        let is_listed = users
+            .entries
+            .iter()
+            .any(|entry| domains.may_be_same_person(&removal.user, &entry.user));
+        if !is_listed {
             users.entries.push(DeviceUser { is_removed: true, ..DeviceUser::new(removal.user) });
         }
     }
 
-    // The users of a device get only the keys that its agent escrows.
+    // Being a user of a device gives access only to the keys that its agent escrows, so it gives
+    // nothing on a device without an agent.
     let has_agent = record.last_contact != Timestamp::default();
-    let entitled: Vec<_> = users.with_self_service(selection, now).collect();
+    let entitled_users: Vec<_> = users.with_self_service(selection, now).collect();
 
     let mut summaries = Vec::new();
     for entry in &users.entries {
-        let mut gets_keys = has_agent && !is_blocked && entitled.contains(&entry);
+        let mut gets_keys = has_agent && !is_blocked && entitled_users.contains(&entry);
         let mut assigned_keys = Vec::new();
         for assigned in &entry.assigned_keys {
             if let Some(key) = imported_key_of(store, device, assigned.protector)?
@@ -116,7 +123,8 @@ pub fn device_users(
             }
         }
 
-        let is_ambiguous = entry.user.domain().is_empty() && trusted.is_bare_name_ambiguous();
+        let is_ambiguous =
+            entry.user.domain().is_empty() && trusted_domains.is_bare_name_ambiguous();
         summaries.push(UserSummary {
             entry: entry.clone(),
             active_days: entry.active_days.count(today),
@@ -149,13 +157,13 @@ pub fn primary_user_change(
     let meta = StateMeta::load(store)?;
 
     let users = users_and_removals(store, device)?.0.users;
-    Ok(users.announced().map(|(user, due_ms)| {
-        let left_ms = due_ms.saturating_sub(meta.verified_ms());
-        PrimaryUserChange {
-            user: user.clone(),
-            replaced: users.primary().map(|entry| entry.user.clone()),
-            due_at: Timestamp::from_millis(meta.time.as_millis().saturating_add(left_ms)),
-        }
+    let Some(announcement) = users.announced() else { return Ok(None) };
+
+    let left_ms = announcement.due_ms.saturating_sub(meta.verified_ms());
+    Ok(Some(PrimaryUserChange {
+        user: announcement.user.clone(),
+        replaced: users.primary().map(|entry| entry.user.clone()),
+        due_at: Timestamp::from_millis(meta.time.as_millis().saturating_add(left_ms)),
     }))
 }
 
@@ -186,12 +194,15 @@ pub fn users_to_notify(
 ) -> Result<UsersToNotify, StoreError> {
     let Some(key) = key_record(store, protector, version)? else { return Ok(Default::default()) };
 
-    // An automatic merge rests on claims, so the device is only a holder until it is confirmed.
-    let unconfirmed = device_groups_from(store, key.device)?.unconfirmed_merges;
-    let owner = key.imported_as().filter(|id| unconfirmed.contains(id)).unwrap_or(key.device);
+    // An automatic merge rests only on the device's own claims. Until the merge is confirmed, the
+    // imported record therefore remains the owner, and the device is only a holder.
+    let unconfirmed_merges = device_groups_from(store, key.device)?.unconfirmed_merges;
+    let owner =
+        key.imported_as().filter(|id| unconfirmed_merges.contains(id)).unwrap_or(key.device);
 
-    // A device chooses the ids that it escrows, so the requester may have meant another record's
-    // copy.
+    // A device chooses the ids that it escrows. If another holder has a key with the same id, the
+    // requester may have meant that key. No record then counts as the owner, and all users are
+    // notified as users of other holders.
     let holders = key_holders(store, &key, limits::MAX_RELATED_DEVICES)?.devices;
     let copies = keys_with_id(store, protector, limits::MAX_RELATED_DEVICES)?;
     let is_contested = !key.is_imported()
@@ -202,7 +213,9 @@ pub fn users_to_notify(
 
     let mut others = Vec::new();
     for id in holders {
-        if let Some(holder) = device_from(store, id)?.filter(|_| id != owner || is_contested) {
+        if let Some(holder) = device_from(store, id)?
+            && (id != owner || is_contested)
+        {
             let mut users = [all_users(store, id)?, holder.users].concat();
             users.retain(|user| own_users.iter().all(|notified| !notified.is_same(user)));
             others.push(OtherHolder { host_name: holder.host_name, users });
@@ -218,7 +231,7 @@ pub fn all_users(store: &impl Store, device: DeviceId) -> Result<Vec<User>, Stor
 }
 
 /// The tables other than the audit log whose records hold user names, in the order of an erasure.
-/// The claims come first, because the other tables copy their users.
+/// The claims come first, because the other tables copy users from the claims.
 pub(crate) const TABLES_WITH_USERS: [Table; 7] = [
     Table::DeviceClaims,
     Table::RemovedUsers,
@@ -246,10 +259,11 @@ pub(crate) fn names_user(
         }),
         Table::Devices => codec::decode(key, value).map(|device: Device| device.users),
         Table::Keys => codec::decode(key, value).map(|record: KeyRecord| record.users),
-        Table::Exemptions => codec::decode(key, value)
-            .map(|exemption: ExemptionRecord| Vec::from_iter(exemption.subject.user().cloned())),
+        Table::Exemptions => codec::decode(key, value).map(|exemption: ExemptionRecord| {
+            exemption.subject.user().into_iter().cloned().collect()
+        }),
         Table::Approvals => {
-            codec::decode(key, value).map(|approval: Approval| Vec::from_iter(approval.user))
+            codec::decode(key, value).map(|approval: Approval| approval.user.into_iter().collect())
         }
         Table::Sessions => codec::decode(key, value).map(|session: Session| session.accounts),
         _ => Ok(Vec::new()),
@@ -267,11 +281,11 @@ pub(crate) fn has_user_outside_audit_log(
 ) -> Result<bool, StoreError> {
     let domains = user_domains_from(store)?;
     for table in TABLES_WITH_USERS {
-        let mut from = Vec::new();
+        let mut start = Vec::new();
         loop {
-            let records = store.scan(table, &[], &from, SCAN_RECORDS)?;
+            let records = store.scan(table, &[], &start, SCAN_RECORDS)?;
             let Some((last, _)) = records.last() else { break };
-            from = key_successor(last);
+            start = key_successor(last);
 
             for record in &records {
                 if names_user(table, record, user, &domains)? {

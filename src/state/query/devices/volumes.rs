@@ -34,22 +34,26 @@ pub(crate) fn all_keys_of(
     device: &Device,
     limit: usize,
 ) -> Result<Vec<KeyRecord>, StoreError> {
-    let imports = imports_from(source, device.id, None, limit)?.into_iter();
-    let mut unread: Vec<_> =
-        imports.map(|protector| KeyRef { protector, version: KeyVersion::IMPORTED }).collect();
+    let mut unread: Vec<_> = imports_from(source, device.id, None, limit)?
+        .into_iter()
+        .map(|protector| KeyRef { protector, version: KeyVersion::IMPORTED })
+        .collect();
 
-    // Only a volume in the record itself can lack a key.
+    // Read enough volumes to find `limit` keys. Every archived volume has a key, so only the
+    // volumes in the device record can use up the limit without contributing a key.
     let volumes =
         volumes_of_device(source, device, None, limit.saturating_add(device.volumes.len()))?;
     unread.extend(volumes.iter().filter_map(|volume| volume.key).chain(device.foreign_key));
 
-    let mut stored = Vec::new();
-    while let Some(at) = unread.pop().filter(|_| stored.len() < limit) {
-        let key = referenced_key(source, at)?;
+    let mut records = Vec::new();
+    while records.len() < limit
+        && let Some(key_ref) = unread.pop()
+    {
+        let key = referenced_key(source, key_ref)?;
         unread.extend(key.previous);
-        stored.push(key);
+        records.push(key);
     }
-    Ok(stored)
+    Ok(records)
 }
 
 /// Returns at most `limit` volumes of a device in id order, starting at `from` or at the first. The
@@ -90,33 +94,39 @@ pub(crate) fn condition_of(
     let volume = volume_from(source, device, key.volume)?;
     let volume = volume.as_deref();
 
-    // A disclosure does not write to an archived volume, whose key is rotated if it returns.
-    let is_due = |volume: &Volume| {
+    // A disclosure does not set `rotation_due` on an archived volume, so the key's own disclosure
+    // time is checked too. The key is rotated if the volume returns.
+    let rotation_due = volume.is_some_and(|volume| {
         volume.key == Some(key.at) && (volume.rotation_due || key.disclosed_at.is_some())
-    };
+    });
 
     let mut status = key.status(device, volume);
     let mut is_reported_gone = status == KeyStatus::NotOnVolume;
 
-    // After a repair, the disk reports under the record into which an administrator merged this
-    // one.
+    // After a repair, an administrator merges this record into a new one, and the disk then reports
+    // under the new record. If a newer report there no longer lists the key, the key is gone from
+    // the volume.
     let reported_at = |volume: &Volume| volume.compliance.as_ref().map(|(_, at)| *at);
     for target in merge_targets_from(source, device)? {
-        if let Some(moved) = target.volume(key.volume)
-            && reported_at(moved) > volume.and_then(reported_at)
-            && moved.lists(key.at.protector) == Some(false)
+        if let Some(moved_volume) = target.volume(key.volume)
+            && reported_at(moved_volume) > volume.and_then(reported_at)
+            && moved_volume.lists(key.at.protector) == Some(false)
             && key.is_reportable()
         {
             is_reported_gone = true;
             if status.is_current() {
-                status = moved.key.map_or(KeyStatus::NotOnVolume, |_| KeyStatus::Superseded);
+                status = if moved_volume.key.is_some() {
+                    KeyStatus::Superseded
+                } else {
+                    KeyStatus::NotOnVolume
+                };
             }
         }
     }
 
     Ok(KeyCondition {
         status,
-        rotation_due: volume.is_some_and(is_due),
+        rotation_due,
         volume_gone: volume.is_some_and(|volume| volume.gone),
         volume_moved: volume.is_some_and(|volume| volume.moved_to.is_some()),
         volume_unreported: key.sealed_for.is_some() && volume.is_none(),
@@ -152,8 +162,8 @@ pub fn reported_keys(
 
     // Entries of other kinds can start with the same bytes, so the devices are checked below.
     let claims = store.scan(Table::Claims, &claim, &[], SCAN_RECORDS)?;
-    let claimants = claims.iter().filter_map(|(key, _)| keys::claimant(key));
-    let devices: BTreeSet<DeviceId> = claimants.collect();
+    let devices: BTreeSet<DeviceId> =
+        claims.iter().filter_map(|(key, _)| keys::claimant(key)).collect();
 
     let mut reported = Vec::new();
     for id in devices {
@@ -163,13 +173,16 @@ pub fn reported_keys(
 
         let Some(device) = device_from(store, id)? else { continue };
         for (report, _) in device.volumes.iter().filter_map(|volume| volume.compliance.as_ref()) {
-            let ids = report.recovery_keys.iter().filter(|key| key.as_bytes().starts_with(digits));
-            reported.extend(ids.map(|protector| ReportedKey {
-                protector: *protector,
-                device: id,
-                host_name: device.host_name.clone(),
-                mount_point: report.mount_point.clone(),
-            }));
+            for protector in &report.recovery_keys {
+                if protector.as_bytes().starts_with(digits) {
+                    reported.push(ReportedKey {
+                        protector: *protector,
+                        device: id,
+                        host_name: device.host_name.clone(),
+                        mount_point: report.mount_point.clone(),
+                    });
+                }
+            }
         }
 
         if reported.len() >= limits::MAX_MISSING_KEYS {

@@ -36,9 +36,11 @@ pub(crate) fn unknown_certificates_from(
 ) -> Result<Vec<Fingerprint>, StoreError> {
     let prefix = keys::unknown_certificates(device);
     let records = source.range(Table::MarkedDevices, &prefix, &[], MAX_UNKNOWN_CERTIFICATES)?;
+
+    // No key is too short, because `range` returns only keys with the prefix.
     records
         .iter()
-        .map(|(key, _)| fingerprint(key.get(prefix.len()..).unwrap_or_default()))
+        .map(|(key, _)| parse_fingerprint(key.get(prefix.len()..).unwrap_or_default()))
         .collect()
 }
 
@@ -64,9 +66,9 @@ pub(crate) fn adopted_certificate_from(
     device: DeviceId,
 ) -> Result<Option<Fingerprint>, StoreError> {
     let value = source.value(Table::MarkedDevices, &keys::adopted_certificate(device))?;
-    value.map(|value| fingerprint(&value)).transpose()
+    value.map(|value| parse_fingerprint(&value)).transpose()
 }
 
-fn fingerprint(bytes: &[u8]) -> Result<Fingerprint, StoreError> {
+fn parse_fingerprint(bytes: &[u8]) -> Result<Fingerprint, StoreError> {
     Fingerprint::from_slice(bytes).map_err(malformed_key(Table::MarkedDevices))
 }

@@ -7,8 +7,8 @@ use crate::records::{Device, Enrolment};
 use crate::{Rejection, Store, StoreError, Table};
 
 impl Enrolment {
-    /// Returns the last moment at which the device's newest certificate can be renewed, if an
-    /// expired certificate can be renewed for `days` days, or not at all if `days` is `None`.
+    /// Returns the last moment at which the device's newest certificate can be renewed. `days` is
+    /// the period after the expiry in which a renewal is still allowed; `None` allows none.
     pub fn renewable_until(&self, days: Option<u32>) -> Timestamp {
         renewable_until(self.certificate.not_after, days)
     }
@@ -60,20 +60,24 @@ pub(crate) fn expired_renewal_refusal_from(
 ) -> Result<Option<Rejection>, StoreError> {
     let device: Option<Device> =
         read_record(source, Table::Devices, &keys::device(presented.device))?;
+    if device.is_some_and(|device| device.lost.is_some()) {
+        return Ok(Some(Rejection::CertificateDenied(Actor::Agent(presented.device))));
+    }
 
-    let expired = presented.not_after;
-    Ok(if device.is_some_and(|device| device.lost.is_some()) {
-        Some(Rejection::CertificateDenied(Actor::Agent(presented.device)))
-    } else if !presented.is_newest {
-        // An earlier certificate may be a copy, from a backup or from a disk that was discarded.
-        Some(Rejection::CertificateSuperseded)
-    } else if (presented.not_before..=expired).contains(&now) {
-        Some(Rejection::CertificateNotExpired(expired))
-    } else if now
-        > renewable_until(expired, setting_days_from(source, "device.expired_renewal_days")?)
-    {
-        Some(Rejection::RenewalTooLate(expired))
-    } else {
-        None
-    })
+    // An earlier certificate may be a copy, from a backup or from a disk that was discarded.
+    if !presented.is_newest {
+        return Ok(Some(Rejection::CertificateSuperseded));
+    }
+
+    let expiry = presented.not_after;
+    if (presented.not_before..=expiry).contains(&now) {
+        return Ok(Some(Rejection::CertificateNotExpired(expiry)));
+    }
+
+    let renewal_days = setting_days_from(source, "device.expired_renewal_days")?;
+    if now > renewable_until(expiry, renewal_days) {
+        return Ok(Some(Rejection::RenewalTooLate(expiry)));
+    }
+
+    Ok(None)
 }

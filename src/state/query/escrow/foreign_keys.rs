@@ -1,9 +1,9 @@
 //! Queries of foreign keys: the recovery passwords that other tools have added to a device's
 //! volumes.
 //!
-//! They form one list for each device, apart from the versions of its volumes, and `key_record`
-//! returns one only by its exact version. No rule about a volume's newest key can therefore see
-//! one.
+//! Each device keeps its foreign keys in one list, separately from the key versions of its volumes.
+//! `key_record` returns a foreign key only if its exact version is requested. The rules about a
+//! volume's newest key therefore never see a foreign key.
 
 use holdfast_core::domain::{DeviceScope, KeyVersion, ProtectorId, VolumeId};
 
@@ -23,10 +23,13 @@ pub(crate) fn foreign_copies(
     let mut start = Vec::new();
     loop {
         let mut page = source.range(Table::Keys, id.as_bytes(), &start, SCAN_RECORDS)?;
-        page.retain(|(key, _)| keys::key_ref(key).is_some_and(|at| at.version.is_foreign()));
+        page.retain(|(key, _)| {
+            keys::key_ref(key).is_some_and(|key_ref| key_ref.version.is_foreign())
+        });
         copies.extend(decode_records::<KeyRecord>(Table::Keys, &page)?);
 
-        // Foreign keys are stored before all other versions.
+        // Foreign keys are stored before all other versions, so more can follow only if the page is
+        // full of foreign keys.
         let Some((last, _)) = page.get(SCAN_RECORDS - 1) else { return Ok(copies) };
         start = key_successor(last);
     }
@@ -40,8 +43,8 @@ pub(crate) fn owning_key(
     id: ProtectorId,
 ) -> Result<Option<KeyRecord>, StoreError> {
     let is_escrowed = |key: &KeyRecord| key.at.version != KeyVersion::IMPORTED;
-    let first = source.range(Table::Keys, id.as_bytes(), &[], 1)?;
-    let first = decode_records::<KeyRecord>(Table::Keys, &first)?.pop().filter(is_escrowed);
+    let records = source.range(Table::Keys, id.as_bytes(), &[], 1)?;
+    let first = decode_records::<KeyRecord>(Table::Keys, &records)?.pop().filter(is_escrowed);
 
     if first.as_ref().is_some_and(|key| key.at.version.is_foreign()) {
         return Ok(key_record(source, id, KeyVersion::NONE)?.filter(is_escrowed).or(first));
@@ -49,20 +52,21 @@ pub(crate) fn owning_key(
     Ok(first)
 }
 
-/// Returns the key that a caller with this scope requests. Without a version, that is the newest
-/// escrowed key with the id or the imported one, whichever was stored first, because any device can
-/// reuse an id that it has seen. If the caller can have neither, it is the first foreign copy.
+/// Returns the key that a caller with this scope requests. If `key_ref` has no version, the
+/// candidates are the newest escrowed key with the id and the imported key. The candidate that was
+/// stored first is preferred, because any device can reuse an id that it has seen. If neither is in
+/// scope, the result is the oldest foreign copy that is in scope.
 pub(crate) fn requested_key(
     source: &impl Source,
-    at: KeyRef,
+    key_ref: KeyRef,
     scope: &DeviceScope,
 ) -> Result<Option<KeyRecord>, StoreError> {
-    let key = key_record(source, at.protector, at.version)?;
-    if at.version != KeyVersion::NONE {
+    let key = key_record(source, key_ref.protector, key_ref.version)?;
+    if key_ref.version != KeyVersion::NONE {
         return Ok(key);
     }
 
-    let imported = key_record(source, at.protector, KeyVersion::IMPORTED)?;
+    let imported = key_record(source, key_ref.protector, KeyVersion::IMPORTED)?;
     let mut originals: Vec<_> = key.iter().chain(&imported).collect();
     originals.sort_by_key(|original| original.audit.sequence);
     for original in originals {
@@ -71,7 +75,7 @@ pub(crate) fn requested_key(
         }
     }
 
-    let mut copies = foreign_copies(source, at.protector)?;
+    let mut copies = foreign_copies(source, key_ref.protector)?;
     copies.sort_by_key(|copy| copy.audit.sequence);
     for copy in copies {
         if is_in_scope(source, &copy, scope)? {
@@ -93,8 +97,10 @@ pub(in crate::query) fn foreign_summaries(
     scope: &DeviceScope,
 ) -> Result<Vec<KeySummary>, StoreError> {
     let mut summaries = Vec::new();
-    while let Some(at) = next.filter(|_| summaries.len() < limit) {
-        let key = referenced_key(source, at)?;
+    while summaries.len() < limit
+        && let Some(key_ref) = next
+    {
+        let key = referenced_key(source, key_ref)?;
         next = key.previous;
         if only.is_none_or(|id| id == key.volume) && is_in_scope(source, &key, scope)? {
             summaries.push(summary_of(source, &key, device)?);

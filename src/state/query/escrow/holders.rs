@@ -23,9 +23,9 @@ use crate::{StoreError, Table};
 pub(crate) struct KeyHolders {
     /// The holders, including the key's own record. Some may have been deleted.
     pub(crate) devices: BTreeSet<DeviceId>,
-    /// For each imported record that is a holder only through another record, that other holder.
+    /// Maps each imported record that is a holder only through another holder to that other holder.
     pub(crate) through: BTreeMap<DeviceId, DeviceId>,
-    /// The devices that are no holders, because an administrator has ended their claims.
+    /// The devices that are not holders, because an administrator has ended their claims.
     pub(crate) ended: BTreeSet<DeviceId>,
     /// Whether the key has more holders than the search's limit, so that some may be missing.
     pub(crate) is_incomplete: bool,
@@ -40,8 +40,8 @@ impl KeyHolders {
     }
 }
 
-/// Returns the holders of a key: the records that may have its disk, and the imported records that
-/// stand for one of these or for an earlier record of the same machine.
+/// Returns the holders of a key. These are the records that may have the key's disk, and the
+/// imported records that stand for one of them or for an earlier record of the same machine.
 ///
 /// The result is complete if at most `limit` other devices hold the key or have its volume, and
 /// the [`ImportedRecords`] of each holder are complete.
@@ -52,19 +52,21 @@ pub(crate) fn key_holders(
 ) -> Result<KeyHolders, StoreError> {
     let mut holders = direct_holders(source, key, limit)?;
 
-    // An imported record cannot make new claims, so the end of its claim also covers the keys that
-    // the agent escrows later.
+    // Collect the imported records whose claims to the key's device were ended. An imported record
+    // cannot make new claims, so its ended claim also covers the keys that the agent escrows later.
     let mut unrelated = Vec::new();
     if !key.is_imported() {
         unrelated = claimants(source, Claim::unrelated_to(key.device), usize::MAX)?;
     }
 
-    // A merged record is the same machine, whose users would otherwise get every mail twice.
+    // Skip the records that are merged into the key's device. They are the same machine, whose
+    // users would otherwise get every mail twice.
     let owner = source.device(key.device)?;
     let is_merged = |id| owner.as_ref().is_some_and(|owner| owner.merged_from.contains(&id));
 
     let other_holders = &holders.devices - &BTreeSet::from([key.device]);
     for holder in std::iter::once(key.device).chain(other_holders) {
+        // `devices` always contains the key's own record, which does not count towards the limit.
         if holders.devices.len() - 1 > limit {
             break;
         }
@@ -93,18 +95,20 @@ pub(crate) fn key_holders(
     Ok(holders)
 }
 
-/// Returns the records that store the id of a key, and those that report or have reported it. If
-/// the key was imported, they include the records from which it was moved, and those with the name
-/// or firmware UUID of any of its computers. A device that has the volume of any copy is also a
-/// holder if its report cannot show whether the key is there, and so is another installation on the
-/// machine of a copy whose reports a restore has lost.
+/// Returns the direct holders of a key, which are of four kinds. First, the records that store the
+/// key's id, or that report or have reported it. Second, for an imported key, the records from
+/// which it was moved, and the records with the name or firmware UUID of any of its computers.
+/// Third, the devices that have the volume of any copy of the key, if their reports cannot show
+/// whether the key is there. Fourth, other installations on the machine of a copy, if a restore has
+/// lost their reports.
 pub(crate) fn direct_holders(
     source: &impl Source,
     key: &KeyRecord,
     limit: usize,
 ) -> Result<KeyHolders, StoreError> {
     let ended = BTreeSet::from_iter(claimants(source, Claim::ended(key.at), usize::MAX)?);
-    // Without the ended claims and the key's own record, a full page still exceeds the limit.
+    // A page may contain the ended claims and the key's own record, which do not count towards the
+    // limit. One further entry shows whether the limit is exceeded, hence `+ 2`.
     let page_size = limit.saturating_add(ended.len() + 2);
 
     let copies = copies_of(source, key.at.protector, page_size)?;
@@ -215,12 +219,15 @@ fn add_volume_holders(
 
 /// Returns true if the reports of a device that has `volume` cannot rule out that the key is there.
 fn may_have_key(device: &Device, volume: VolumeId, key: &KeyRecord) -> bool {
-    // The claims lack a disconnected drive if a preview wrote them, or if they are full.
+    // Check the report itself, because the index of claims can lack the key of a disconnected
+    // drive. That happens if a preview release wrote the device's claims, or if the claims are
+    // full.
     let is_listed = device.volume_with(key.at.protector).is_some();
     is_listed || !key.is_reportable() || device.may_have_unlisted_keys(volume)
 }
 
-/// Returns [`keys_with_id`], together with those of the password's other id if it has one.
+/// Returns the result of [`keys_with_id`] for `id`. If the password also has another id, the keys
+/// with that id are added.
 fn copies_of(
     source: &impl Source,
     id: ProtectorId,
@@ -233,8 +240,8 @@ fn copies_of(
     Ok(copies)
 }
 
-/// Returns the first `limit` stored keys with an id, which are the foreign copies and then the
-/// newest versions, and in any case the imported key.
+/// Returns the first `limit` stored keys with an id: the foreign copies, and then the other
+/// versions, newest first. The imported key is always included, even beyond the limit.
 pub(crate) fn keys_with_id(
     source: &impl Source,
     id: ProtectorId,
@@ -243,6 +250,8 @@ pub(crate) fn keys_with_id(
     let records = source.range(Table::Keys, id.as_bytes(), &[], limit)?;
     let mut copies: Vec<KeyRecord> = decode_records(Table::Keys, &records)?;
 
+    // The imported key is stored last, so a full page may lack it. Read it separately, and avoid
+    // listing it twice.
     if copies.len() == limit {
         copies.retain(|copy| copy.at.version != KeyVersion::IMPORTED);
         copies.extend(key_record(source, id, KeyVersion::IMPORTED)?);
@@ -260,7 +269,9 @@ pub(in crate::query) fn devices_with_name(
     let Some(claim) = Claim::host_name(name) else { return Ok(Vec::new()) };
     let mut devices = claimants(source, claim, limit)?;
 
-    // Records that never reported are only in the search index, which also lists serial numbers.
+    // Records that never reported are only in the search index. That index also lists serial
+    // numbers, so each candidate's names are checked. A full page is kept unfiltered, so that the
+    // caller can see that there may be more.
     let term = Claim::search(name.as_str());
     let candidates = claimants(source, term, limit)?;
     let is_full = candidates.len() == limit;
@@ -275,8 +286,8 @@ pub(in crate::query) fn devices_with_name(
     Ok(devices)
 }
 
-/// Returns a record, which need not exist any more, and at most `limit` others with its firmware
-/// UUID.
+/// Returns the id `record`, followed by at most `limit` devices with the same firmware UUID. The
+/// record itself need not exist any more.
 pub(in crate::query) fn devices_with_firmware_of(
     source: &impl Source,
     record: DeviceId,
@@ -301,14 +312,14 @@ pub(in crate::query) fn devices_with_firmware_of(
 #[derive(Default)]
 pub(crate) struct HeldKeys {
     pub(crate) keys: Vec<KeyRecord>,
-    /// The keys that they would hold if an administrator had not ended their claims.
+    /// The keys that the devices would hold if an administrator had not ended their claims.
     pub(crate) ended: Vec<KeyRecord>,
     /// Whether the search has stopped at its limit.
     pub(crate) is_incomplete: bool,
 }
 
-/// Returns the keys of other records among whose holders is one of `records`. The indexes only
-/// provide about `limit` candidates, and [`key_holders`] decides.
+/// Returns the keys of other records that one of `records` holds. The indexes provide about `limit`
+/// candidates, and each candidate is then verified with [`key_holders`].
 pub(crate) fn held_keys(
     source: &impl Source,
     records: &[Device],
@@ -353,7 +364,8 @@ pub(crate) fn held_key_ids(
 
     let mut stored: BTreeSet<_> = held.keys.iter().map(|key| key.at.protector).collect();
     for record in &records {
-        // An automatic merge cannot be repeated without the device's report.
+        // Also include the imported keys that were moved here from another record, because an
+        // automatic merge cannot be repeated without the device's report.
         let keys = all_keys_of(source, record, MAX_HELD_KEYS)?.into_iter();
         let moved = keys.filter(|key| key.imported_as().is_some_and(|origin| origin != key.device));
         stored.extend(moved.map(|key| key.at.protector));
@@ -361,7 +373,8 @@ pub(crate) fn held_key_ids(
     Ok(reported.iter().chain(stored.difference(&reported)).copied().collect())
 }
 
-/// Returns the keys that `claimant` holds of the record `owner`, or else of any other record.
+/// Returns the keys of the record `owner` that `claimant` holds. If `owner` is `None`, returns the
+/// keys that it holds of any other record.
 pub(crate) fn claimed_keys(
     source: &impl Source,
     claimant: DeviceId,
@@ -387,7 +400,7 @@ pub(crate) fn claimed_keys(
     Ok(claimed)
 }
 
-/// Returns the ids among the record keys of `table` that a device reports or has reported.
+/// Returns the key ids that a device reports or has reported, and that have a record in `table`.
 pub(in crate::query) fn claimed_ids(
     source: &impl Source,
     table: Table,
@@ -397,7 +410,8 @@ pub(in crate::query) fn claimed_ids(
     let mut claims = claims_from(source, device.id)?.kept_claims;
     claims.extend(device.listed_key_ids().map(Claim::key));
 
-    // The claim of a key begins with the first four bytes of the key's id.
+    // A claim does not contain the whole key id, but it begins with the id's first four bytes. Scan
+    // the table for each of these prefixes, and keep the ids whose claims match.
     let prefixes: BTreeSet<_> = claims.iter().map(|claim| claim.0.split_at(4).0).collect();
     let mut ids = BTreeSet::new();
     for prefix in prefixes {
@@ -431,7 +445,7 @@ impl<'a, S: Source> Candidates<'a, S> {
         self.keys.len() >= self.limit || self.examined.len() > self.limit
     }
 
-    /// Adds the keys among whose [`direct_holders`] a record may be.
+    /// Adds the keys that may have `record` among their [`direct_holders`].
     fn add_held_by(&mut self, record: &Device) -> Result<(), StoreError> {
         if self.examined.insert(record.id) {
             self.add_claimed_by(record)?;
@@ -445,7 +459,7 @@ impl<'a, S: Source> Candidates<'a, S> {
         let mut ids = claimed_ids(self.source, Table::Keys, record, self.limit)?;
         let stored = all_keys_of(self.source, record, self.limit)?;
         ids.extend(stored.iter().map(|key| key.at.protector));
-        ids.into_iter().try_for_each(|id| self.add(id))
+        ids.into_iter().try_for_each(|id| self.add_copies_of(id))
     }
 
     /// Adds the keys that have or had a name, a volume or the firmware UUID of a record.
@@ -472,7 +486,8 @@ impl<'a, S: Source> Candidates<'a, S> {
         }
 
         for owner in BTreeSet::from_iter(owners) {
-            // A merge moves imported keys to another record.
+            // Examine the owner's merged records too, because a merge moves imported keys to
+            // another record.
             for merged in merge_family(self.source, owner)? {
                 self.add_keys_of(&merged, record, &volumes)?;
             }
@@ -480,8 +495,9 @@ impl<'a, S: Source> Candidates<'a, S> {
         Ok(())
     }
 
-    /// Adds the keys of the machines for which keys were imported under a record, and of their
-    /// later records. The keys that have been moved away from the record must already be candidates.
+    /// Adds the keys that `record` may hold as an imported record: the keys of the machines that
+    /// its imports match, and of the heirs of these machines. Call [`Self::add_held_by`] first,
+    /// because the imports that were moved away from `record` must already be candidates.
     fn add_held_through_imports(&mut self, record: &Device) -> Result<(), StoreError> {
         let mut imports = all_keys_of(self.source, record, self.limit)?;
         imports.extend(self.keys.values().cloned());
@@ -509,8 +525,8 @@ impl<'a, S: Source> Candidates<'a, S> {
         Ok(())
     }
 
-    /// Adds the keys of `owner` that `holder`, which has `volumes`, may have without reporting
-    /// their ids.
+    /// Adds the keys of `owner` that `holder` may have without reporting their ids. `volumes` are
+    /// the volumes of `holder`.
     fn add_keys_of(
         &mut self,
         owner: &Device,
@@ -523,14 +539,14 @@ impl<'a, S: Source> Candidates<'a, S> {
             let is_on_volume =
                 volumes.contains(&key.volume) && may_have_key(holder, key.volume, &key);
             if key.is_imported() || has_lost_reports || is_on_volume {
-                self.add(key.at.protector)?;
+                self.add_copies_of(key.at.protector)?;
             }
         }
         Ok(())
     }
 
     /// Adds all stored copies of the key with this id.
-    fn add(&mut self, id: ProtectorId) -> Result<(), StoreError> {
+    fn add_copies_of(&mut self, id: ProtectorId) -> Result<(), StoreError> {
         if !self.is_full() {
             let mut copies = copies_of(self.source, id, self.limit)?;
             copies.retain(|copy| !self.records.contains(&copy.device));

@@ -29,11 +29,13 @@ holdfast_core::named_enum! {
     }
 }
 
-/// A value of an import that is not stored. A value that the import lacks is no difference.
+/// A value of an import that differs from the stored key. A value that the import lacks does not
+/// count as a difference.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportDifference {
     pub field: ImportField,
-    /// Whether any importer may store the value, because it replaces none and changes no access.
+    /// Whether any importer may store the value. This is the case if it replaces no stored value
+    /// and changes nobody's access.
     pub is_fillable: bool,
     /// The stored value, for display; empty if there is none.
     pub stored: String,
@@ -47,7 +49,9 @@ pub fn import_differences(
     new: &ImportAmendment,
 ) -> Result<(DeviceId, Vec<ImportDifference>), StoreError> {
     let key = key_record(store, new.protector, KeyVersion::IMPORTED)?.ok_or(StoreError::Deleted)?;
-    Ok((key.device, differences_from(store, &key, new, StateMeta::load(store)?.time)?))
+    let now = StateMeta::load(store)?.time;
+    let differences = differences_from(store, &key, new, now)?;
+    Ok((key.device, differences))
 }
 
 /// Returns true if a change to the device needs a second administrator in two-person mode.
@@ -70,25 +74,30 @@ pub(crate) fn differences_from(
     let is_computer_disputed = differences.iter().any(|difference| !difference.is_fillable);
     differences.extend(volume_differences(key, new));
 
-    let stored = key.source_time();
-    // Sources state one time in different zones. A time in the future is not stored as it is.
-    let is_same = |time: Timestamp| time.as_millis().abs_diff(new.created.as_millis()) < DAY_MS;
-    if new.created != Timestamp::default() && new.created <= now && !stored.is_some_and(is_same) {
-        let stored = stored.map(Timestamp::date);
+    let stored_time = key.source_time();
+    // Times less than a day apart count as equal, because sources state the same time in different
+    // time zones. A time in the future is ignored, because it would not be stored unchanged.
+    let is_same_time =
+        stored_time.is_some_and(|time| time.as_millis().abs_diff(new.created.as_millis()) < DAY_MS);
+    if new.created != Timestamp::default() && new.created <= now && !is_same_time {
+        let stored = stored_time.map(Timestamp::date);
         differences.push(difference(ImportField::Time, stored, new.created.date()));
     }
 
     if let Some(user) = &new.user {
         let domains = user_domains_from(source)?;
-        if !key.users.iter().any(|known| domains.may_be_same_person(known, user)) {
+        if !key.users.iter().any(|stored_user| domains.may_be_same_person(stored_user, user)) {
             let stored = key.users.first().map(ToString::to_string);
             differences.push(difference(ImportField::User, stored, user.to_string()));
         }
     }
 
-    // The values so far describe the import's computer, and those below describe the password.
-    for difference in &mut differences {
-        difference.is_fillable &= !is_computer_disputed;
+    // The differences so far describe the import's computer, so none of them may be filled in if
+    // the computer is disputed. The differences below describe the password, and are not affected.
+    if is_computer_disputed {
+        for difference in &mut differences {
+            difference.is_fillable = false;
+        }
     }
 
     if new.disclosed && key.disclosed_at.is_none() {
@@ -98,8 +107,12 @@ pub(crate) fn differences_from(
         differences.push(difference(ImportField::Package, None, "a key package".to_owned()));
     }
 
-    // The copy under the real id is the same password, so it replaces no disclosed key.
-    if let Some(id) = new.real_id.filter(|_| !key.is_replaced && key.first_disclosed_at.is_none()) {
+    // The real id is offered only for a key that was neither replaced nor disclosed. The copy under
+    // the real id is the same password, so it cannot be the replacement of a disclosed key.
+    if let Some(id) = new.real_id
+        && !key.is_replaced
+        && key.first_disclosed_at.is_none()
+    {
         differences.push(difference(ImportField::Id, None, id.to_string()));
     }
 
@@ -107,43 +120,59 @@ pub(crate) fn differences_from(
 }
 
 fn volume_differences(key: &KeyRecord, new: &ImportAmendment) -> Vec<ImportDifference> {
-    let is_label = |id: VolumeId| DeviceId::new(id.uuid()).is_name_derived();
-    // The id of a drive letter depends on the device's id, and cannot be compared with a GUID.
-    let contradicts = |stored: VolumeId, id: VolumeId| {
-        let is_comparable = !is_label(id) || key.imported_as() == Some(new.device);
-        stored != id && is_label(stored) == is_label(id) && is_comparable
-    };
-    let stored = key.source_volume.map(|volume| volume.id);
-    let volume = new.source_volume.filter(|id| stored.is_none_or(|old| contradicts(old, *id)));
+    let stored_id = key.source_volume.map(|volume| volume.id);
+    let volume = new.source_volume.filter(|id| {
+        let Some(stored_id) = stored_id else { return true };
 
-    // "Operating system" is also the default of a source that records no kind.
+        // An id that is derived from a drive letter also depends on the device's id. It can be
+        // compared only with another derived id of the same device, and never with a GUID.
+        let is_comparable = !is_label(*id) || key.imported_as() == Some(new.device);
+        stored_id != *id && is_label(stored_id) == is_label(*id) && is_comparable
+    });
+
+    // "Operating system" counts as unknown, because it is also the default of a source that records
+    // no kind.
     let is_known = |kind: &VolumeKind| *kind != VolumeKind::OperatingSystem;
-    let name = |kind: VolumeKind| kind.phrase().to_owned();
+    let kind_name = |kind: VolumeKind| kind.phrase().to_owned();
 
     let mut differences = Vec::new();
     if new.volume_kind != key.volume_kind
         && (is_known(&new.volume_kind) || volume.is_some_and(is_label))
     {
-        let stored = Some(key.volume_kind).filter(is_known).map(name);
-        differences.push(difference(ImportField::Kind, stored, name(new.volume_kind)));
+        let stored = Some(key.volume_kind).filter(is_known).map(kind_name);
+        differences.push(difference(ImportField::Kind, stored, kind_name(new.volume_kind)));
     }
 
     if let Some(id) = volume {
-        differences.push(difference(
-            ImportField::Volume,
-            stored.map(|id| id.to_string()),
-            id.to_string(),
-        ));
+        let stored = stored_id.map(|id| id.to_string());
+        differences.push(difference(ImportField::Volume, stored, id.to_string()));
     }
 
     differences
 }
 
+/// Returns true if a volume's id is derived from a name, such as its drive letter.
+fn is_label(id: VolumeId) -> bool {
+    DeviceId::new(id.uuid()).is_name_derived()
+}
+
+/// A host name, split at its first dot.
+#[derive(Clone, Copy)]
+struct NameParts<'a> {
+    host: &'a str,
+    /// The domain, which is empty if the name has none.
+    domain: &'a str,
+}
+
 /// Returns the short name and the domain; `None` for no name, or a GUID in place of one.
-fn name_parts(name: &Text) -> Option<(&str, &str)> {
+fn split_host_name(name: &Text) -> Option<NameParts<'_>> {
     let name = name.as_str();
-    let is_name = !name.is_empty() && name.parse::<DeviceId>().is_err();
-    is_name.then(|| name.split_once('.').unwrap_or((name, "")))
+    if name.is_empty() || name.parse::<DeviceId>().is_ok() {
+        return None;
+    }
+
+    let (host, domain) = name.split_once('.').unwrap_or((name, ""));
+    Some(NameParts { host, domain })
 }
 
 fn computer_differences(
@@ -152,20 +181,22 @@ fn computer_differences(
     new: &ImportAmendment,
 ) -> Result<Vec<ImportDifference>, StoreError> {
     let holder = device_of_key(source, key)?;
-    let record = device_from(source, key.imported_as().unwrap_or(key.device))?;
-    let record = record.filter(|device| device.last_contact == Timestamp::default());
+    let record = device_from(source, key.imported_as().unwrap_or(key.device))?
+        .filter(|device| device.last_contact == Timestamp::default());
     let serial = record.as_ref().map_or("", |device| device.serial_number.as_str());
-    let old_name = name_parts(&key.host_name);
+    let old_name = split_host_name(&key.host_name);
 
     let new_serial = new.serial_number.as_str();
     let has_other_serial =
         !serial.is_empty() && !new_serial.is_empty() && !serial.eq_ignore_ascii_case(new_serial);
 
-    // An administrator may have merged a record without a name into its machine.
-    let known_name = old_name.or_else(|| name_parts(&holder.host_name));
-    let has_other_name = match (known_name, name_parts(&new.host_name)) {
-        (Some((old_host, old_domain)), Some((new_host, new_domain))) => {
-            !old_host.eq_ignore_ascii_case(new_host) || !may_be_same_domain(old_domain, new_domain)
+    // If the key has no name, use the name of its current device: an administrator may have merged
+    // the nameless record into the record of its machine.
+    let known_name = old_name.or_else(|| split_host_name(&holder.host_name));
+    let has_other_name = match (known_name, split_host_name(&new.host_name)) {
+        (Some(stored), Some(imported)) => {
+            !stored.host.eq_ignore_ascii_case(imported.host)
+                || !may_be_same_domain(stored.domain, imported.domain)
         }
         (None, Some(_)) => true,
         (None, None) => key.host_name.is_empty() && !new.host_name.is_empty(),
@@ -173,7 +204,7 @@ fn computer_differences(
     };
 
     if has_other_name || has_other_serial {
-        let describe = |name: &Text, serial: &str| match serial {
+        let describe_computer = |name: &Text, serial: &str| match serial {
             "" => name.to_string(),
             serial => format!("{name} (serial number {serial})"),
         };
@@ -186,14 +217,14 @@ fn computer_differences(
         return Ok(vec![ImportDifference {
             field: ImportField::Computer,
             is_fillable,
-            stored: describe(&key.host_name, serial),
-            imported: describe(&new.host_name, new_serial),
+            stored: describe_computer(&key.host_name, serial),
+            imported: describe_computer(&new.host_name, new_serial),
         }]);
     }
 
     let mut differences = Vec::new();
-    if let Some((_, domain)) = name_parts(&new.host_name)
-        && old_name.is_none_or(|(_, old)| old.is_empty() && !domain.is_empty())
+    if let Some(new_name) = split_host_name(&new.host_name)
+        && old_name.is_none_or(|old| old.domain.is_empty() && !new_name.domain.is_empty())
     {
         differences.push(difference(ImportField::HostName, None, new.host_name.to_string()));
     }
@@ -206,7 +237,8 @@ fn computer_differences(
 }
 
 /// Returns true if only imports can write to a device record, and it has no group, mark or merge.
-/// Moving a key between two such records neither changes its readers nor allows its deletion.
+/// Moving a key between two records of this kind neither changes its readers nor allows its
+/// deletion.
 fn is_unassigned(source: &impl Source, id: DeviceId) -> Result<bool, StoreError> {
     let is_alone = device_from(source, id)?.is_none_or(|record| {
         record.merged_into.is_none() && record.merged_from.is_empty() && record.retired.is_none()

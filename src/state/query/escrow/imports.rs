@@ -24,6 +24,7 @@ pub(crate) fn imports_from(
 
 /// Returns the key id in a record key of [`Table::Imports`].
 pub(crate) fn imported_key_id(record_key: &[u8]) -> Result<ProtectorId, StoreError> {
+    // A key that is too short yields an empty slice, which `from_slice` rejects.
     ProtectorId::from_slice(record_key.get(16..).unwrap_or_default()).map_err(|_| {
         StoreError::Corrupt { table: Table::Imports, problem: "a key is not two ids".to_owned() }
     })
@@ -85,9 +86,11 @@ pub fn keys_of_device(
     };
     let Some(device) = device else { return Ok(Vec::new()) };
 
-    let imported = imports_from(store, device.id, None, limit)?.into_iter();
-    let imported = imported.map(|protector| KeyRef { protector, version: KeyVersion::IMPORTED });
-    Ok(device.volumes.iter().filter_map(|volume| volume.key).chain(imported).collect())
+    let mut key_refs: Vec<_> = device.volumes.iter().filter_map(|volume| volume.key).collect();
+    for protector in imports_from(store, device.id, None, limit)? {
+        key_refs.push(KeyRef { protector, version: KeyVersion::IMPORTED });
+    }
+    Ok(key_refs)
 }
 
 /// The ids under which no imported key is stored.
@@ -118,9 +121,10 @@ pub fn missing_imports(
             continue;
         }
 
-        match key_record(store, id, KeyVersion::NONE)? {
-            Some(_) => missing.escrowed.push(id),
-            None => missing.unknown.push(id),
+        if key_record(store, id, KeyVersion::NONE)?.is_some() {
+            missing.escrowed.push(id);
+        } else {
+            missing.unknown.push(id);
         }
     }
 

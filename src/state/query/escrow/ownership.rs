@@ -23,7 +23,8 @@ pub(crate) fn claims_from(
 }
 
 /// Returns the claims of a device and the removals that apply to it. Removals and the need for an
-/// assignment are restrictions, so those of linked devices are applied to the users too.
+/// assignment are restrictions, so the device's users are also subject to the removals and the need
+/// for an assignment of all linked devices.
 pub(crate) fn users_and_removals(
     source: &impl Source,
     device: DeviceId,
@@ -38,25 +39,28 @@ pub(in crate::query) fn users_under(
     related: &Related,
 ) -> Result<(DeviceClaims, RemovedUsers), StoreError> {
     let mut claims = claims_from(source, device)?;
-    let mut removed = RemovedUsers::default();
+    let mut removals = RemovedUsers::default();
+
+    // If the search was truncated, an unexamined device may require an assignment or have removals,
+    // so assume both.
     claims.users.inherits_assignment = related.truncated;
     claims.users.may_lack_removals = related.truncated;
 
     for id in related.devices.iter().map(|linked| linked.id) {
         for removal in &removed_users_from(source, id)?.entries {
-            removed.add(removal);
+            removals.add(removal);
         }
         claims.users.inherits_assignment |=
             id != device && claims_from(source, id)?.users.requires_assignment;
     }
 
-    let domains = if removed.entries.is_empty() {
+    let domains = if removals.entries.is_empty() {
         UserDomains::default()
     } else {
         setting_from(source, "user.domains")?
     };
-    claims.users.mark_removed(&removed, &domains);
-    Ok((claims, removed))
+    claims.users.mark_removed(&removals, &domains);
+    Ok((claims, removals))
 }
 
 /// Returns the users that administrators have removed from a device.
@@ -74,10 +78,16 @@ pub(crate) fn claimants(
     claim: Claim,
     limit: usize,
 ) -> Result<Vec<DeviceId>, StoreError> {
-    let damaged =
-        || StoreError::Corrupt { table: Table::Claims, problem: "a key is malformed".to_owned() };
-    let records = source.range(Table::Claims, &claim.0, &[], limit)?;
-    records.iter().map(|(key, _)| keys::claimant(key).ok_or_else(damaged)).collect()
+    source
+        .range(Table::Claims, &claim.0, &[], limit)?
+        .iter()
+        .map(|(key, _)| {
+            keys::claimant(key).ok_or_else(|| StoreError::Corrupt {
+                table: Table::Claims,
+                problem: "a key is malformed".to_owned(),
+            })
+        })
+        .collect()
 }
 
 /// Returns the groups that give access to a key: those of its device. A key that an automatic merge
@@ -86,11 +96,11 @@ pub(crate) fn key_scope(
     source: &impl Source,
     key: &KeyRecord,
 ) -> Result<BTreeSet<GroupName>, StoreError> {
-    let stored = device_groups_from(source, key.device)?;
-    match key.imported_as().filter(|imported| stored.unconfirmed_merges.contains(imported)) {
+    let device_groups = device_groups_from(source, key.device)?;
+    match key.imported_as().filter(|imported| device_groups.unconfirmed_merges.contains(imported)) {
         Some(imported) => groups_from(source, imported),
-        None if key.is_imported() => Ok(&stored.groups - &stored.without_imports),
-        None => Ok(stored.groups),
+        None if key.is_imported() => Ok(&device_groups.groups - &device_groups.without_imports),
+        None => Ok(device_groups.groups),
     }
 }
 
@@ -103,9 +113,13 @@ pub(crate) fn is_in_scope(
     Ok(!scope.is_limited() || scope.covers(&key_scope(source, key)?))
 }
 
-/// Returns true if a grant with this scope covers the stored key version `at`.
-pub fn covers_key(store: &impl Store, scope: &DeviceScope, at: KeyRef) -> Result<bool, StoreError> {
-    Ok(!scope.is_limited() || is_in_scope(store, &referenced_key(store, at)?, scope)?)
+/// Returns true if a grant with this scope covers the stored key version `key_ref`.
+pub fn covers_key(
+    store: &impl Store,
+    scope: &DeviceScope,
+    key_ref: KeyRef,
+) -> Result<bool, StoreError> {
+    Ok(!scope.is_limited() || is_in_scope(store, &referenced_key(store, key_ref)?, scope)?)
 }
 
 /// Returns true if a holder of the key, or one of its certificates, is on the deny-list.
@@ -113,11 +127,15 @@ pub(in crate::query) fn is_device_denied(
     source: &impl Source,
     key: &KeyRecord,
 ) -> Result<bool, StoreError> {
+    // Skip the search for holders if the deny-list is empty.
     if source.range(Table::Denials, &[], &[], 1)?.is_empty() {
         return Ok(false);
     }
 
-    let mut entries = Vec::from_iter(key.certificate.as_ref().map(keys::denied_certificate));
+    let mut entries = Vec::new();
+    if let Some(certificate) = &key.certificate {
+        entries.push(keys::denied_certificate(certificate));
+    }
     for device in key_holders(source, key, limits::MAX_RELATED_DEVICES)?.devices {
         entries.push(keys::denied_identity(&Actor::Agent(device)));
         if let Some(enrolment) = enrolment_from(source, device)? {
@@ -141,14 +159,15 @@ pub(crate) fn summary_of(
     key: &KeyRecord,
     device: &Device,
 ) -> Result<KeySummary, StoreError> {
-    let (host_name, users) = match device.is_shared {
-        true => (key.host_name.clone(), key.users.clone()),
-        false => (device.host_name.clone(), device.users.clone()),
+    let (host_name, users) = if device.is_shared {
+        (key.host_name.clone(), key.users.clone())
+    } else {
+        (device.host_name.clone(), device.users.clone())
     };
 
     let condition = crate::query::condition_of(source, key, device)?;
     let layout = crate::query::BootLayout::of(key, device);
-    let (mount_point, boot_order) = layout.name_and_order();
+    let report = layout.own_report();
 
     Ok(KeySummary {
         protector: key.at.protector,
@@ -157,8 +176,8 @@ pub(crate) fn summary_of(
         volume: key.volume,
         protector_kind: key.protector_kind,
         volume_kind: key.volume_kind,
-        mount_point,
-        boot_order,
+        mount_point: report.map(|report| report.mount_point.clone()).unwrap_or_default(),
+        boot_order: report.map_or(0, |report| report.boot_order),
         boot_keys: layout.keys(source)?,
         status: condition.status,
         rotation_due: condition.rotation_due,

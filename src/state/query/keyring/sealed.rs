@@ -16,23 +16,25 @@ pub fn sealed_keys(
     after_key: Option<KeyRef>,
     limit: usize,
 ) -> Result<Vec<SealedKey>, StoreError> {
-    let start = after_key.map(|at| key_successor(&keys::key(at))).unwrap_or_default();
+    let start = after_key.map(|key_ref| key_successor(&keys::key(key_ref))).unwrap_or_default();
     let records = store.scan(Table::Keys, &[], &start, limit)?;
 
-    let keys = records.iter().map(|(key, value)| {
-        let key = codec::decode(key, value).map_err(corruption_error(Table::Keys))?;
-        with_package(store, key)
-    });
-    keys.collect()
+    records
+        .iter()
+        .map(|(key, value)| {
+            let key = codec::decode(key, value).map_err(corruption_error(Table::Keys))?;
+            load_sealed_key(store, key)
+        })
+        .collect()
 }
 
 /// Returns one key version with its ciphertexts.
-pub fn sealed_key(store: &impl Store, at: KeyRef) -> Result<Option<SealedKey>, StoreError> {
-    let key = key_record(store, at.protector, at.version)?;
-    key.map(|key| with_package(store, key)).transpose()
+pub fn sealed_key(store: &impl Store, key_ref: KeyRef) -> Result<Option<SealedKey>, StoreError> {
+    let key = key_record(store, key_ref.protector, key_ref.version)?;
+    key.map(|key| load_sealed_key(store, key)).transpose()
 }
 
-fn with_package(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreError> {
+fn load_sealed_key(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreError> {
     let KeyRef { protector, version } = key.at;
     let package = if key.has_package { package(store, protector, version)? } else { None };
     if key.has_package && package.is_none() {
@@ -54,8 +56,10 @@ fn with_package(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreEr
 
 /// Returns true if, as far as the servers know, the key currently unlocks its volume. Returns
 /// false for a denied device, which will never replace a bad key.
-pub fn is_needed(store: &impl Store, at: KeyRef) -> Result<bool, StoreError> {
-    let Some(key) = key_record(store, at.protector, at.version)? else { return Ok(false) };
+pub fn is_needed(store: &impl Store, key_ref: KeyRef) -> Result<bool, StoreError> {
+    let Some(key) = key_record(store, key_ref.protector, key_ref.version)? else {
+        return Ok(false);
+    };
     let device = device_of_key(store, &key)?;
     let is_current = crate::query::condition_of(store, &key, &device)?.status.is_current();
     Ok(is_current && denial_of(store, &Actor::Agent(device.id), None)?.is_none())

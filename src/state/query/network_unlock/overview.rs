@@ -34,7 +34,7 @@ pub struct ListedBinding {
     pub mount_point: Text,
     /// Why the binding gets no answer from any address.
     pub refusal: Option<Rejection>,
-    /// Whether output for people omits the binding, because another has taken its place.
+    /// Whether another binding has replaced this one, so that human-readable output omits it.
     pub is_superseded: bool,
 }
 
@@ -50,18 +50,23 @@ enum UnlockRisk {
 }
 
 impl UnlockRisk {
-    fn sentence(self) -> String {
-        let method = |name| format!("Its last report has another unlock method: {name}.");
+    fn describe(self) -> String {
+        let describe_method = |name| format!("Its last report has another unlock method: {name}.");
         match self {
             Self::NotRevoked => "One of its bindings is not revoked.".into(),
             Self::NoReport => "There is no current report of its system volume.".into(),
             Self::OtherMachine => "Another device has used its id or one of its volumes.".into(),
             Self::NotEncrypted => "A volume was not reported as fully encrypted.".into(),
             Self::Suspended => "The protection of a volume was suspended.".into(),
-            // The agent does not report Holdfast's own bindings as a method.
-            Self::Method(UnlockMethod::Network) => method("a network server other than Holdfast"),
-            Self::Method(UnlockMethod::StaleTpm) => method("TPM, in an earlier boot state"),
-            Self::Method(other) => method(other.phrase()),
+            // The agent does not report Holdfast's own bindings as a method, so a reported network
+            // method uses another server.
+            Self::Method(UnlockMethod::Network) => {
+                describe_method("a network server other than Holdfast")
+            }
+            Self::Method(UnlockMethod::StaleTpm) => {
+                describe_method("TPM, in an earlier boot state")
+            }
+            Self::Method(other) => describe_method(other.phrase()),
         }
     }
 }
@@ -73,7 +78,8 @@ impl ListedBinding {
     }
 }
 
-/// The rejection's own message is meant for the caller of an RPC, and names commands.
+/// Describes a refusal for the reader of a page or report. The rejection's own message is not used,
+/// because it is meant for the caller of an RPC and names commands.
 #[expect(clippy::wildcard_enum_match_arm, reason = "few rejections concern a binding")]
 pub(super) fn refusal_phrase(refusal: &Rejection) -> &'static str {
     match refusal {
@@ -112,21 +118,21 @@ impl UnlockOverview {
         own_bindings.chain(self.linked.iter().map(|(_, binding)| binding))
     }
 
-    /// Returns the sentences that precede the bindings. They contain no text of the device.
+    /// Returns the sentences that precede the bindings. They contain no text that the device has
+    /// supplied.
     pub fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         if let Some(risks) = &self.risks {
-            notes.push(String::from(match risks.is_empty() {
-                true => {
-                    "This machine has stopped unlocking unattended: all its bindings are revoked, \
-                     and its last report had no other unattended method."
-                }
-                false if risks.contains(&UnlockRisk::NotRevoked) => {
-                    "This machine may still unlock unattended."
-                }
-                false => "Its bindings are revoked, but this machine may still unlock unattended.",
-            }));
-            notes.extend(risks.iter().map(|risk| risk.sentence()));
+            let conclusion = if risks.is_empty() {
+                "This machine has stopped unlocking unattended: all its bindings are revoked, \
+                             and its last report had no other unattended method."
+            } else if risks.contains(&UnlockRisk::NotRevoked) {
+                "This machine may still unlock unattended."
+            } else {
+                "Its bindings are revoked, but this machine may still unlock unattended."
+            };
+            notes.push(String::from(conclusion));
+            notes.extend(risks.iter().map(|risk| risk.describe()));
             notes.push(String::from(
                 "A revocation does not lock a running machine, or undo an earlier answer. If a \
                  request was answered after the loss, assume that the volume was unlocked.",
@@ -134,10 +140,12 @@ impl UnlockOverview {
         } else if let Some(refusal) = &self.refusal {
             notes.push(format!("Requests are refused, because {}.", refusal_phrase(refusal)));
         } else if self.bindings.iter().all(|listed| listed.binding.revoked_at.is_some()) {
-            notes.push(String::from(match self.bindings.is_empty() {
-                true => "This device may use network unlock, but has no binding.",
-                false => "All bindings are revoked. Attend each boot until there is a new one.",
-            }));
+            let conclusion = if self.bindings.is_empty() {
+                "This device may use network unlock, but has no binding."
+            } else {
+                "All bindings are revoked. Attend each boot until there is a new one."
+            };
+            notes.push(String::from(conclusion));
             notes.push(String::from(
                 "A Linux agent creates a binding if its agent.toml has network_unlock = true. On \
                  the machine, holdfast-agent status shows what prevents that.",
@@ -166,18 +174,19 @@ pub fn unlock_overview(
         None => (Some(Rejection::NetworkUnlockOff), Vec::new()),
     };
 
-    let listed = own_bindings.iter().map(|(binding, refusal)| {
+    let mut listed_bindings = Vec::new();
+    for (binding, refusal) in &own_bindings {
         let report =
             device.volume(binding.key.volume).and_then(|volume| volume.compliance.as_ref());
-        ListedBinding {
+        listed_bindings.push(ListedBinding {
             binding: binding.clone(),
             mount_point: report.map(|(report, _)| report.mount_point.clone()).unwrap_or_default(),
             refusal: refusal.clone(),
             is_superseded: is_superseded(binding, own_bindings.iter().map(|(other, _)| other)),
-        }
-    });
+        });
+    }
 
-    let mut overview = UnlockOverview { refusal, bindings: listed.collect(), linked, risks: None };
+    let mut overview = UnlockOverview { refusal, bindings: listed_bindings, linked, risks: None };
     if overview.has_bindings() && device_restrictions(store, device.id)?.lost.is_some() {
         overview.risks = Some(machine_risks(device.id, &family, overview.all_bindings()));
     }
@@ -195,8 +204,11 @@ fn linked_bindings(
         linked.extend(bindings(store, record.id)?.into_iter().map(|binding| (record.id, binding)));
     }
 
-    let volumes = family.iter().flat_map(|record| &record.volumes);
-    for volume in volumes.filter(|volume| volume.moved_to.is_none()) {
+    // Add the bindings of the earlier holders of this machine's volumes: the records outside the
+    // family from which a volume has moved away.
+    let own_volumes =
+        family.iter().flat_map(|record| &record.volumes).filter(|volume| volume.moved_to.is_none());
+    for volume in own_volumes {
         for (_, id) in volume_holders(store, volume.id.as_bytes(), limits::MAX_RELATED_DEVICES)? {
             let mut volume_bindings = bindings(store, id)?;
             volume_bindings.retain(|binding| binding.key.volume == volume.id);
@@ -214,20 +226,23 @@ fn linked_bindings(
     Ok(linked)
 }
 
-/// Returns true if another binding of the volume was valid for longer, unless this one has the
-/// volume's last answer.
+/// Returns true if the binding is revoked and another binding of the same volume was valid for
+/// longer. The binding that gave the volume's last answer is never superseded.
 fn is_superseded<'a>(
     binding: &NetworkBinding,
     device_bindings: impl Iterator<Item = &'a NetworkBinding> + Clone,
 ) -> bool {
     let Some(revoked_at) = binding.revoked_at else { return false };
 
-    let answer = |other: &NetworkBinding| other.last_answer().map(|answer| answer.audit_sequence);
+    let answer_sequence =
+        |other: &NetworkBinding| other.last_answer().map(|answer| answer.audit_sequence);
     let mut volume_bindings =
         device_bindings.filter(|other| other.key.volume == binding.key.volume);
-    let last = volume_bindings.clone().filter_map(answer).max();
-    (last.is_none() || answer(binding) != last)
-        && volume_bindings.any(|other| other.revoked_at.is_none_or(|at| at > revoked_at))
+    let last_sequence = volume_bindings.clone().filter_map(answer_sequence).max();
+    (last_sequence.is_none() || answer_sequence(binding) != last_sequence)
+        && volume_bindings.any(|other| {
+            other.revoked_at.is_none_or(|other_revoked_at| other_revoked_at > revoked_at)
+        })
 }
 
 /// Returns why the machine with these merged records and bindings may still unlock unattended.
@@ -237,72 +252,90 @@ fn machine_risks<'a>(
     mut machine_bindings: impl Iterator<Item = &'a NetworkBinding>,
 ) -> BTreeSet<UnlockRisk> {
     let mut risks = BTreeSet::new();
-    risks.extend(
-        machine_bindings
-            .any(|binding| binding.revoked_at.is_none())
-            .then_some(UnlockRisk::NotRevoked),
-    );
+    if machine_bindings.any(|binding| binding.revoked_at.is_none()) {
+        risks.insert(UnlockRisk::NotRevoked);
+    }
 
     for record in
         family.iter().filter(|record| record.id == device || !record.is_replaced_by_merge())
     {
-        let built_in =
-            || record.reported().filter(|volume| volume.kind != VolumeKind::RemovableData);
-        let reports = || built_in().filter_map(|volume| Some(&volume.compliance.as_ref()?.0));
-        let has_system = reports().any(|report| report.kind == VolumeKind::OperatingSystem);
-        risks.extend((!has_system).then_some(UnlockRisk::NoReport));
+        let built_in_volumes: Vec<_> =
+            record.reported().filter(|volume| volume.kind != VolumeKind::RemovableData).collect();
+        let reports: Vec<_> = built_in_volumes
+            .iter()
+            .filter_map(|volume| volume.compliance.as_ref())
+            .map(|(report, _)| report)
+            .collect();
+        if !reports.iter().any(|report| report.kind == VolumeKind::OperatingSystem) {
+            risks.insert(UnlockRisk::NoReport);
+        }
 
-        // The last report may then be another machine's, or another record may have a later one.
-        let mut claimants = built_in().filter_map(|volume| volume.moved_to);
-        let is_claimed = claimants.any(|id| family.iter().all(|member| member.id != id));
+        // If another device has taken over a volume, that device may have a later report. If the
+        // record is shared or has clones, its last report may be from another machine.
+        let is_claimed = built_in_volumes
+            .iter()
+            .filter_map(|volume| volume.moved_to)
+            .any(|id| family.iter().all(|member| member.id != id));
         if is_claimed || record.is_shared || record.has_clones() {
             risks.insert(UnlockRisk::OtherMachine);
         }
 
-        risks.extend(reports().flat_map(volume_risks));
+        risks.extend(reports.into_iter().flat_map(volume_risks));
     }
 
     risks
 }
 
-/// Neither the policy nor a dismissal counts here, because neither changes what unlocks a volume.
+/// Returns the risks in a volume's report. The policy and dismissed findings are not considered,
+/// because neither changes what unlocks a volume.
 #[expect(clippy::wildcard_enum_match_arm, reason = "any other value is a risk")]
 fn volume_risks(report: &VolumeCompliance) -> Vec<UnlockRisk> {
     use UnlockMethod as Method;
 
     let is_system = report.kind == VolumeKind::OperatingSystem;
     let state_risk = match report.encryption {
-        // There is nothing to unlock, and a key on such a volume is reported as exposed.
+        // An unencrypted data volume has nothing to unlock. If it stores the key of another volume,
+        // that key is reported as exposed.
         EncryptionState::NotEncrypted if !is_system => None,
         EncryptionState::Encrypted => (!report.protection_on).then_some(UnlockRisk::Suspended),
         _ => Some(UnlockRisk::NotEncrypted),
     };
 
-    let is_unattended = |method: &Method| match method {
-        Method::RecoveryKey
-        | Method::Password
-        | Method::TpmPin
-        | Method::TpmPinStartupKey
-        | Method::SmartCard
-        | Method::Fido2 => false,
-        // The key of a data volume is on another encrypted volume, which is assessed too.
-        Method::ExternalKey => is_system,
-        Method::Tpm
-        | Method::TpmStartupKey
-        | Method::StaleTpm
-        | Method::Network
-        | Method::ExposedKey
-        | Method::KnownPassword
-        | Method::Other => true,
-    };
-
-    // What an unexamined method declares itself to be is not verified.
+    // The type that an unexamined method declares is not verified, so the method counts as `Other`.
     let finding_methods = report.findings.iter().map(|finding| match finding.method {
         method @ (Method::ExposedKey | Method::KnownPassword) => method,
         _ => Method::Other,
     });
-    let methods = report.unlocks.iter().copied().filter(is_unattended).chain(finding_methods);
-    methods.map(UnlockRisk::Method).chain(state_risk).collect()
+    report
+        .unlocks
+        .iter()
+        .copied()
+        .filter(|method| is_unattended(*method, report.kind))
+        .chain(finding_methods)
+        .map(UnlockRisk::Method)
+        .chain(state_risk)
+        .collect()
+}
+
+/// Returns true if a method may unlock a volume of this kind without a person.
+fn is_unattended(method: UnlockMethod, kind: VolumeKind) -> bool {
+    match method {
+        UnlockMethod::RecoveryKey
+        | UnlockMethod::Password
+        | UnlockMethod::TpmPin
+        | UnlockMethod::TpmPinStartupKey
+        | UnlockMethod::SmartCard
+        | UnlockMethod::Fido2 => false,
+        // The key of a data volume is on another encrypted volume, which is assessed too.
+        UnlockMethod::ExternalKey => kind == VolumeKind::OperatingSystem,
+        UnlockMethod::Tpm
+        | UnlockMethod::TpmStartupKey
+        | UnlockMethod::StaleTpm
+        | UnlockMethod::Network
+        | UnlockMethod::ExposedKey
+        | UnlockMethod::KnownPassword
+        | UnlockMethod::Other => true,
+    }
 }
 
 #[cfg(test)]

@@ -82,8 +82,9 @@ impl UnlockEnvironment {
     /// Returns the stranded volumes of a device at `now`.
     ///
     /// A volume should unlock if it has a binding that is not revoked, or if the device is in a
-    /// group with network unlock. A group that is omitted by mistake is therefore reported, and a
-    /// machine is no longer reported once it has neither.
+    /// group with network unlock. The machines of a group that is omitted from the setting by
+    /// mistake still have bindings, and are therefore reported. A machine with neither a binding
+    /// nor a group with network unlock is not reported.
     pub fn stranded_volumes(
         &self,
         store: &impl Store,
@@ -105,11 +106,16 @@ impl UnlockEnvironment {
             }
 
             // One working binding suffices. Otherwise, the newest one explains the failure.
+            if causes.iter().any(Option::is_none) {
+                continue;
+            }
             let cause = match causes.pop() {
                 None => self.unbound_cause(store, device, volume)?,
-                Some(newest) => newest.filter(|_| causes.iter().all(Option::is_some)),
+                Some(newest) => newest,
             };
-            stranded.extend(cause.map(|cause| StrandedVolume { volume: volume.id, cause }));
+            if let Some(cause) = cause {
+                stranded.push(StrandedVolume { volume: volume.id, cause });
+            }
         }
 
         Ok(stranded)
@@ -127,7 +133,8 @@ impl UnlockEnvironment {
             return Ok(Some(StrandingCause::Refused(refusal)));
         }
 
-        // A binding from a version that did not store its servers has none until its next answer.
+        // Earlier releases did not store a binding's servers. The list is then empty until the
+        // binding's next answer, and an empty list does not mean that the servers have moved.
         if !binding.servers.is_empty()
             && !binding.servers.iter().any(|bound| self.is_current(bound))
         {
@@ -139,8 +146,10 @@ impl UnlockEnvironment {
             return Ok(Some(StrandingCause::OutsideNetworks));
         }
 
-        let is_ready = matches!(binding.status, BindingStatus::Ready | BindingStatus::Tested);
-        Ok((!is_ready).then(|| StrandingCause::NotReady {
+        if matches!(binding.status, BindingStatus::Ready | BindingStatus::Tested) {
+            return Ok(None);
+        }
+        Ok(Some(StrandingCause::NotReady {
             status: binding.status,
             explanation: binding.cause.clone(),
         }))
@@ -162,8 +171,10 @@ impl UnlockEnvironment {
 
         // A group may also contain machines with BitLocker or snapd, which are never bound.
         let Some(newest) = volume.key else { return Ok(None) };
-        let stored = key(store, newest.protector, newest.version)?;
-        if stored.is_none_or(|key| key.summary.protector_kind != ProtectorKind::Luks2RecoveryKey) {
+        let stored_key = key(store, newest.protector, newest.version)?;
+        if stored_key
+            .is_none_or(|key| key.summary.protector_kind != ProtectorKind::Luks2RecoveryKey)
+        {
             return Ok(None);
         }
 
@@ -173,8 +184,9 @@ impl UnlockEnvironment {
 
     /// Returns true if a member still answers at the IP address to which `bound` has led.
     ///
-    /// A header contains IP addresses. A new server with the host name of a former one may have
-    /// another IP address, so a name counts only for the same node.
+    /// The volume's header stores IP addresses. A new server that has the host name of a former
+    /// server may have another IP address, so a matching host name counts only if the node is the
+    /// same.
     fn is_current(&self, bound: &UnlockAddress) -> bool {
         let is_ip_address = bound.address.as_str().parse::<SocketAddr>().is_ok();
         self.servers.iter().any(|server| {
@@ -184,7 +196,8 @@ impl UnlockEnvironment {
 }
 
 /// Returns true if a volume is built in and encrypted, and has no local way to unlock unattended.
-/// A binding to another Tang server is no such way, because the agent does not test it.
+/// A binding to another Tang server does not count as an alternative, because the agent does not
+/// test it.
 fn depends_on_binding(volume: &Volume) -> bool {
     let Some((report, _)) = &volume.compliance else { return false };
     let has_key_file =

@@ -14,7 +14,8 @@ use holdfast_core::domain::{
 use crate::StoreError;
 use crate::query::escrow::ownership::claimants;
 use crate::query::{
-    SCAN_RECORDS, Source, device_from, groups_from, merge_targets_from, volume_holders,
+    SCAN_RECORDS, SearchResults, Source, device_from, groups_from, merge_targets_from,
+    volume_holders,
 };
 use crate::records::{Claim, Device};
 
@@ -51,15 +52,18 @@ impl Device {
 
         let previous = std::mem::replace(&mut self.host_name, host_name.clone());
         self.former_host_names.insert(0, previous);
-        let is_current = |name: &Text| name.as_str().eq_ignore_ascii_case(host_name.as_str());
-        self.former_host_names.retain(|name| !name.is_empty() && !is_current(name));
+        self.former_host_names.retain(|name| {
+            !name.is_empty() && !name.as_str().eq_ignore_ascii_case(host_name.as_str())
+        });
         self.former_host_names.truncate(limits::MAX_FORMER_HOST_NAMES);
     }
 
     /// Returns the texts by which a search finds the device: its names and its serial number.
     pub(crate) fn search_texts(&self) -> impl Iterator<Item = &Text> {
-        let texts = [&self.host_name, &self.serial_number].into_iter();
-        texts.chain(&self.former_host_names).filter(|text| !text.is_empty())
+        [&self.host_name, &self.serial_number]
+            .into_iter()
+            .chain(&self.former_host_names)
+            .filter(|text| !text.is_empty())
     }
 }
 
@@ -80,18 +84,20 @@ impl<'a> Candidates<'a> {
         limit: usize,
     ) -> Result<Self, StoreError> {
         let claim = Claim::search(term.as_str());
-        let named = claimants(source, claim, limit)?;
+        let named_devices = claimants(source, claim, limit)?;
 
         let holders = match term.volume_id_bytes() {
             Some(bytes) => volume_holders(source, &bytes, limit)?,
             None => Vec::new(),
         };
-        let is_incomplete = named.len().max(holders.len()) >= limit;
+        let is_incomplete = named_devices.len().max(holders.len()) >= limit;
 
-        // A firmware UUID is among the volume holders, unless it is the id of its device.
-        let with_id = term.volume_id_bytes().and_then(|bytes| DeviceId::from_slice(&bytes).ok());
+        // A firmware UUID is indexed like a volume id, unless the device uses the UUID as its own
+        // id. The term is therefore also tried as a device id.
+        let device_with_id =
+            term.volume_id_bytes().and_then(|bytes| DeviceId::from_slice(&bytes).ok());
         let mut devices: BTreeMap<_, _> =
-            named.into_iter().chain(with_id).map(|id| (id, Vec::new())).collect();
+            named_devices.into_iter().chain(device_with_id).map(|id| (id, Vec::new())).collect();
         for (volume, id) in holders {
             devices.entry(id).or_default().push(volume);
         }
@@ -106,8 +112,12 @@ impl<'a> Candidates<'a> {
         after: Option<DeviceId>,
         limit: usize,
     ) -> Result<Vec<Device>, StoreError> {
-        let ids = self.devices.keys().filter(|id| Some(**id) > after);
-        ids.filter_map(|id| device_from(source, *id).transpose()).take(limit).collect()
+        self.devices
+            .keys()
+            .filter(|id| Some(**id) > after)
+            .filter_map(|id| device_from(source, *id).transpose())
+            .take(limit)
+            .collect()
     }
 
     pub(in crate::query) fn matches(&self, device: &Device) -> bool {
@@ -115,8 +125,8 @@ impl<'a> Candidates<'a> {
             || self.devices.get(&device.id).is_some_and(|volumes| !volumes.is_empty())
     }
 
-    /// Returns true if a candidate matches, unless a visible record into which it was merged
-    /// matches too. One machine is then one result.
+    /// Returns true if a candidate matches and should be listed. A merged record is not listed if a
+    /// visible record into which it was merged matches too, so that each machine appears only once.
     pub(in crate::query) fn is_listed(
         &self,
         source: &impl Source,
@@ -148,7 +158,7 @@ pub(crate) fn matching_devices(
     source: &impl Source,
     term: &SearchTerm,
     scope: &DeviceScope,
-) -> Result<(Vec<MatchedDevice>, bool), StoreError> {
+) -> Result<SearchResults<MatchedDevice>, StoreError> {
     let candidates = Candidates::read(source, term, SCAN_RECORDS)?;
     let is_visible = |groups: &BTreeSet<GroupName>| scope.covers(groups);
 
@@ -171,13 +181,15 @@ pub(crate) fn matching_devices(
     });
     let truncated = candidates.is_incomplete || matches.len() > limits::MAX_REPLY_DEVICES;
 
-    // The oldest matches are kept too, so that new devices cannot displace an existing one.
-    let current = matches.partition_point(|matched| matched.kind != MatchKind::FormerHostName);
-    if current > limits::MAX_REPLY_DEVICES {
+    // If there are too many matches, keep the newest half and the oldest half. Keeping only the
+    // newest would let newly enrolled devices push an existing device out of the result.
+    let current_count =
+        matches.partition_point(|matched| matched.kind != MatchKind::FormerHostName);
+    if current_count > limits::MAX_REPLY_DEVICES {
         let half = limits::MAX_REPLY_DEVICES / 2;
-        matches.drain(half..current - half);
+        matches.drain(half..current_count - half);
     }
     matches.truncate(limits::MAX_REPLY_DEVICES);
 
-    Ok((matches, truncated))
+    Ok(SearchResults { items: matches, truncated })
 }

@@ -18,12 +18,14 @@ use crate::{KeySummary, StateMeta, Store, StoreError};
 
 /// Maximum number of devices whose keys self-service lists for one user account.
 const MAX_DEVICES: usize = 100;
-/// Maximum number of devices that are examined for one account name. A technician has logged
-/// in on many devices that are not theirs.
+/// Maximum number of devices that are examined for one account name. The limit is high because a
+/// technician has logged in on many devices that are not theirs.
 const MAX_CANDIDATES: usize = 10_000;
-/// Maximum number of keys that self-service lists for one device. Windows may ask for an
-/// older key.
+/// Maximum number of keys that self-service lists for one device. Older keys are listed too,
+/// because Windows may ask for one.
 const MAX_KEYS: usize = 20;
+/// A log index after that of every key, which asks whether a user is entitled to any key at all.
+const ANY_KEY_INDEX: u64 = u64::MAX;
 
 /// Returns the keys that a person with these accounts may obtain through self-service: device by
 /// device and volume by volume, the newest first. `excluded_groups` lists the groups that have no
@@ -38,7 +40,7 @@ pub fn self_service_keys(
     let mut devices = BTreeSet::new();
     let now = StateMeta::load(store)?.time;
     for account in accounts {
-        let only = std::slice::from_ref(account);
+        let single_account = std::slice::from_ref(account);
         let mut count = 0;
         for device in claimants(store, Claim::user(account), MAX_CANDIDATES)? {
             if count == MAX_DEVICES {
@@ -50,7 +52,15 @@ pub fn self_service_keys(
                 !entry.assigned_keys.is_empty() && is_account_of(account, &entry.user, &domains)
             });
             if has_assigned_key
-                || entitled_account(store, &claims.users, u64::MAX, only, &domains, now)?.is_some()
+                || entitled_account(
+                    store,
+                    &claims.users,
+                    ANY_KEY_INDEX,
+                    single_account,
+                    &domains,
+                    now,
+                )?
+                .is_some()
             {
                 devices.insert(device);
                 count += 1;
@@ -63,27 +73,31 @@ pub fn self_service_keys(
     let mut summaries = Vec::new();
     for id in devices {
         let Some(device) = device_from(store, id)? else { continue };
-        let mut listed = 0;
-        let mut scanned = 0;
+        let mut listed_count = 0;
+        let mut scanned_count = 0;
 
-        // The volumes that the boot needs come first and gone volumes last, because the last keys
-        // are left out.
+        // The list is cut off after `MAX_KEYS` keys, so the most useful volumes come first: those
+        // that the boot needs, then the other present volumes, then the volumes that are gone.
         let mut volumes: Vec<_> = device.volumes.iter().collect();
         volumes.sort_by_key(|volume| {
             let order = volume.compliance.as_ref().map_or(0, |(report, _)| report.boot_order);
-            (volume.gone, order == 0, order)
+            let is_unused_at_boot = order == 0;
+            (volume.gone, is_unused_at_boot, order)
         });
 
         for volume in volumes {
             let mut next = volume.key;
-            while let Some(at) = next.filter(|_| listed < MAX_KEYS && scanned < SCAN_RECORDS) {
-                let key = referenced_key(store, at)?;
+            while let Some(key_ref) = next
+                && listed_count < MAX_KEYS
+                && scanned_count < SCAN_RECORDS
+            {
+                let key = referenced_key(store, key_ref)?;
                 next = key.previous;
-                scanned += 1;
+                scanned_count += 1;
 
                 let others = BootLayout::of(&key, &device).other_keys(store)?;
                 if !user.obtainable(store, &key, &others)?.is_empty() {
-                    listed += 1;
+                    listed_count += 1;
                     summaries.push(summary_of(store, &key, &device)?);
                 }
             }
@@ -116,23 +130,25 @@ impl<'a> SelfServiceUser<'a> {
         requested: &KeyRecord,
         others: &[KeyRef],
     ) -> Result<Vec<(KeyRecord, &'a User)>, StoreError> {
-        let Some(account) = self.account(source, requested)? else { return Ok(Vec::new()) };
+        let Some(account) = self.find_entitling_account(source, requested)? else {
+            return Ok(Vec::new());
+        };
 
-        let mut entitled = vec![(requested.clone(), account)];
-        for at in others {
-            if let Some(key) = key_record(source, at.protector, at.version)?
-                && let Some(account) = self.account(source, &key)?
+        let mut entitled_keys = vec![(requested.clone(), account)];
+        for key_ref in others {
+            if let Some(key) = key_record(source, key_ref.protector, key_ref.version)?
+                && let Some(account) = self.find_entitling_account(source, &key)?
             {
-                entitled.push((key, account));
+                entitled_keys.push((key, account));
             }
         }
 
-        for (key, _) in &entitled {
+        for (key, _) in &entitled_keys {
             if is_withheld(source, key, self.excluded_groups)? {
                 return Ok(Vec::new());
             }
         }
-        Ok(entitled)
+        Ok(entitled_keys)
     }
 
     /// Returns the imported keys of a device that the person may obtain, the newest first.
@@ -142,8 +158,11 @@ impl<'a> SelfServiceUser<'a> {
         device: &Device,
     ) -> Result<Vec<KeyRecord>, StoreError> {
         let entries = claims_from(source, device.id)?.users.entries;
-        let assigned = entries.iter().flat_map(|entry| &entry.assigned_keys);
-        let ids: BTreeSet<ProtectorId> = assigned.map(|key| key.protector).collect();
+        let ids: BTreeSet<ProtectorId> = entries
+            .iter()
+            .flat_map(|entry| &entry.assigned_keys)
+            .map(|key| key.protector)
+            .collect();
 
         let mut keys = Vec::new();
         for id in ids {
@@ -158,8 +177,10 @@ impl<'a> SelfServiceUser<'a> {
         Ok(keys)
     }
 
-    /// Returns the key that the person means by an id. That is the newest version, unless the
-    /// person has the imported one, which a device must not hide by escrowing under the same id.
+    /// Returns the key that the person means by an id. This is normally the newest version. The
+    /// imported version is preferred if the person is entitled to it, and the newest version is
+    /// either on another device or not theirs. Otherwise a device could hide an imported key by
+    /// escrowing another key under the same id.
     pub(crate) fn requested_key(
         &self,
         source: &impl Source,
@@ -167,18 +188,20 @@ impl<'a> SelfServiceUser<'a> {
     ) -> Result<Option<KeyRecord>, StoreError> {
         let Some(newest) = key_record(source, id, KeyVersion::NONE)? else { return Ok(None) };
         if let Some(imported) = key_record(source, id, KeyVersion::IMPORTED)?
-            && self.account(source, &imported)?.is_some()
-            && (newest.device != imported.device || self.account(source, &newest)?.is_none())
+            && self.find_entitling_account(source, &imported)?.is_some()
+            && (newest.device != imported.device
+                || self.find_entitling_account(source, &newest)?.is_none())
         {
             return Ok(Some(imported));
         }
         Ok(Some(newest))
     }
 
-    /// Returns the account that entitles the person to a key, under the removals of all its
-    /// holders: one to which the key is assigned if it was imported, and otherwise one that has
-    /// self-service on the device which escrowed it.
-    fn account(
+    /// Returns the account that entitles the person to a key. For an imported key, this is an
+    /// account to which the key is assigned. For any other key, it is an account that has
+    /// self-service on the device that escrowed the key. An account that was removed from any
+    /// holder of the key does not count.
+    fn find_entitling_account(
         &self,
         source: &impl Source,
         key: &KeyRecord,

@@ -12,7 +12,7 @@ use crate::query::{
 use crate::records::ErasureStage;
 use crate::{Destination, Forwarded, StateMeta, Store, StoreError, Table};
 
-/// The oldest audit records that may be dropped, and what keeps the next one.
+/// The oldest audit records that may be dropped, and the reason why the next record is kept.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DroppablePrefix {
     /// The records in order, at most [`limits::MAX_ARCHIVED_RECORDS`].
@@ -50,25 +50,27 @@ pub(crate) fn droppable_prefix_from(
     let Some(days) = setting_days_from(source, "retention.audit_days")? else { return Ok(prefix) };
     let now = meta.verified_days(now, days);
 
-    // An archive would preserve what a running erasure is about to remove.
+    // Archive nothing while an erasure is running, because the archive would preserve the data that
+    // the erasure is about to remove.
     if erasures_from(source)?.iter().any(|erasure| erasure.stage != ErasureStage::Finished) {
         return Ok(prefix);
     }
 
-    let first = keys::sequence(meta.audit_start().sequence.saturating_add(1));
-    let oldest = source.range(Table::Audit, &[], &first, limits::MAX_ARCHIVED_RECORDS)?;
+    let start = keys::sequence(meta.audit_start().sequence.saturating_add(1));
+    let oldest_records = source.range(Table::Audit, &[], &start, limits::MAX_ARCHIVED_RECORDS)?;
     let forwarded = forwarded_from(source)?;
 
-    let mut checked = BTreeSet::new();
-    for record in decode_records::<AuditRecord>(Table::Audit, &oldest)? {
+    let mut checked_devices = BTreeSet::new();
+    for record in decode_records::<AuditRecord>(Table::Audit, &oldest_records)? {
         if now < record.time.plus_days(days) {
             break;
         }
 
-        let behind = feeds.iter().find(|feed| !is_delivered(&forwarded, **feed, record.sequence));
-        prefix.blocker = behind.copied().map(ArchiveBlocker::Feed);
+        let lagging_feed =
+            feeds.iter().find(|feed| !is_delivered(&forwarded, **feed, record.sequence));
+        prefix.blocker = lagging_feed.copied().map(ArchiveBlocker::Feed);
         if let Some(device) = record.device
-            && checked.insert(device)
+            && checked_devices.insert(device)
             && device_restrictions(source, device)?.hold.is_some()
         {
             prefix.blocker = Some(ArchiveBlocker::Hold(device));

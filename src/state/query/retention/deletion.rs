@@ -3,7 +3,7 @@
 
 use holdfast_core::domain::{
     AuditCode, AuditDetails, Detail, DeviceId, DeviceScope, EncryptionState, ProtectorId,
-    Timestamp, limits,
+    Timestamp, VolumeId, limits,
 };
 
 use crate::bounds::MAX_EXAMINED_LINKS;
@@ -20,9 +20,10 @@ impl Deletion {
     /// Returns the earliest time at which the device is deleted. The time moves later for each day
     /// on which the cluster is down.
     pub fn due_at(&self, meta: &StateMeta) -> Timestamp {
-        let left = u32::try_from(self.due_day.saturating_sub(meta.waiting_days));
-        let counted = meta.waiting_day_began.plus_days(left.unwrap_or(u32::MAX));
-        counted.max(self.scheduled_at.plus_days(limits::DELETION_WAIT_DAYS))
+        let days_left =
+            u32::try_from(self.due_day.saturating_sub(meta.waiting_days)).unwrap_or(u32::MAX);
+        let counted_end = meta.waiting_day_began.plus_days(days_left);
+        counted_end.max(self.scheduled_at.plus_days(limits::DELETION_WAIT_DAYS))
     }
 
     /// Returns whether the waiting period has ended, by the clock, in elapsed time and in counted
@@ -108,8 +109,8 @@ pub(crate) fn deletion_blocker(
 ) -> Result<Option<Rejection>, StoreError> {
     let source = &DeviceCache::new(source);
     let Some(device) = device_from(source, id)? else { return Ok(Some(Rejection::UnknownDevice)) };
-    if let Some(into) = device.merged_into {
-        return Ok(Some(Rejection::DeletionMerged(into)));
+    if let Some(target) = device.merged_into {
+        return Ok(Some(Rejection::DeletionMerged(target)));
     }
 
     let records = with_merged(source, device)?;
@@ -121,7 +122,8 @@ pub(crate) fn deletion_blocker(
         return Ok(Some(Rejection::DeletionHeld));
     }
 
-    // The device may be the only link between an imported record and the keys that it restricts.
+    // Check the restrictions of the device's imported records as well as its own. The device may be
+    // the only link between an imported record and the keys that this record restricts.
     let imports = restricting_imports(source, id)?;
     for origin in std::iter::once(id).chain(imports.records) {
         let restrictions = device_restrictions(source, origin)?;
@@ -144,8 +146,9 @@ pub(crate) fn deletion_blocker(
 
 /// Returns why another holder prevents the deletion of a key, or `None` if none does.
 fn holder_blocker(source: &impl Source, key: &KeyRecord) -> Result<Option<Rejection>, StoreError> {
-    // All devices from one image may have its key, and must not keep each other permanently. Once
-    // an administrator has declared the image, all holders are therefore examined.
+    // All devices from one image may have the image's key. If the search were limited, it would
+    // always be incomplete, and none of these devices could ever be deleted. Once an administrator
+    // has declared the image, all holders are therefore examined.
     let limit = if is_cloned(source, key.volume)? { usize::MAX } else { MAX_EXAMINED_LINKS };
     let holders = key_holders(source, key, limit)?;
 
@@ -155,10 +158,11 @@ fn holder_blocker(source: &impl Source, key: &KeyRecord) -> Result<Option<Reject
             return Ok(Some(Rejection::DeletionHeld));
         }
 
-        // A reinstalled machine relies on the key until it has replaced it, and a lost one may be
-        // found.
+        // Keep the key for a lost holder, because the machine may be found. Keep it for an active
+        // holder that still relies on it, as a reinstalled machine does until it has replaced the
+        // key.
         let may_return = holder.state() == DeviceState::Lost && holder.retired.is_none();
-        if may_return || holder.state() == DeviceState::Active && may_rely_on(&holder, key) {
+        if may_return || (holder.state() == DeviceState::Active && may_rely_on(&holder, key)) {
             return Ok(Some(Rejection::DeletionKeyInUse(id)));
         }
     }
@@ -166,26 +170,31 @@ fn holder_blocker(source: &impl Source, key: &KeyRecord) -> Result<Option<Reject
     Ok(holders.is_incomplete.then_some(Rejection::DeletionTooManyLinks))
 }
 
-/// Returns true if a device reports a key. If it cannot, having the key's volume without a key of
-/// its own suffices. Any encrypted volume may be that of an imported key.
+/// Returns true if a device may rely on a key. It does if it reports the key. If it cannot report
+/// the key, it may rely on it whenever it has the key's volume and no key of its own for that
+/// volume.
 fn may_rely_on(device: &Device, key: &KeyRecord) -> bool {
-    let has_only_this_key = |id| {
-        let cannot_report = !key.is_reportable() || device.may_have_unlisted_keys(id);
-        cannot_report
-            && device.volume(id).is_some_and(|volume| !volume.gone && !volume.has_own_key())
-    };
-
-    // The volume ids of an import's source need not be those of the agent.
+    // An imported key may belong to any encrypted volume of the device, because the import's source
+    // and the agent may use different volume ids.
     let mut volumes = key.volumes();
     if key.is_imported() {
-        let encrypted = device.volumes.iter().filter(|volume| {
-            let report = volume.compliance.as_ref().map(|(report, _)| report);
-            report.is_some_and(|report| report.encryption != EncryptionState::NotEncrypted)
-        });
-        volumes.extend(encrypted.map(|volume| volume.id));
+        for volume in &device.volumes {
+            if let Some((report, _)) = &volume.compliance
+                && report.encryption != EncryptionState::NotEncrypted
+            {
+                volumes.insert(volume.id);
+            }
+        }
     }
 
-    device.volume_with(key.at.protector).is_some() || volumes.into_iter().any(has_only_this_key)
+    device.volume_with(key.at.protector).is_some()
+        || volumes.into_iter().any(|id| may_have_only_key(device, id, key))
+}
+
+/// Returns true if a device has a volume without a key of its own, and cannot report `key` on it.
+fn may_have_only_key(device: &Device, id: VolumeId, key: &KeyRecord) -> bool {
+    let cannot_report = !key.is_reportable() || device.may_have_unlisted_keys(id);
+    cannot_report && device.volume(id).is_some_and(|volume| !volume.gone && !volume.has_own_key())
 }
 
 /// Returns why a scheduled deletion must be cancelled, or `None` if it remains valid.
@@ -200,9 +209,11 @@ pub(crate) fn cancellation_cause_from(
     source: &impl Source,
     deletion: &Deletion,
 ) -> Result<Option<AuditDetails>, StoreError> {
-    let cause = |code| AuditDetails::of(Detail::Cause, code);
+    let details_with_cause = |code| AuditDetails::of(Detail::Cause, code);
     if let Some(blocker) = deletion_blocker(source, deletion.device)? {
-        return Ok(Some(cause(AuditCode::Undeletable).with(Detail::Blocker, blocker.reason())));
+        return Ok(Some(
+            details_with_cause(AuditCode::Undeletable).with(Detail::Blocker, blocker.reason()),
+        ));
     }
 
     for actor in &deletion.administrators {
@@ -210,7 +221,9 @@ pub(crate) fn cancellation_cause_from(
         if !is_still_administrator(source, actor)?
             || crate::query::denied_by(source, actor, certificate)?.is_some()
         {
-            return Ok(Some(cause(AuditCode::AdministratorRevoked).with(Detail::Identity, actor)));
+            return Ok(Some(
+                details_with_cause(AuditCode::AdministratorRevoked).with(Detail::Identity, actor),
+            ));
         }
     }
 

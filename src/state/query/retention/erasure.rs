@@ -38,9 +38,17 @@ pub(crate) struct RecordErasure {
 pub(crate) struct ErasureRules<'a> {
     person: &'a DataSubject,
     domains: UserDomains,
-    /// The minimum age of a privileged action whose participants can be erased, in days, and the
-    /// time against which it is checked; `None` if none can be erased.
-    minimum_age: Option<(u32, Timestamp)>,
+    /// The minimum age of a privileged action whose participants can be erased; `None` if none can
+    /// be erased.
+    minimum_age: Option<MinimumAge>,
+}
+
+/// An age that an audit record must have reached.
+#[derive(Clone, Copy)]
+struct MinimumAge {
+    days: u32,
+    /// The time against which the age is checked.
+    now: Timestamp,
 }
 
 impl<'a> ErasureRules<'a> {
@@ -49,11 +57,15 @@ impl<'a> ErasureRules<'a> {
         meta: &StateMeta,
         person: &'a DataSubject,
     ) -> Result<Self, StoreError> {
-        // An erasure can wait in its queue while the person is given a role again.
+        // Check the roles again, because the person may have been given a role while the erasure
+        // waited in its queue.
         let has_role = credential_with_role(source, person)?.is_some();
         let days = setting_days_from(source, "retention.privileged_caller_days")?;
-        let with_time = |days| (days, meta.verified_days(meta.time, days));
-        let minimum_age = days.filter(|_| !has_role).map(with_time);
+        let minimum_age = if has_role {
+            None
+        } else {
+            days.map(|days| MinimumAge { days, now: meta.verified_days(meta.time, days) })
+        };
 
         Ok(Self { person, domains: user_domains_from(source)?, minimum_age })
     }
@@ -75,20 +87,25 @@ impl<'a> ErasureRules<'a> {
             Some(device) => device_restrictions(source, device)?.hold.is_some(),
             None => false,
         };
-        let is_old = minimum_age.is_some_and(|(days, now)| now >= record.time.plus_days(days));
+        let is_old = minimum_age.is_some_and(|age| age.now >= record.time.plus_days(age.days));
 
-        let (erases_caller, erases_subject, cause) = if is_held {
-            (false, false, KeptBecause::LegalHold)
+        let effect = if is_held {
+            RecordErasure {
+                erases_caller: false,
+                erases_subject: false,
+                kept: Some(KeptBecause::LegalHold),
+            }
         } else if is_privileged(record) && !is_old {
-            // What a person did in a role stays whole, even if it names their own account.
+            // If the person performed the privileged action, the whole record is kept, even if it
+            // names their own account. Their name is erased only if the action merely concerned
+            // them.
             let is_concerned = is_subject && !is_caller && person.is_concerned(record, domains);
-            (false, is_concerned, KeptBecause::PrivilegedAction)
+            let kept = if is_concerned { None } else { Some(KeptBecause::PrivilegedAction) };
+            RecordErasure { erases_caller: false, erases_subject: is_concerned, kept }
         } else {
-            (is_caller, is_subject, KeptBecause::PrivilegedAction)
+            RecordErasure { erases_caller: is_caller, erases_subject: is_subject, kept: None }
         };
-
-        let kept = ((erases_caller, erases_subject) != (is_caller, is_subject)).then_some(cause);
-        Ok(Some(RecordErasure { erases_caller, erases_subject, kept }))
+        Ok(Some(effect))
     }
 }
 
@@ -98,16 +115,18 @@ fn is_privileged(record: &AuditRecord) -> bool {
         record.caller_kind,
         CallerKind::Operator | CallerKind::Oidc | CallerKind::Directory
     );
-    // The record of a login by link lists no roles, but only staff have a certificate.
+    // The record of a login by link lists no roles. A certificate therefore counts as having a
+    // role, because only staff have certificates.
     let has_role = record.details.has(Detail::Roles) || record.caller_kind == CallerKind::Operator;
 
     let is_routine = matches!(record.action, AuditAction::Refuse | AuditAction::Logout)
-        || record.action == AuditAction::Login && !has_role;
+        || (record.action == AuditAction::Login && !has_role);
     is_staff && !is_routine
 }
 
-/// Returns a credential of the person that still has a role. The groups of a login are known only
-/// as of its last use, so they no longer count once the login is denied.
+/// Returns a credential of the person that still has a role. For a denied login, the roles of its
+/// groups do not count, because its groups are known only as of its last use and can no longer be
+/// updated.
 pub(crate) fn credential_with_role<'a>(
     source: &impl Source,
     person: &'a DataSubject,
@@ -205,10 +224,10 @@ pub(crate) fn due_erasure_from(
 
     let forwarded = forwarded_from(source)?;
     let owes_mail = forwarded.mail_pending.first().is_some_and(|first| *first <= oldest.number);
-    let has_received = |feed: &Destination| {
+    let is_delivered = feeds.iter().all(|feed| {
         oldest.number <= forwarded.last(*feed) && !(*feed == Destination::Mail && owes_mail)
-    };
-    Ok(feeds.iter().all(has_received).then_some(oldest))
+    });
+    Ok(is_delivered.then_some(oldest))
 }
 
 /// Returns the first `limit` stored audit records after the record `sequence`. Archived records are
@@ -218,13 +237,13 @@ pub(crate) fn stored_audit_records_after(
     sequence: u64,
     limit: usize,
 ) -> Result<Vec<AuditRecord>, StoreError> {
-    let from = keys::sequence(sequence.saturating_add(1));
-    decode_records(Table::Audit, &source.range(Table::Audit, &[], &from, limit)?)
+    let start = keys::sequence(sequence.saturating_add(1));
+    decode_records(Table::Audit, &source.range(Table::Audit, &[], &start, limit)?)
 }
 
-/// Checks that the state knows each of the person's logins or, if none is named, the account, so
-/// that a typing error is not mistaken for a completed erasure. This may read the whole audit log,
-/// which is why it is not a rule of the state machine.
+/// Checks that the state knows the person, so that a typing error is not mistaken for a completed
+/// erasure. If logins are named, each of them must be known. Otherwise the account must be known.
+/// This may read the whole audit log, which is why it is not a rule of the state machine.
 pub fn check_person_is_known(
     store: &impl Store,
     person: &DataSubject,
@@ -236,18 +255,21 @@ pub fn check_person_is_known(
         return Ok(if is_known { Ok(()) } else { Err(Rejection::NothingToErase) });
     }
 
-    let mut unknown = person.logins.clone();
+    let mut unknown_logins = person.logins.clone();
     any_audit_record(store, |record| {
         let reason = record.reason.as_ref().map_or("", Reason::text);
-        unknown.retain(|login| {
+        unknown_logins.retain(|login| {
             record.actor.as_ref() != Some(login)
                 && !has_login_in_details(&record.details, login)
                 && !has_login(reason, login)
         });
-        unknown.is_empty()
+        unknown_logins.is_empty()
     })?;
 
-    Ok(unknown.pop_first().map_or(Ok(()), |login| Err(Rejection::UnknownLogin(login))))
+    match unknown_logins.pop_first() {
+        Some(login) => Ok(Err(Rejection::UnknownLogin(login))),
+        None => Ok(Ok(())),
+    }
 }
 
 /// Reads the audit log until `matches` is true for a record, and returns whether it was.

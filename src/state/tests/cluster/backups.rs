@@ -225,7 +225,7 @@ fn needs_approval(rig: &mut Rig, key: u8) -> bool {
 
 fn unplaced(rig: &Rig) -> Vec<holdfast_core::domain::DeviceId> {
     let state = Some(DeviceState::Unplaced);
-    let (listed, _) = query::devices_in(rig.store(), None, 9, 9, None, state, |_| true).unwrap();
+    let listed = query::devices_in(rig.store(), None, 9, 9, None, state, |_| true).unwrap().devices;
     assert_eq!(rig.machine.meta().unplaced, listed.len() as u64);
     listed.into_iter().map(|(device, _)| device.id).collect()
 }

@@ -347,5 +347,5 @@ fn open_approvals_are_limited_and_closed_ones_are_evicted() {
     assert_eq!(rig.machine.meta().approvals_kept, 1);
 
     let meta = rig.machine.meta();
-    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
+    assert_eq!(Digest::recount(rig.store().records()), meta.record_totals());
 }

@@ -333,7 +333,7 @@ fn check(steps: &[Step], cuts: &[usize], restore_at: prop::sample::Index) {
     check_invariants(&model);
     check_record(single.store(), &model);
     let meta = single.meta();
-    assert_eq!(Digest::recount(single.store().records()), (meta.sum, meta.records));
+    assert_eq!(Digest::recount(single.store().records()), meta.record_totals());
     assert_eq!(
         meta.approvals_kept,
         query::approvals(single.store().as_ref(), None, usize::MAX).unwrap().len() as u64

@@ -144,8 +144,8 @@ fn group_search_stops_at_the_scan_limit_and_returns_a_cursor() {
         let in_berlin = |groups: &std::collections::BTreeSet<GroupName>| groups.contains(&berlin);
         let page =
             query::devices_in(rig.store(), after.map(device), limit, most, None, None, in_berlin);
-        let (page, last_scanned) = page.unwrap();
-        (page.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>(), last_scanned)
+        let query::ScannedDevices { devices, last_scanned } = page.unwrap();
+        (devices.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>(), last_scanned)
     };
 
     assert_eq!(search(None, 9, 100), (vec![device(2), device(3), device(8)], None));
@@ -170,7 +170,7 @@ fn a_device_is_found_by_its_host_name_whatever_its_case_and_without_its_domain()
 
     let called = |name| {
         let page = query::devices_in(rig.store(), None, 9, 100, Some(&term(name)), None, |_| true);
-        page.unwrap().0.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>()
+        page.unwrap().devices.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>()
     };
 
     assert_eq!(called("pc-123"), [device(1), device(2)]);

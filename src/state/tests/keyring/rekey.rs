@@ -32,7 +32,7 @@ fn rekey_rewraps_all_private_keys_and_changes_nothing_else() {
     assert_eq!(record.details.to_string(), "3 of 5 shares, set 5555555555555555");
 
     let meta = rig.machine.meta();
-    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
+    assert_eq!(Digest::recount(rig.store().records()), meta.record_totals());
 }
 
 #[test]

@@ -81,7 +81,7 @@ fn first_seal_record_is_kept_until_the_unseal() {
     rig.accept(operator(ROOT), unseal(2));
     assert_eq!(query::seal(rig.store()).unwrap(), None);
     let meta = rig.machine.meta();
-    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
+    assert_eq!(Digest::recount(rig.store().records()), meta.record_totals());
     assert_eq!((meta.seals, meta.sealed), (2, false));
 }
 

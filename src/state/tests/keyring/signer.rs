@@ -27,7 +27,7 @@ fn a_renewal_replaces_the_certificate_and_keeps_the_key_and_every_epoch() {
     assert_eq!(record.details, AuditDetails::of(Detail::Certificate, Fingerprint::of(b"next")));
 
     let meta = rig.machine.meta();
-    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
+    assert_eq!(Digest::recount(rig.store().records()), meta.record_totals());
 }
 
 #[test]

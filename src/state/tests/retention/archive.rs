@@ -57,7 +57,7 @@ fn only_an_old_prefix_with_the_right_hash_is_dropped_and_the_rest_verifies() {
     let first = first.map(|span| span.start);
     assert_eq!(first.unwrap(), old + 1);
 
-    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
+    assert_eq!(Digest::recount(rig.store().records()), meta.record_totals());
     rig.disclose(2, 0);
 }
 

@@ -79,7 +79,7 @@ fn a_deletion_removes_every_record_in_steps_and_names_each_key() {
 
     let meta = rig.machine.meta().clone();
     assert_eq!((meta.deletions, meta.approvals_kept, meta.keys_deleted), (0, 0, versions as u64));
-    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
+    assert_eq!(Digest::recount(rig.store().records()), meta.record_totals());
 
     let records = query::audit_records(rig.store(), before + 1, u64::MAX, 999).unwrap();
     let named = records.iter().filter(|record| record.action == AuditAction::KeyDelete);
