@@ -16,9 +16,16 @@ pub(crate) struct ExemptDevices(BTreeMap<DeviceId, ExemptDevice>);
 #[derive(Debug, Default)]
 struct ExemptDevice {
     exemptions: DeviceExemptions,
-    /// The volumes of the device's last report, with their findings. Its row has neither, because
-    /// few devices need them.
-    reported: Vec<(VolumeId, Vec<FindingRecord>)>,
+    /// The volumes of the device's last report, with their findings. They are kept here instead of
+    /// in the device's table row, because few devices need them.
+    reported: Vec<VolumeFindings>,
+}
+
+/// The findings of one volume in a device's last report.
+#[derive(Debug)]
+struct VolumeFindings {
+    id: VolumeId,
+    findings: Vec<FindingRecord>,
 }
 
 /// The exemptions of a device and its volumes at one time.
@@ -42,6 +49,7 @@ impl ExemptDevices {
 
     /// Reads the reported volumes of all devices in the table.
     pub(crate) fn read_volumes(&mut self, store: &impl Store) -> Result<(), StoreError> {
+        // Copy the ids first, because the loop modifies the table.
         for id in self.0.keys().copied().collect::<Vec<_>>() {
             if let Some(device) = query::device(store, id)? {
                 self.update_volumes(&device);
@@ -52,15 +60,17 @@ impl ExemptDevices {
 
     /// Records the reported volumes of a device, if it is in the table.
     pub(crate) fn update_volumes(&mut self, device: &Device) {
-        if let Some(known) = self.0.get_mut(&device.id) {
-            known.reported =
-                device.reported().map(|volume| (volume.id, volume.present_findings())).collect();
+        if let Some(exempt_device) = self.0.get_mut(&device.id) {
+            exempt_device.reported = device
+                .reported()
+                .map(|volume| VolumeFindings { id: volume.id, findings: volume.present_findings() })
+                .collect();
         }
     }
 
     /// Returns the exemptions of a device and its volumes, or `None` if there are none.
     pub(crate) fn get(&self, device: DeviceId) -> Option<&DeviceExemptions> {
-        self.0.get(&device).map(|known| &known.exemptions)
+        self.0.get(&device).map(|exempt_device| &exempt_device.exemptions)
     }
 
     /// Returns the exemption of a whole device, and for each volume in its last report the
@@ -70,12 +80,15 @@ impl ExemptDevices {
             return ExemptionsInForce::default();
         };
 
-        let volumes = exemptions.of_volumes(reported.iter().map(|(id, _)| *id), now);
-        let covered = reported.iter().map(|(id, findings)| exemptions.covered(*id, findings, now));
+        let volumes = exemptions.of_volumes(reported.iter().map(|volume| volume.id), now);
+        let covered = reported
+            .iter()
+            .map(|volume| exemptions.covered(volume.id, &volume.findings, now))
+            .collect();
         ExemptionsInForce {
             device: exemptions.of(&ExemptionSubject::Device, now),
             volumes,
-            covered: covered.collect(),
+            covered,
         }
     }
 }

@@ -39,16 +39,26 @@ impl Exemptions {
             return Exemption::None;
         }
 
-        let exemption_of = |user: &str| {
-            let records = [None, Some(device)].map(|scope| {
-                let named = self.of_users.get(&(scope, account_name(user).to_ascii_lowercase()))?;
-                let user: User = user.parse().ok()?;
-                let matching = named.iter().filter(|record| record.is_for(&user, &self.domains));
-                matching.max_by_key(|record| record.at)
-            });
-            records.into_iter().flatten().map(|record| record.grants(now)).max().unwrap_or_default()
-        };
+        users.into_iter().map(|user| self.for_user(device, user, now)).min().unwrap_or_default()
+    }
 
-        users.into_iter().map(exemption_of).min().unwrap_or_default()
+    /// Returns the stronger of a user's exemptions on all devices and on this one.
+    fn for_user(&self, device: DeviceId, user: &str, now: Timestamp) -> Exemption {
+        [None, Some(device)]
+            .into_iter()
+            .filter_map(|scope| self.newest_record(scope, user))
+            .map(|record| record.grants(now))
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// Returns the newest record for a user on one device, or on all devices if `scope` is `None`.
+    fn newest_record(&self, scope: Option<DeviceId>, user: &str) -> Option<&ExemptionRecord> {
+        let records = self.of_users.get(&(scope, account_name(user).to_ascii_lowercase()))?;
+        let user: User = user.parse().ok()?;
+        records
+            .iter()
+            .filter(|record| record.is_for(&user, &self.domains))
+            .max_by_key(|record| record.at)
     }
 }

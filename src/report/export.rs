@@ -107,8 +107,15 @@ pub struct Exporter {
     exemptions: Exemptions,
     exempt_devices: ExemptDevices,
     /// Each distinct set of groups that a device is in, with its effective policy.
-    sets: Vec<(BTreeSet<GroupName>, DevicePolicy)>,
+    sets: Vec<GroupSet>,
     set_of: BTreeMap<DeviceId, usize>,
+}
+
+/// A distinct set of device groups, with its effective compliance policy.
+#[derive(Debug, Default)]
+struct GroupSet {
+    names: BTreeSet<GroupName>,
+    policy: DevicePolicy,
 }
 
 impl Exporter {
@@ -120,7 +127,7 @@ impl Exporter {
             policy: None,
             exemptions: Exemptions::new(domains),
             exempt_devices: ExemptDevices::default(),
-            sets: vec![Default::default()],
+            sets: vec![GroupSet::default()],
             set_of: BTreeMap::new(),
         }
     }
@@ -130,32 +137,34 @@ impl Exporter {
     pub fn load(&mut self, record: ExportedRecord) -> Option<ExportLine> {
         match record {
             ExportedRecord::Groups(device, names) if !names.is_empty() => {
-                let before = self.set_of.get(&device).and_then(|number| self.sets.get(*number));
-                let combined = before.into_iter().flat_map(|(names, _)| names.clone()).chain(names);
-                let combined: BTreeSet<_> = combined.collect();
+                let mut all_names =
+                    self.group_set(device).map(|set| set.names.clone()).unwrap_or_default();
+                all_names.extend(names);
 
-                let number = match self.sets.iter().position(|(names, _)| *names == combined) {
+                let number = match self.sets.iter().position(|set| set.names == all_names) {
                     Some(number) => number,
                     None => {
-                        self.sets.push((combined, DevicePolicy::default()));
+                        self.sets
+                            .push(GroupSet { names: all_names, policy: DevicePolicy::default() });
                         self.sets.len() - 1
                     }
                 };
                 self.set_of.insert(device, number);
                 None
             }
-            // Policies arrive in version order, so the last one is in force.
+            // Policies arrive in version order, so the policy that is loaded last is the one in
+            // force.
             ExportedRecord::Policy(version) => {
                 self.policy = Some(version);
                 None
             }
             ExportedRecord::Exemption(record) => {
-                let line = exemption(&record);
+                let line = exemption_cells(&record);
                 self.exempt_devices.add(&record);
                 self.exemptions.add(record);
                 Some((ExportTable::Exemptions, line))
             }
-            ExportedRecord::Total(total) => Some((ExportTable::Days, day(&total))),
+            ExportedRecord::Total(total) => Some((ExportTable::Days, day_cells(&total))),
             ExportedRecord::Groups(..)
             | ExportedRecord::Device(_)
             | ExportedRecord::Key(_)
@@ -171,10 +180,12 @@ impl Exporter {
         index: u64,
         age: Duration,
     ) -> Result<ExportLine, StoreError> {
-        let policy = self.policy.as_ref().map(parsed_policy).transpose()?;
-        let policy = policy.unwrap_or_else(CompliancePolicy::built_in);
-        for (names, effective) in &mut self.sets {
-            *effective = policy.for_groups(names);
+        let policy = match &self.policy {
+            Some(version) => parsed_policy(version)?,
+            None => CompliancePolicy::built_in(),
+        };
+        for set in &mut self.sets {
+            set.policy = policy.for_groups(&set.names);
         }
 
         let line = vec![
@@ -182,8 +193,8 @@ impl Exporter {
             cluster.to_string().into(),
             index.into(),
             self.policy.as_ref().map_or(0, |policy| policy.version).into(),
-            // A server that has had no contact with a quorum since it started does not know how
-            // stale it is.
+            // `Duration::MAX` means that the server has had no contact with a quorum since it
+            // started. It does not know how stale its data is, so the cell is left empty.
             if age == Duration::MAX { "".into() } else { age.as_secs().into() },
         ];
         Ok((ExportTable::Export, line))
@@ -198,9 +209,9 @@ impl Exporter {
     ) -> Result<Vec<ExportLine>, StoreError> {
         Ok(match record {
             ExportedRecord::Device(device) if device.id == DeviceId::SETUP_CHECK => Vec::new(),
-            ExportedRecord::Device(device) => self.device(store, device)?,
-            ExportedRecord::Key(exported) => vec![(ExportTable::Keys, key(exported))],
-            ExportedRecord::Audit(record) => vec![(ExportTable::Audit, audit(record))],
+            ExportedRecord::Device(device) => self.device_lines(store, device)?,
+            ExportedRecord::Key(key) => vec![(ExportTable::Keys, key_cells(key))],
+            ExportedRecord::Audit(record) => vec![(ExportTable::Audit, audit_cells(record))],
             ExportedRecord::Groups(..)
             | ExportedRecord::Policy(_)
             | ExportedRecord::Exemption(_)
@@ -208,55 +219,78 @@ impl Exporter {
         })
     }
 
-    fn device(&self, store: &impl Store, device: &Device) -> Result<Vec<ExportLine>, StoreError> {
-        let set = self.set_of.get(&device.id).and_then(|number| self.sets.get(*number));
-        let Some((groups, policy)) = set.or(self.sets.first()) else { return Ok(Vec::new()) };
+    /// Returns the set of groups of a device, or `None` if no groups were loaded for it.
+    fn group_set(&self, device: DeviceId) -> Option<&GroupSet> {
+        self.sets.get(*self.set_of.get(&device)?)
+    }
+
+    fn device_lines(
+        &self,
+        store: &impl Store,
+        device: &Device,
+    ) -> Result<Vec<ExportLine>, StoreError> {
+        // A device without groups uses the first set, which is the empty set.
+        let Some(set) = self.group_set(device.id).or(self.sets.first()) else {
+            return Ok(Vec::new());
+        };
 
         let users: Vec<_> = device.users.iter().map(ToString::to_string).collect();
         let main_users = users.iter().take(device.main_users().len()).map(String::as_str);
         let exemption = self.exemptions.for_device(device.id, main_users, self.now);
         let none = Default::default();
         let device_exemptions = self.exempt_devices.get(device.id).unwrap_or(&none);
-        let judged =
-            DeviceEvaluation::of(store, device, policy, exemption, device_exemptions, self.now)?;
+        let evaluation = DeviceEvaluation::of(
+            store,
+            device,
+            &set.policy,
+            exemption,
+            device_exemptions,
+            self.now,
+        )?;
 
-        let groups: Vec<_> = groups.iter().map(ToString::to_string).collect();
-        let counted_apart = device.state().report_status();
-        let id = || Cell::from(device.id.to_string());
+        let groups: Vec<_> = set.names.iter().map(ToString::to_string).collect();
+        let state_status = device.state().report_status();
+        let device_id_cell = || Cell::from(device.id.to_string());
         let mut lines = vec![(
             ExportTable::Devices,
             vec![
-                id(),
+                device_id_cell(),
                 device.host_name.to_string().into(),
                 device.operating_system.to_string().into(),
                 device.manufacturer.to_string().into(),
                 device.model.to_string().into(),
                 device.serial_number.to_string().into(),
-                flag(device.is_portable),
-                flag(device.has_tpm),
-                counted_apart.unwrap_or(judged.verdict.status.as_str()).into(),
-                super::kinds::exemption(judged.exemption).into(),
+                flag_cell(device.is_portable),
+                flag_cell(device.has_tpm),
+                state_status.unwrap_or(evaluation.verdict.status.as_str()).into(),
+                super::kinds::exemption(evaluation.exemption).into(),
                 groups.join(" ").into(),
                 device.first_seen.into(),
                 device.last_contact.into(),
             ],
         )];
 
-        let codes = judged.verdict.codes.iter().filter(|_| counted_apart.is_none());
-        lines.extend(codes.map(|code| {
-            let text = ReasonCodes::from_iter([code]).to_string();
-            (ExportTable::Reasons, vec![id(), u64::from(code).into(), text.into()])
-        }));
-        lines.extend(users.into_iter().map(|user| (ExportTable::Users, vec![id(), user.into()])));
+        if state_status.is_none() {
+            for code in evaluation.verdict.codes.iter() {
+                let text = ReasonCodes::from_iter([code]).to_string();
+                lines.push((
+                    ExportTable::Reasons,
+                    vec![device_id_cell(), u64::from(code).into(), text.into()],
+                ));
+            }
+        }
+        lines.extend(
+            users.into_iter().map(|user| (ExportTable::Users, vec![device_id_cell(), user.into()])),
+        );
 
-        for device_volume in &device.volumes {
-            lines.push((ExportTable::Volumes, volume(id(), device_volume)));
-            let reported =
-                device_volume.compliance.iter().flat_map(|(report, _)| &report.recovery_keys);
-            lines.extend(reported.map(|key| {
-                let cells = vec![id(), device_volume.id.to_string().into(), key.to_string().into()];
-                (ExportTable::ReportedKeys, cells)
-            }));
+        for volume in &device.volumes {
+            lines.push((ExportTable::Volumes, volume_cells(device_id_cell(), volume)));
+            let Some((report, _)) = &volume.compliance else { continue };
+            for key in &report.recovery_keys {
+                let cells =
+                    vec![device_id_cell(), volume.id.to_string().into(), key.to_string().into()];
+                lines.push((ExportTable::ReportedKeys, cells));
+            }
         }
 
         Ok(lines)
@@ -264,44 +298,44 @@ impl Exporter {
 }
 
 /// Returns an export cell for a boolean: 1 or 0, or empty if the value is unknown.
-fn flag(known: Option<bool>) -> Cell {
-    known.map_or_else(|| "".into(), |value| u64::from(value).into())
+fn flag_cell(value: Option<bool>) -> Cell {
+    value.map_or_else(|| "".into(), |value| u64::from(value).into())
 }
 
-fn maybe(value: Option<impl ToString>) -> Cell {
+fn optional_cell(value: Option<impl ToString>) -> Cell {
     value.map(|value| value.to_string()).unwrap_or_default().into()
 }
 
-fn volume(device: Cell, volume: &Volume) -> Vec<Cell> {
+fn volume_cells(device: Cell, volume: &Volume) -> Vec<Cell> {
     let mut cells = vec![device, volume.id.to_string().into(), u64::from(!volume.gone).into()];
     let report = volume.compliance.as_ref().map(|(report, _)| report);
     cells.extend([
-        maybe(report.map(|report| &report.mount_point)),
+        optional_cell(report.map(|report| &report.mount_point)),
         kind(volume.kind).into(),
         report.map_or("", |report| encryption(report.encryption)).into(),
-        flag(report.map(|report| report.protection_on)),
+        flag_cell(report.map(|report| report.protection_on)),
         report.map_or("", cipher).into(),
     ]);
 
-    let methods = volume.unlock_methods().into_iter();
-    let methods: Vec<_> = methods.map(|method| method.phrase()).collect();
-    let verified = report.and_then(|report| report.verified_key);
+    let methods: Vec<_> =
+        volume.unlock_methods().into_iter().map(|method| method.phrase()).collect();
+    let verified_key = report.and_then(|report| report.verified_key);
     let failure = report.and_then(|report| report.failure.as_ref());
     cells.extend([
         methods.join(", ").into(),
         volume.compliance.as_ref().map(|(_, at)| *at).unwrap_or_default().into(),
-        maybe(volume.key.map(|key| key.protector)),
+        optional_cell(volume.key.map(|key| key.protector)),
         volume.key.map_or_else(|| "".into(), |key| u64::from(key.version.get()).into()),
         u64::from(volume.rotation_due).into(),
-        verified.map(|verified| verified.at).unwrap_or_default().into(),
+        verified_key.map(|verified_key| verified_key.at).unwrap_or_default().into(),
         volume.key_status().map_or("", |status| status.as_str()).into(),
-        maybe(failure.map(|failure| failure.code_text())),
-        maybe(failure.map(|failure| &failure.text)),
+        optional_cell(failure.map(|failure| failure.code_text())),
+        optional_cell(failure.map(|failure| &failure.text)),
     ]);
     cells
 }
 
-fn key(key: &ExportedKey) -> Vec<Cell> {
+fn key_cells(key: &ExportedKey) -> Vec<Cell> {
     vec![
         key.protector.to_string().into(),
         u64::from(key.version.get()).into(),
@@ -311,27 +345,27 @@ fn key(key: &ExportedKey) -> Vec<Cell> {
         u64::from(key.epoch.get()).into(),
         key.escrowed_at.into(),
         key.disclosed_at.unwrap_or_default().into(),
-        maybe(key.imported_by.as_ref()),
+        optional_cell(key.imported_by.as_ref()),
     ]
 }
 
-fn audit(record: &AuditRecord) -> Vec<Cell> {
+fn audit_cells(record: &AuditRecord) -> Vec<Cell> {
     vec![
         record.sequence.into(),
         record.time.into(),
-        maybe(record.actor.as_ref()),
+        optional_cell(record.actor.as_ref()),
         record.action.as_str().into(),
         record.outcome.as_str().into(),
         record.count.into(),
-        maybe(record.device),
-        maybe(record.volume),
-        maybe(record.protector),
+        optional_cell(record.device),
+        optional_cell(record.volume),
+        optional_cell(record.protector),
         record.reason.as_ref().map_or("", |reason| reason.code()).into(),
         record.reason.as_ref().map_or("", |reason| reason.text()).into(),
         record.user.as_ref().map(ToString::to_string).unwrap_or_default().into(),
         record.ticket.to_string().into(),
         record.details.to_json().into(),
-        maybe(record.address),
+        optional_cell(record.address),
         record.host_name.to_string().into(),
         match (record.caller.is_erased(), record.subject.is_erased()) {
             (false, false) => "",
@@ -343,24 +377,28 @@ fn audit(record: &AuditRecord) -> Vec<Cell> {
     ]
 }
 
-fn exemption(record: &ExemptionRecord) -> Vec<Cell> {
+fn exemption_cells(record: &ExemptionRecord) -> Vec<Cell> {
     vec![
-        maybe(record.subject.user()),
+        optional_cell(record.subject.user()),
         record.state.as_str().into(),
         record.until.into(),
         record.by.to_string().into(),
         record.at.into(),
         record.reason.to_string().into(),
-        maybe(record.scope()),
-        maybe(record.subject.volume()),
+        optional_cell(record.scope()),
+        optional_cell(record.subject.volume()),
     ]
 }
 
-fn day(total: &DayTotal) -> Vec<Cell> {
-    let at = Timestamp::from_millis(u64::from(total.day).saturating_mul(DAY_MS));
-    let counts = total.counts.iter().take(ComplianceStatus::ALL.len()).map(|count| (*count).into());
-    let read = [total.policy_version.into(), total.index.into()];
-    std::iter::once(at.into()).chain(counts).chain(read).collect()
+fn day_cells(total: &DayTotal) -> Vec<Cell> {
+    let day_start = Timestamp::from_millis(u64::from(total.day).saturating_mul(DAY_MS));
+    let mut cells = vec![Cell::from(day_start)];
+    for count in total.counts.iter().take(ComplianceStatus::ALL.len()) {
+        cells.push((*count).into());
+    }
+    cells.push(total.policy_version.into());
+    cells.push(total.index.into());
+    cells
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use holdfast_core::domain::{
     CompliancePolicy, ComplianceStatus, DeviceId, DevicePolicy, DevicePosture, DeviceScope, Epoch,
     Exemption, GroupName, Timestamp, UserDomains, Verdict,
@@ -15,10 +14,10 @@ use super::idle::{at_idle_priority, yield_periodically};
 use super::key_owners::KeyOwners;
 use super::kinds::{covers, device_lines, needs_record};
 use super::row::{Entry, Row, attributes_of, text_of};
-use super::rows::Rows;
+use super::rows::{Placement, Rows};
 use super::selection::{DeviceCursor, Filter, Selected, Selection};
 use holdfast_state::query::{StrandedVolume, UnlockEnvironment};
-use holdfast_state::{Device, DeviceState, KeyRef, Store, StoreError, Table, query};
+use holdfast_state::{ChangedRecord, Device, DeviceState, KeyRef, Store, StoreError, Table, query};
 
 /// Number of devices per read from the store.
 const PAGE_DEVICES: usize = 1000;
@@ -40,11 +39,17 @@ struct GroupSet {
     counts: Counts,
 }
 
-/// The numbers of devices in one set of groups, for one group of that set.
+/// The name of a group, with the device counts of one set of groups that contains it.
 pub(crate) struct GroupCount<'a> {
     pub(crate) name: &'a GroupName,
     pub(crate) devices: u64,
     pub(crate) compliant: u64,
+}
+
+/// A device's verdict, and the exemption that reports show for it.
+struct Evaluation {
+    verdict: Verdict,
+    exemption: Exemption,
 }
 
 /// Changes the count that includes the device of `row`.
@@ -130,19 +135,20 @@ impl Fleet {
     pub fn apply_changes(
         &mut self,
         store: &impl Store,
-        changes: &[(Table, Bytes, Option<Bytes>)],
+        changes: &[ChangedRecord],
         now: Timestamp,
     ) -> Result<(), StoreError> {
-        let is_rule = |table: Table| matches!(table, Table::Policies | Table::Exemptions);
-        let new_rules = changes.iter().any(|(table, ..)| is_rule(*table))
+        let new_rules = changes
+            .iter()
+            .any(|change| matches!(change.table, Table::Policies | Table::Exemptions))
             || query::user_domains(store)? != self.domains;
         if new_rules {
             self.read_rules(store)?;
         }
         self.unlock = UnlockEnvironment::load(store)?;
 
-        let mut dependent = BTreeSet::new();
-        for (table, key, value) in changes {
+        let mut dependent_devices = BTreeSet::new();
+        for ChangedRecord { table, key, value } in changes {
             match (table, value) {
                 (Table::Devices, Some(value)) => {
                     self.put(store, &query::decode_device(key, value)?)?
@@ -152,11 +158,13 @@ impl Fleet {
                 _ => {}
             }
             if let (Table::Devices, Ok(id)) = (table, DeviceId::from_slice(key)) {
-                dependent.extend(self.key_owners.reporters(id));
+                dependent_devices.extend(self.key_owners.reporters(id));
             }
         }
 
-        for id in dependent {
+        // A device's verdict can depend on another device that escrowed one of its keys. Evaluate
+        // the devices that depend on a changed device again.
+        for id in dependent_devices {
             if let Some(device) = query::device(store, id)? {
                 self.put(store, &device)?;
             }
@@ -204,7 +212,7 @@ impl Fleet {
     }
 
     /// Returns the number of this set of groups, adding the set if it is new.
-    fn set_of(&mut self, names: BTreeSet<GroupName>) -> u32 {
+    fn intern_set(&mut self, names: BTreeSet<GroupName>) -> u32 {
         let number = match self.sets.iter().position(|set| set.names == names) {
             Some(number) => number,
             None => {
@@ -213,6 +221,8 @@ impl Fleet {
                 self.sets.len() - 1
             }
         };
+
+        // The conversion cannot fail, because `u32::MAX` sets would not fit in memory.
         u32::try_from(number).unwrap_or_default()
     }
 
@@ -222,10 +232,10 @@ impl Fleet {
         }
 
         let groups = match self.entry(device.id, &DeviceScope::ALL) {
-            Some(known) => known.groups,
+            Some(entry) => entry.groups,
             None => {
                 let names = query::groups_of(store, device.id)?;
-                self.set_of(names)
+                self.intern_set(names)
             }
         };
 
@@ -235,10 +245,10 @@ impl Fleet {
         self.key_owners.set(device.id, &depends_on);
 
         let row = Row::of(device, groups, drives.iter().any(|drive| drive.lacks_key()));
-        let (slot, old) =
+        let Placement { slot, old } =
             self.rows.put(row, &text_of(device), attributes_of(device, drives, notes));
         if let Some(old) = old {
-            self.count(&old, -1);
+            self.adjust_set_count(&old, -1);
         }
 
         self.evaluate(slot, self.evaluated_at);
@@ -251,7 +261,7 @@ impl Fleet {
         let Ok(id) = DeviceId::from_slice(key) else { return };
         let Some(old) = self.entry(id, &DeviceScope::ALL).map(|entry| *entry.row) else { return };
 
-        self.count(&old, -1);
+        self.adjust_set_count(&old, -1);
         self.key_owners.set(id, &BTreeSet::new());
         let row = Row { groups: DELETED_SET, state: DeviceState::Retired, ..Row::empty(id) };
         self.rows.put(row, "", Default::default());
@@ -259,58 +269,55 @@ impl Fleet {
 
     fn regroup(&mut self, store: &impl Store, key: &[u8]) -> Result<(), StoreError> {
         let Ok(id) = DeviceId::from_slice(key) else { return Ok(()) };
-        let known = self.entry(id, &DeviceScope::ALL).and(self.rows.slot(id));
-        let Some(slot) = known else { return Ok(()) };
+        if self.entry(id, &DeviceScope::ALL).is_none() {
+            return Ok(());
+        }
+        let Some(slot) = self.rows.slot(id) else { return Ok(()) };
 
         let names = query::groups_of(store, id)?;
-        let groups = self.set_of(names);
+        let groups = self.intern_set(names);
         if let Some(row) = self.rows.row_mut(slot) {
             let old = *row;
             row.groups = groups;
-            self.count(&old, -1);
+            self.adjust_set_count(&old, -1);
             self.evaluate(slot, self.evaluated_at);
         }
 
         Ok(())
     }
 
-    fn count(&mut self, row: &Row, by: i64) {
+    fn adjust_set_count(&mut self, row: &Row, by: i64) {
         if let Some(set) = self.sets.get_mut(row.groups as usize) {
             adjust_count(&mut set.counts, row, by);
         }
     }
 
     /// Returns a device's verdict under `policy`, and the exemption that reports show for it.
-    fn verdict(
-        &self,
-        entry: Entry<'_>,
-        policy: &DevicePolicy,
-        now: Timestamp,
-    ) -> (Verdict, Exemption) {
+    fn evaluation(&self, entry: Entry<'_>, policy: &DevicePolicy, now: Timestamp) -> Evaluation {
         let users = entry.users().take(entry.main_users.into());
-        let exempt = self.exempt_devices.at(entry.id, now);
-        let exemption = exempt.device.max(self.exemptions.for_device(entry.id, users, now));
+        let in_force = self.exempt_devices.at(entry.id, now);
+        let exemption = in_force.device.max(self.exemptions.for_device(entry.id, users, now));
 
-        let volume_exemptions = &exempt.volumes;
-        let covered = &exempt.covered;
+        let volume_exemptions = &in_force.volumes;
+        let covered = &in_force.covered;
         let posture =
             DevicePosture { exemption, volume_exemptions, covered, ..entry.compliance_inputs() };
         let verdict = posture.evaluate(policy, now);
-        (verdict, verdict.exemption(exemption))
+        Evaluation { verdict, exemption: verdict.exemption(exemption) }
     }
 
     /// Evaluates the compliance of the device in this slot, and adds it to the counts.
     fn evaluate(&mut self, slot: usize, now: Timestamp) {
         let Some(entry) = self.rows.entry(slot) else { return };
         let Some(set) = self.sets.get(entry.groups as usize) else { return };
-        let (verdict, exemption) = self.verdict(entry, &set.policy, now);
+        let Evaluation { verdict, exemption } = self.evaluation(entry, &set.policy, now);
 
         if let Some(row) = self.rows.row_mut(slot) {
             row.exemption = exemption;
             row.status = verdict.status;
             row.codes = verdict.codes;
-            let judged = *row;
-            self.count(&judged, 1);
+            let evaluated_row = *row;
+            self.adjust_set_count(&evaluated_row, 1);
         }
     }
 
@@ -380,7 +387,7 @@ impl Fleet {
         scope.covers(&set.names).then_some(entry)
     }
 
-    /// Returns a pagination cursor at a device, which is valid for any sort order.
+    /// Returns a pagination cursor that points at a device. The cursor is valid for any sort order.
     pub fn mark(&self, id: DeviceId) -> Option<DeviceCursor> {
         self.entry(id, &DeviceScope::ALL).map(Entry::cursor)
     }
@@ -418,10 +425,11 @@ impl Fleet {
         let within = self.within(filter, scope);
         let mut counts = Counts::default();
         at_idle_priority(|| {
-            let slots = self.rows.find(filter, |row| is_in(&within, &row));
-            let slots = slots.into_iter().inspect(|slot| yield_periodically(*slot));
-            for entry in slots.filter_map(|slot| self.rows.entry(slot as usize)) {
-                if let Some(row) = self.matching_row(entry, filter, policies.as_deref(), now) {
+            for slot in self.rows.find(filter, |row| is_in(&within, &row)) {
+                yield_periodically(slot);
+                if let Some(entry) = self.rows.entry(slot as usize)
+                    && let Some(row) = self.matching_row(entry, filter, policies.as_deref(), now)
+                {
                     adjust_count(&mut counts, &row, 1);
                 }
             }
@@ -430,15 +438,18 @@ impl Fleet {
         counts
     }
 
-    /// Returns each group of each set that has devices, with the set's numbers of all and of
-    /// compliant devices.
+    /// Returns one item for each group in each set of groups that has devices. The item has the
+    /// set's total number of devices and its number of compliant devices, so a group can occur
+    /// several times.
     pub(crate) fn group_counts(&self) -> impl Iterator<Item = GroupCount<'_>> {
-        let groups = self.sets.iter().flat_map(|GroupSet { names, counts, .. }| {
-            let devices = counts.managed() + counts.retired + counts.unmanaged;
-            let compliant = counts.of(ComplianceStatus::Compliant);
-            names.iter().map(move |name| GroupCount { name, devices, compliant })
-        });
-        groups.filter(|group| group.devices > 0)
+        self.sets
+            .iter()
+            .flat_map(|GroupSet { names, counts, .. }| {
+                let devices = counts.managed() + counts.retired + counts.unmanaged;
+                let compliant = counts.of(ComplianceStatus::Compliant);
+                names.iter().map(move |name| GroupCount { name, devices, compliant })
+            })
+            .filter(|group| group.devices > 0)
     }
 
     /// Returns the effective policy of each set of groups under a draft.
@@ -454,7 +465,7 @@ impl Fleet {
         now: Timestamp,
     ) -> Option<Verdict> {
         let set = self.sets.get(entry.groups as usize)?;
-        Some(self.verdict(entry, &draft.for_groups(&set.names), now).0)
+        Some(self.evaluation(entry, &draft.for_groups(&set.names), now).verdict)
     }
 
     /// Returns a device's row if it matches the filter. With the policies of a draft, the row has
@@ -471,11 +482,13 @@ impl Fleet {
             return filter.matches(entry, &self.domains, now).then_some(*entry.row);
         };
 
-        let (verdict, _) = self.verdict(entry, draft.get(entry.groups as usize)?, now);
-        // The cached verdict is older than `now`, and time alone can change a verdict.
+        let verdict = self.evaluation(entry, draft.get(entry.groups as usize)?, now).verdict;
+        // Skip devices that the draft does not affect. Evaluate the current policy again for the
+        // comparison instead of using the cached verdict, which may differ merely because time has
+        // passed.
         if filter.affected_only
             && (entry.state != DeviceState::Active
-                || verdict == self.verdict(entry, self.policy_of(&entry)?, now).0)
+                || verdict == self.evaluation(entry, self.policy_of(&entry)?, now).verdict)
         {
             return None;
         }
@@ -486,17 +499,20 @@ impl Fleet {
 
     /// Returns, for each set of groups, whether it is in scope and matches the filter.
     pub(crate) fn within(&self, filter: &Filter, scope: &DeviceScope) -> Vec<bool> {
-        let is_match = |set: &GroupSet| {
-            scope.covers(&set.names)
-                && filter.group.as_ref().is_none_or(|group| set.names.contains(group))
-        };
-        self.sets.iter().map(is_match).collect()
+        self.sets
+            .iter()
+            .map(|set: &GroupSet| {
+                scope.covers(&set.names)
+                    && filter.group.as_ref().is_none_or(|group| set.names.contains(group))
+            })
+            .collect()
     }
 
     /// Returns at most `limit` active devices that have not checked in for `days` days.
     pub fn silent_devices(&self, days: u32, now: Timestamp, limit: usize) -> Vec<DeviceId> {
-        let rows = (0..self.rows.len()).filter_map(|slot| self.rows.entry(slot));
-        rows.filter(|row| row.state == DeviceState::Active)
+        (0..self.rows.len())
+            .filter_map(|slot| self.rows.entry(slot))
+            .filter(|row| row.state == DeviceState::Active)
             .filter(|row| row.silent_days(now) >= u64::from(days))
             .map(|row| row.id)
             .take(limit)
@@ -528,8 +544,10 @@ impl Fleet {
             })
         });
 
-        // Stranded devices are always counted exactly, because an upper bound would include every
-        // machine that boots correctly.
+        // For some reports only the device's record shows whether it has a line. With too many
+        // candidates, skip reading the records and report the count as an upper bound. Stranded
+        // devices are always counted exactly, because an upper bound would include every machine
+        // that boots correctly.
         let is_upper_bound =
             needs_record(report) && !filter.stranded_only && slots.len() > MAX_EXACT_COUNT_DEVICES;
         if needs_record(report) && !is_upper_bound {
@@ -540,7 +558,9 @@ impl Fleet {
                 } else {
                     self.has_line(report, entry.id, scope, store, now)?
                 };
-                slots.extend(is_listed.then_some(slot));
+                if is_listed {
+                    slots.push(slot);
+                }
             }
         }
 
@@ -571,11 +591,13 @@ impl Fleet {
 /// Returns true if the report lists devices in this state.
 fn lists_state(report: Report, state: DeviceState) -> bool {
     match report {
-        // The help desk looks devices up in these reports, and their keys can still be disclosed.
+        // These reports also list retired and unmanaged devices, because the help desk looks
+        // devices up in them, and the keys of those devices can still be disclosed.
         Report::Devices | Report::ComputerCompliance | Report::ComputerDrives => {
             state != DeviceState::Merged
         }
-        // A disclosed imported key still unlocks its volume, and no agent will replace it.
+        // This report also lists unmanaged devices. Their disclosed imported keys still unlock the
+        // volumes, and no agent will replace them.
         Report::NotRotated => matches!(state, DeviceState::Active | DeviceState::Unmanaged),
         _ => state == DeviceState::Active,
     }

@@ -35,9 +35,10 @@ impl Fleet {
         store: &impl Store,
         scope: &DeviceScope,
     ) -> Result<BTreeMap<GroupName, GroupSummary>, StoreError> {
-        let created = query::created_groups(store)?.into_iter();
-        let mut groups: BTreeMap<_, _> =
-            created.map(|name| (name, GroupSummary::default())).collect();
+        let mut groups: BTreeMap<_, _> = query::created_groups(store)?
+            .into_iter()
+            .map(|name| (name, GroupSummary::default()))
+            .collect();
         for count in self.group_counts() {
             let group = groups.entry(count.name.clone()).or_default();
             group.devices += count.devices;
@@ -47,11 +48,10 @@ impl Fleet {
         for name in query::compliance_policy(store)?.1.groups() {
             groups.entry(name.clone()).or_default().has_policy = true;
         }
-        for name in query::disclosure_policy(store)?
-            .iter()
-            .flat_map(|version| version.policy.parts().dual_control)
-        {
-            groups.entry(name).or_default().dual_control = true;
+        if let Some(version) = query::disclosure_policy(store)? {
+            for name in version.policy.parts().dual_control {
+                groups.entry(name).or_default().dual_control = true;
+            }
         }
         for name in query::groups_of_rules(store)? {
             groups.entry(name).or_default().has_rule = true;

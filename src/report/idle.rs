@@ -25,14 +25,10 @@ const NORMAL_PRIORITY: u8 = 47;
 /// True if a thread can return from `SCHED_IDLE` to normal priority. That requires root, or an
 /// `RLIMIT_NICE` of 20 as set by the systemd unit.
 static CAN_RESTORE_PRIORITY: LazyLock<bool> = LazyLock::new(|| {
-    let there_and_back = || {
-        let thread = thread_native_id();
-        rustix::process::getpriority_process(None) == Ok(0)
-            && set(thread, Policy::Idle).and_then(|()| set(thread, Policy::Other)).is_ok()
+    let Ok(probe) = std::thread::Builder::new().spawn(try_priority_round_trip) else {
+        return false;
     };
-
-    let tried = std::thread::Builder::new().spawn(there_and_back);
-    tried.is_ok_and(|thread| thread.join().unwrap_or(false))
+    probe.join().unwrap_or(false)
 });
 
 thread_local! {
@@ -52,7 +48,31 @@ pub(crate) fn yield_periodically(step: u32) {
     }
 }
 
-fn set(thread: ThreadId, policy: Policy) -> Result<(), Error> {
+/// Switches this thread from nice 0 to idle priority and back, and returns true if that worked.
+fn try_priority_round_trip() -> bool {
+    if rustix::process::getpriority_process(None) != Ok(0) {
+        return false;
+    }
+
+    let thread = thread_native_id();
+    set_scheduling_policy(thread, Policy::Idle)
+        .and_then(|()| set_scheduling_policy(thread, Policy::Other))
+        .is_ok()
+}
+
+/// Like [`set_scheduling_policy`], but only logs a failure.
+fn set_or_warn(thread: ThreadId, policy: Policy) {
+    if let Err(error) = set_scheduling_policy(thread, policy) {
+        tracing::warn!(
+            %error,
+            ?policy,
+            event = "report.priority_change_failed",
+            "the priority of a report can't be changed"
+        );
+    }
+}
+
+fn set_scheduling_policy(thread: ThreadId, policy: Policy) -> Result<(), Error> {
     let priority = ThreadPriority::try_from(NORMAL_PRIORITY).map_err(Error::Priority)?;
     set_thread_priority_and_policy(thread, priority, ThreadSchedulePolicy::Normal(policy))
 }
@@ -69,37 +89,26 @@ fn at_idle_priority_for<T>(timeout: Duration, work: impl FnOnce() -> T) -> T {
     }
 
     let thread = thread_native_id();
-    let change = move |policy| {
-        if let Err(error) = set(thread, policy) {
-            tracing::warn!(
-                %error,
-                ?policy,
-                event = "report.priority_change_failed",
-                "the priority of a report can't be changed"
-            );
-        }
-    };
-
     std::thread::scope(|scope| {
-        let (working, ended) = channel::<()>();
-        // Another thread has to restore the priority, because this thread may get no CPU time to do
-        // so.
-        let watching = std::thread::Builder::new().spawn_scoped(scope, move || {
-            while ended.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
-                change(Policy::Other);
+        let (work_guard, work_end) = channel::<()>();
+        // A second thread restores the normal priority after the timeout, because at idle priority
+        // this thread may get no CPU time to do it. Dropping `work_guard` ends the second thread.
+        let watcher = std::thread::Builder::new().spawn_scoped(scope, move || {
+            while work_end.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
+                set_or_warn(thread, Policy::Other);
             }
         });
-        if watching.is_err() {
+        if watcher.is_err() {
             return work();
         }
 
-        change(Policy::Idle);
+        set_or_warn(thread, Policy::Idle);
         IDLE_UNTIL.set(Instant::now().checked_add(timeout));
         let result = work();
         IDLE_UNTIL.set(None);
-        change(Policy::Other);
+        set_or_warn(thread, Policy::Other);
 
-        drop(working);
+        drop(work_guard);
         result
     })
 }

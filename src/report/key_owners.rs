@@ -12,21 +12,28 @@ const LAST: DeviceId = DeviceId::from_bytes([u8::MAX; 16]);
 /// The pairs of a device that reports a key and the device that escrowed it, in both orders.
 #[derive(Debug, Default)]
 pub(crate) struct KeyOwners {
-    by_reporter: BTreeSet<(DeviceId, DeviceId)>,
-    by_owner: BTreeSet<(DeviceId, DeviceId)>,
+    by_reporter: BTreeSet<Link>,
+    by_owner: BTreeSet<Link>,
+}
+
+/// A pair of devices, which sorts by the device under which it is looked up.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Link {
+    device: DeviceId,
+    partner: DeviceId,
 }
 
 impl KeyOwners {
     /// Replaces the devices on which the verdict of `reporter` depends.
     pub(crate) fn set(&mut self, reporter: DeviceId, owners: &BTreeSet<DeviceId>) {
         for old in partners(&self.by_reporter, reporter) {
-            self.by_reporter.remove(&(reporter, old));
-            self.by_owner.remove(&(old, reporter));
+            self.by_reporter.remove(&Link { device: reporter, partner: old });
+            self.by_owner.remove(&Link { device: old, partner: reporter });
         }
 
         for owner in owners {
-            self.by_reporter.insert((reporter, *owner));
-            self.by_owner.insert((*owner, reporter));
+            self.by_reporter.insert(Link { device: reporter, partner: *owner });
+            self.by_owner.insert(Link { device: *owner, partner: reporter });
         }
     }
 
@@ -36,6 +43,9 @@ impl KeyOwners {
     }
 }
 
-fn partners(pairs: &BTreeSet<(DeviceId, DeviceId)>, device: DeviceId) -> Vec<DeviceId> {
-    pairs.range((device, FIRST)..=(device, LAST)).map(|(_, partner)| *partner).collect()
+fn partners(links: &BTreeSet<Link>, device: DeviceId) -> Vec<DeviceId> {
+    links
+        .range(Link { device, partner: FIRST }..=Link { device, partner: LAST })
+        .map(|link| link.partner)
+        .collect()
 }

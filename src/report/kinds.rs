@@ -27,7 +27,8 @@ pub(crate) const fn covers(report: Report, row: &Row) -> bool {
     }
 }
 
-/// Returns true if only a device's stored records decide whether it has a line in the report.
+/// Returns true if the in-memory row is not enough to tell whether a device has a line in the
+/// report, so that its stored records must be read.
 pub(super) const fn needs_record(report: Report) -> bool {
     matches!(
         report,
@@ -48,24 +49,26 @@ pub fn summary_line(counts: Counts) -> Vec<Cell> {
     std::iter::once(managed.into()).chain(percentages).chain(by_status.map(Cell::from)).collect()
 }
 
-/// Returns the counts of a day's total, and the day's percentage of compliant devices.
-fn day_figures(total: &DayTotal) -> (Counts, DailyCompliance) {
+/// Returns the counts of a day's total.
+fn day_counts(total: &DayTotal) -> Counts {
     let mut counts = Counts::default();
-
-    for (count, kept) in counts.active.iter_mut().zip(&total.counts) {
-        *count = *kept;
+    for (count, stored_count) in counts.active.iter_mut().zip(&total.counts) {
+        *count = *stored_count;
     }
+    counts
+}
 
+/// Returns a day's percentage of compliant devices.
+fn daily_compliance(total: &DayTotal) -> DailyCompliance {
+    let counts = day_counts(total);
     let day = Timestamp::from_millis(u64::from(total.day).saturating_mul(DAY_MS));
-    (
-        counts,
-        DailyCompliance { day, percent: counts.percent(counts.of(ComplianceStatus::Compliant)) },
-    )
+    DailyCompliance { day, percent: counts.percent(counts.of(ComplianceStatus::Compliant)) }
 }
 
 /// Returns one day's line of the report of compliance over time.
 pub fn day_line(total: &DayTotal) -> Vec<Cell> {
-    let (counts, DailyCompliance { day, percent }) = day_figures(total);
+    let counts = day_counts(total);
+    let DailyCompliance { day, percent } = daily_compliance(total);
     vec![
         day.into(),
         counts.managed().into(),
@@ -82,8 +85,7 @@ pub fn day_line(total: &DayTotal) -> Vec<Cell> {
 
 /// Returns the compliance on the most recent days of `totals`, which are sorted oldest first.
 pub fn trend(totals: &[DayTotal]) -> Vec<DailyCompliance> {
-    let recent = totals.iter().skip(totals.len().saturating_sub(MAX_TREND_DAYS));
-    recent.map(|total| day_figures(total).1).collect()
+    totals.iter().skip(totals.len().saturating_sub(MAX_TREND_DAYS)).map(daily_compliance).collect()
 }
 
 /// Appends a device's lines to a report, or none if the device is no longer in scope. Data that the
@@ -103,8 +105,8 @@ pub fn device_lines(
     match report {
         // These reports have their own functions.
         Report::EnterpriseCompliance | Report::OverTime | Report::ReplacedDevices => {}
-        Report::Devices => device(row, row.verdict(), out),
-        Report::EnterpriseComplianceDetails => line(row, out, |out| {
+        Report::Devices => write_device_line(row, row.verdict(), out),
+        Report::EnterpriseComplianceDetails => write_line(row, out, |out| {
             out.text(row.domain());
             out.cell(status);
             out.text(exemption(row.exemption));
@@ -112,40 +114,41 @@ pub fn device_lines(
         }),
         Report::IdConflicts => {
             let Some(device) = query::device(store, row.id)? else { return Ok(()) };
-            line(row, out, |out| {
+            write_line(row, out, |out| {
                 out.text(device.serial_number.as_str());
                 out.cell(device.id_conflict_at.unwrap_or_default().into());
                 out.text(&row.user_list());
             });
         }
-        Report::SilentDevices => line(row, out, |out| {
+        Report::SilentDevices => write_line(row, out, |out| {
             out.text(row.domain());
             out.cell(row.silent_days(now).into());
             out.cell(status);
         }),
-        Report::ExpiredCertificates => expired_certificate(row, store, now, out)?,
-        Report::UnknownCertificates => unknown_certificates(row, store, out)?,
-        Report::ComputerCompliance => line(row, out, |out| {
-            computer(row, fleet.policy_of(&row).map(|policy| &policy.rules), out);
+        Report::ExpiredCertificates => write_expired_certificate(row, store, now, out)?,
+        Report::UnknownCertificates => write_unknown_certificates(row, store, out)?,
+        Report::ComputerCompliance => write_line(row, out, |out| {
+            write_computer_cells(row, fleet.policy_of(&row).map(|policy| &policy.rules), out);
         }),
         Report::NotRotated => {
             let Some(device) = query::device(store, row.id)? else { return Ok(()) };
             for cells in super::unrotated::lines(&device, store, &row.user_list())? {
-                line(row, out, |out| cells.into_iter().for_each(|cell| out.cell(cell)));
+                write_line(row, out, |out| cells.into_iter().for_each(|cell| out.cell(cell)));
             }
         }
         Report::KeyHealth => {
             let Some(device) = query::device(store, row.id)? else { return Ok(()) };
             let stranded = fleet.stranded_volumes(&row, store, now)?;
-            // An imported device can have an escrowed key without ever having sent a report.
+            // Check all present volumes, not only the reported ones: an imported device can have an
+            // escrowed key without ever having sent a report.
             for volume in device.volumes.iter().filter(|volume| !volume.gone) {
-                if let Some(cells) = key_health(fleet, volume, &stranded, store, now)? {
-                    line(row, out, |out| cells.into_iter().for_each(|cell| out.cell(cell)));
+                if let Some(cells) = key_health_cells(fleet, volume, &stranded, store, now)? {
+                    write_line(row, out, |out| cells.into_iter().for_each(|cell| out.cell(cell)));
                 }
             }
         }
-        Report::NoKeyHere => keyless_drives(row, store, out)?,
-        Report::ComputerDrives => drives(fleet, row, store, now, out)?,
+        Report::NoKeyHere => write_keyless_drives(row, store, out)?,
+        Report::ComputerDrives => write_drives(fleet, row, store, now, out)?,
     }
 
     Ok(())
@@ -163,17 +166,17 @@ pub fn draft_line(
     if let Some(row) = fleet.entry(id, scope)
         && let Some(verdict) = fleet.verdict_under(row, draft, now)
     {
-        device(row, verdict, out);
+        write_device_line(row, verdict, out);
     }
 }
 
 /// Writes a device's line of [`Report::Devices`].
-fn device(row: Entry<'_>, verdict: Verdict, out: &mut impl LineSink) {
-    let counted_apart = row.state.report_status();
-    let details = if counted_apart.is_some() { String::new() } else { verdict.details() };
+fn write_device_line(row: Entry<'_>, verdict: Verdict, out: &mut impl LineSink) {
+    let state_status = row.state.report_status();
+    let details = if state_status.is_some() { String::new() } else { verdict.details() };
 
-    line(row, out, |out| {
-        out.cell(counted_apart.map_or(Cell::Compliance(verdict.status), Cell::from));
+    write_line(row, out, |out| {
+        out.cell(state_status.map_or(Cell::Compliance(verdict.status), Cell::from));
         out.text(&details);
         out.text(if row.is_lost { "Yes" } else { "No" });
         out.text(&row.user_list());
@@ -184,7 +187,7 @@ fn device(row: Entry<'_>, verdict: Verdict, out: &mut impl LineSink) {
 }
 
 /// Writes a line for each encrypted volume of a device of which the servers have no key.
-fn keyless_drives(
+fn write_keyless_drives(
     row: Entry<'_>,
     store: &impl Store,
     out: &mut impl LineSink,
@@ -195,10 +198,10 @@ fn keyless_drives(
     for (volume, _) in device.reported().zip(drives).filter(|(_, drive)| drive.lacks_key()) {
         let Some((report, _)) = &volume.compliance else { continue };
         let ids: Vec<_> = report.recovery_keys.iter().map(ToString::to_string).collect();
-        line(row, out, |out| {
+        write_line(row, out, |out| {
             out.text(report.mount_point.as_str());
             out.text(&ids.join(" "));
-            out.text(&users(&device));
+            out.text(&format_users(&device));
         });
     }
 
@@ -206,7 +209,7 @@ fn keyless_drives(
 }
 
 /// Writes a line for each volume of a device that is not removable.
-fn drives(
+fn write_drives(
     fleet: &Fleet,
     row: Entry<'_>,
     store: &impl Store,
@@ -218,18 +221,18 @@ fn drives(
     let policy = fleet.policy_of(&row).cloned().unwrap_or_default();
     let of_users = query::exemption_of(store, device.id, device.main_users(), now)?;
     let exemptions = query::device_exemptions(store, device.id)?;
-    let judged = DeviceEvaluation::of(store, &device, &policy, of_users, &exemptions, now)?;
+    let evaluation = DeviceEvaluation::of(store, &device, &policy, of_users, &exemptions, now)?;
 
     for volume in device.reported().filter(|volume| volume.kind != VolumeKind::RemovableData) {
         let (Some((report, _)), Some(verdict)) =
-            (&volume.compliance, judged.volumes.get(&volume.id))
+            (&volume.compliance, evaluation.volumes.get(&volume.id))
         else {
             continue;
         };
 
         let methods: Vec<_> =
             volume.unlock_methods().iter().map(|method| method.phrase()).collect();
-        line(row, out, |out| {
+        write_line(row, out, |out| {
             out.text(report.mount_point.as_str());
             out.text(kind(volume.kind));
             out.text(cipher(report));
@@ -237,7 +240,7 @@ fn drives(
             out.text(if report.protection_on { "ON" } else { "OFF" });
             out.text(encryption(report.encryption));
             out.cell(Cell::Compliance(verdict.status));
-            out.text(&details(*verdict, report));
+            out.text(&format_volume_details(*verdict, report));
         });
     }
 
@@ -245,35 +248,42 @@ fn drives(
 }
 
 /// Returns the reasons for a volume's status, followed by the failure that its agent reports.
-fn details(verdict: Verdict, report: &VolumeCompliance) -> String {
-    let reasons = (!verdict.codes.is_empty()).then(|| verdict.details());
-    let failure = report.failure.as_ref().map(|failure| format!("the agent reports: {failure}"));
-    reasons.into_iter().chain(failure).collect::<Vec<_>>().join("; ")
+fn format_volume_details(verdict: Verdict, report: &VolumeCompliance) -> String {
+    let mut parts = Vec::new();
+    if !verdict.codes.is_empty() {
+        parts.push(verdict.details());
+    }
+    if let Some(failure) = &report.failure {
+        parts.push(format!("the agent reports: {failure}"));
+    }
+    parts.join("; ")
 }
 
 /// Returns the cells, between the device name and the last contact, that describe the problems with
 /// a volume's newest key and with its network unlock. Returns `None` if there are none.
-fn key_health(
+fn key_health_cells(
     fleet: &Fleet,
     volume: &Volume,
     stranded: &[StrandedVolume],
     store: &impl Store,
     now: Timestamp,
 ) -> Result<Option<Vec<Cell>>, StoreError> {
-    let Some(at) = volume.key else { return Ok(None) };
-    let Some(key) = query::key(store, at.protector, at.version)? else { return Ok(None) };
+    let Some(key_ref) = volume.key else { return Ok(None) };
+    let Some(key) = query::key(store, key_ref.protector, key_ref.version)? else { return Ok(None) };
 
     let report = volume.compliance.as_ref().map(|(report, _)| report);
-    let verified = report.and_then(|report| report.verified_key);
-    let verified = verified.filter(|verified| verified.protector == at.protector);
-    // The time of a key verification comes from the device's clock.
-    let reported = volume.compliance.as_ref().map_or(0, |(_, at)| at.as_millis());
+    let verified_at = report
+        .and_then(|report| report.verified_key)
+        .filter(|verified_key| verified_key.protector == key_ref.protector)
+        .map(|verified_key| verified_key.at);
+    // The time of a key verification comes from the device's clock. If it is more than a day after
+    // the report that contained it, that clock is wrong.
+    let reported_ms = volume.compliance.as_ref().map_or(0, |(_, time)| time.as_millis());
     let is_ahead =
-        verified.is_some_and(|verified| verified.at.as_millis().saturating_sub(reported) > DAY_MS);
+        verified_at.is_some_and(|time| time.as_millis().saturating_sub(reported_ms) > DAY_MS);
 
-    let since =
-        verified.map(|verified| verified.at).unwrap_or_default().max(key.summary.escrowed_at);
-    let days = now.as_millis().saturating_sub(since.as_millis()) / DAY_MS;
+    let confirmed_at = verified_at.unwrap_or_default().max(key.summary.escrowed_at);
+    let days = now.as_millis().saturating_sub(confirmed_at.as_millis()) / DAY_MS;
     let epoch = key.sealed.epoch;
     let newest = fleet.keys().epoch;
 
@@ -292,7 +302,7 @@ fn key_health(
             volume.id
         ));
     }
-    if fleet.keys().unopened.contains(&at) {
+    if fleet.keys().unopened.contains(&key_ref) {
         problems.push("does not open".to_owned());
     }
     if newest.is_some_and(|newest| epoch < newest) {
@@ -312,35 +322,36 @@ fn key_health(
     let letter = report.map(|report| report.mount_point.to_string()).unwrap_or_default();
     Ok(Some(vec![
         letter.into(),
-        at.protector.to_string().into(),
+        key_ref.protector.to_string().into(),
         u64::from(epoch.get()).into(),
-        verified.map(|verified| verified.at).unwrap_or_default().into(),
+        verified_at.unwrap_or_default().into(),
         problems.join("; ").into(),
         Cell::Key(status),
     ]))
 }
 
 /// Writes the line of a device whose newest certificate expired too long ago to be renewed.
-fn expired_certificate(
+fn write_expired_certificate(
     row: Entry<'_>,
     store: &impl Store,
     now: Timestamp,
     out: &mut impl LineSink,
 ) -> Result<(), StoreError> {
     let Some(enrolment) = query::enrolment(store, row.id)? else { return Ok(()) };
-    let expired = enrolment.certificate.not_after;
+    let expires_at = enrolment.certificate.not_after;
 
-    // A device that has checked in since then has a certificate of the configured CA.
-    if now <= expired || row.last_contact > expired {
+    // Skip a device whose certificate is still valid. Also skip a device that has checked in after
+    // the expiry, because it must be using a certificate from the configured CA.
+    if now <= expires_at || row.last_contact > expires_at {
         return Ok(());
     }
 
-    let until =
+    let renewable_until =
         enrolment.renewable_until(query::setting_days(store, "device.expired_renewal_days")?);
-    if now > until {
-        line(row, out, |out| {
-            out.cell(expired.into());
-            out.cell(until.into());
+    if now > renewable_until {
+        write_line(row, out, |out| {
+            out.cell(expires_at.into());
+            out.cell(renewable_until.into());
             out.text(&row.user_list());
         });
     }
@@ -349,14 +360,14 @@ fn expired_certificate(
 }
 
 /// Writes a line for each certificate of a device whose record a restore has lost.
-fn unknown_certificates(
+fn write_unknown_certificates(
     row: Entry<'_>,
     store: &impl Store,
     out: &mut impl LineSink,
 ) -> Result<(), StoreError> {
     for unknown in query::unknown_certificates(store, row.id)? {
         let is_unplaced = query::is_device_unplaced(store, row.id)?;
-        line(row, out, |out| {
+        write_line(row, out, |out| {
             out.text(&unknown.to_string());
             out.text(if is_unplaced { "cannot renew; unplaced" } else { "cannot renew" });
         });
@@ -365,7 +376,11 @@ fn unknown_certificates(
 }
 
 /// Writes a device's line: its name, the report-specific cells, the last contact and its id.
-pub(crate) fn line<L: LineSink>(row: Entry<'_>, out: &mut L, write_cells: impl FnOnce(&mut L)) {
+pub(crate) fn write_line<L: LineSink>(
+    row: Entry<'_>,
+    out: &mut L,
+    write_cells: impl FnOnce(&mut L),
+) {
     if row.is_lost {
         out.cell(Cell::LostDevice(row.host_name().to_owned()));
     } else {
@@ -378,9 +393,9 @@ pub(crate) fn line<L: LineSink>(row: Entry<'_>, out: &mut L, write_cells: impl F
     out.end();
 }
 
-fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl LineSink) {
+fn write_computer_cells(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl LineSink) {
     let traits = row.attributes();
-    let attribute =
+    let attribute_text =
         |field: fn(&DeviceAttributes) -> &Text| traits.map_or("", |traits| field(traits).as_str());
     let kind = match traits.and_then(|traits| traits.is_portable) {
         Some(true) => "Portable",
@@ -388,24 +403,24 @@ fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl LineSink) {
         None => "Unknown",
     };
     let users = row.user_list();
-    let counted_apart = row.state.report_status();
-    let details = if counted_apart.is_some() { String::new() } else { row.verdict().details() };
+    let state_status = row.state.report_status();
+    let details = if state_status.is_some() { String::new() } else { row.verdict().details() };
 
-    let texts = [row.domain(), kind, attribute(|traits| &traits.operating_system)];
+    let texts = [row.domain(), kind, attribute_text(|traits| &traits.operating_system)];
     for text in texts {
         out.text(text);
     }
-    out.cell(counted_apart.map_or(Cell::Compliance(row.status), Cell::from));
+    out.cell(state_status.map_or(Cell::Compliance(row.status), Cell::from));
 
     let texts = [
         rules.and_then(|rules| rules.cipher).map_or("Not configured", CipherStrength::as_str),
-        demand(rules.and_then(|rules| rules.encrypt_operating_system)),
-        demand(rules.and_then(|rules| rules.encrypt_fixed_data)),
-        demand(rules.and_then(|rules| rules.encrypt_removable_data)),
+        requirement_name(rules.and_then(|rules| rules.encrypt_operating_system)),
+        requirement_name(rules.and_then(|rules| rules.encrypt_fixed_data)),
+        requirement_name(rules.and_then(|rules| rules.encrypt_removable_data)),
         &users,
         exemption(row.exemption),
-        attribute(|traits| &traits.manufacturer),
-        attribute(|traits| &traits.model),
+        attribute_text(|traits| &traits.manufacturer),
+        attribute_text(|traits| &traits.model),
         &details,
     ];
     for text in texts {
@@ -413,11 +428,11 @@ fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl LineSink) {
     }
 }
 
-fn users(device: &Device) -> String {
+fn format_users(device: &Device) -> String {
     device.users.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-const fn demand(demand: Option<Requirement>) -> &'static str {
+const fn requirement_name(demand: Option<Requirement>) -> &'static str {
     match demand {
         Some(Requirement::Required) => "Encrypted",
         Some(Requirement::Forbidden) => "Not encrypted",

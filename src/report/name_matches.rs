@@ -1,5 +1,5 @@
-//! Matches imported devices that are known only by host name to the enrolled devices that they may
-//! be.
+//! Matches imported devices that are known only by their host name with enrolled devices that may
+//! be the same machines.
 
 use std::collections::BTreeMap;
 
@@ -38,21 +38,16 @@ impl Fleet {
     /// starting after `after` if given. If only one of two names has a domain, the domain is
     /// ignored.
     pub fn host_name_matches(&self, after: Option<DeviceId>, limit: usize) -> Vec<HostNameMatch> {
-        let rows = || (0..self.rows.len()).filter_map(|slot| self.rows.entry(slot));
-        let is_imported_by_name = |row: &Entry<'_>| {
-            row.last_contact == Timestamp::default()
-                && row.state != DeviceState::Merged
-                && row.id.is_name_derived()
-                && !row.host_name().is_empty()
-        };
+        let iter_rows = || (0..self.rows.len()).filter_map(|slot| self.rows.entry(slot));
 
         let mut by_name: BTreeMap<String, SameNameDevices<'_>> = BTreeMap::new();
-        for row in rows().filter(is_imported_by_name) {
-            by_name.entry(short(row)).or_default().imported.push(row);
+        for row in iter_rows().filter(|row| is_imported_by_name(*row)) {
+            by_name.entry(short_name(row)).or_default().imported.push(row);
         }
-        for row in rows().filter(|row| row.last_contact != Timestamp::default()) {
-            if let Some(named) = by_name.get_mut(&short(row)) {
-                named.reporting.push(row);
+        let has_reported = |row: &Entry<'_>| row.last_contact != Timestamp::default();
+        for row in iter_rows().filter(has_reported) {
+            if let Some(devices) = by_name.get_mut(&short_name(row)) {
+                devices.reporting.push(row);
             }
         }
 
@@ -72,40 +67,57 @@ impl Fleet {
 
 impl SameNameDevices<'_> {
     fn pairs(&self) -> Vec<HostNameMatch> {
-        let fits = |entry: &Entry<'_>, other: &Entry<'_>| {
-            may_be_same_domain(host_domain(*entry), host_domain(*other))
-        };
-
-        // The domains of one machine are equivalent. Two machines in different domains may both
-        // match a device that reports no domain.
-        let is_one_machine = |row: &Entry<'_>| {
+        let mut pairs = Vec::new();
+        for imported in &self.imported {
             let candidates: Vec<_> =
-                self.imported.iter().filter(|entry| fits(entry, row)).collect();
-            // Only their serial numbers keep apart imported devices that have the same name.
-            let is_same = |entry: &Entry<'_>, other: &Entry<'_>| {
-                entry.id == other.id
-                    || fits(entry, other)
-                        && !entry.host_name().eq_ignore_ascii_case(other.host_name())
-            };
-            candidates.iter().all(|entry| candidates.iter().all(|other| is_same(entry, other)))
-        };
-
-        let pairs = self.imported.iter().flat_map(|imported| {
-            let reporting: Vec<_> =
-                self.reporting.iter().filter(|row| fits(imported, row)).collect();
-            let is_alone = reporting.len() == 1;
-            reporting.into_iter().map(move |row| (imported, row, is_alone))
-        });
+                self.reporting.iter().filter(|row| domains_fit(*imported, **row)).collect();
+            let is_alone = candidates.len() == 1;
+            for row in candidates {
+                pairs.push(HostNameMatch {
+                    imported: imported.id,
+                    imported_name: imported.host_name().to_owned(),
+                    device: row.id,
+                    host_name: row.host_name().to_owned(),
+                    is_ambiguous: !is_alone || !self.matches_one_machine(*row),
+                });
+            }
+        }
         pairs
-            .map(|(imported, row, is_alone)| HostNameMatch {
-                imported: imported.id,
-                imported_name: imported.host_name().to_owned(),
-                device: row.id,
-                host_name: row.host_name().to_owned(),
-                is_ambiguous: !is_alone || !is_one_machine(row),
-            })
-            .collect()
     }
+
+    /// Returns true if all imported devices that match a reporting device are the same machine. Two
+    /// machines in different domains may both match a device that reports no domain.
+    fn matches_one_machine(&self, row: Entry<'_>) -> bool {
+        let candidates: Vec<_> =
+            self.imported.iter().copied().filter(|entry| domains_fit(*entry, row)).collect();
+        candidates
+            .iter()
+            .all(|entry| candidates.iter().all(|other| is_same_machine(*entry, *other)))
+    }
+}
+
+/// Returns true if a device was imported, is known only by its name, and has not been merged.
+fn is_imported_by_name(row: Entry<'_>) -> bool {
+    row.last_contact == Timestamp::default()
+        && row.state != DeviceState::Merged
+        && row.id.is_name_derived()
+        && !row.host_name().is_empty()
+}
+
+/// Returns true if two imported devices are one machine, whose domains are equivalent.
+fn is_same_machine(entry: Entry<'_>, other: Entry<'_>) -> bool {
+    if entry.id == other.id {
+        return true;
+    }
+
+    // Two imported devices with the same full name have separate records only because their serial
+    // numbers differ, so they are different machines.
+    domains_fit(entry, other) && !entry.host_name().eq_ignore_ascii_case(other.host_name())
+}
+
+/// Returns true if the host names of two devices may be in the same domain.
+fn domains_fit(entry: Entry<'_>, other: Entry<'_>) -> bool {
+    may_be_same_domain(host_domain(entry), host_domain(other))
 }
 
 /// Returns the domain in the host name, or an empty string. The domain of the device's users is no
@@ -115,7 +127,7 @@ fn host_domain(row: Entry<'_>) -> &str {
 }
 
 /// Returns the host name without its domain, in lower case.
-fn short(row: Entry<'_>) -> String {
+fn short_name(row: Entry<'_>) -> String {
     let name = row.host_name();
     name.split_once('.').map_or(name, |(name, _)| name).to_ascii_lowercase()
 }

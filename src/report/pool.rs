@@ -1,9 +1,9 @@
-//! An arena for the rows' text and shared attributes. A million separate strings would take half as
-//! much memory again, and a search would have to jump between them.
+//! An arena for the rows' text and shared attributes. A million separate strings would take 50%
+//! more memory, and a search would have to jump between them.
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{Text, VolumeNote, VolumePosture};
+use holdfast_core::domain::{IndexedNote, Text, VolumePosture};
 use memchr::memmem;
 
 use super::idle::yield_periodically;
@@ -52,16 +52,16 @@ pub(crate) struct DeviceAttributes {
     pub(crate) is_portable: Option<bool>,
     pub(crate) has_tpm: Option<bool>,
     pub(crate) drives: Vec<VolumePosture>,
-    pub(crate) notes: Vec<(usize, VolumeNote)>,
+    pub(crate) notes: Vec<IndexedNote>,
 }
 
 impl DeviceAttributes {
     fn bytes(&self) -> usize {
         let texts = [&self.operating_system, &self.manufacturer, &self.model, &self.agent_version];
-        let texts: usize = texts.iter().map(|text| text.as_str().len()).sum();
-        // Each value is stored twice.
+        let text_bytes: usize = texts.iter().map(|text| text.as_str().len()).sum();
+        // The pool stores each value twice: in `attributes`, and as a key of `numbers`.
         2 * (size_of::<Self>()
-            + texts
+            + text_bytes
             + size_of_val(self.drives.as_slice())
             + size_of_val(self.notes.as_slice()))
     }
@@ -91,16 +91,19 @@ impl Pool {
     }
 
     pub(crate) fn text(&self, number: u32) -> &str {
-        let begin = |at: usize| self.texts.get(at).map(|text| text.start as usize);
-        let at = number as usize;
-        let end = begin(at + 1).unwrap_or(self.text.len());
-        let text = begin(at).and_then(|begin| self.text.get(begin..end)).unwrap_or_default();
+        let index = number as usize;
+        let Some(pooled_text) = self.texts.get(index) else { return "" };
+        let end = self.texts.get(index + 1).map_or(self.text.len(), |next| next.start as usize);
+
+        // Neither fallback is reachable, because the texts are stored back to back and each ends
+        // with the terminator.
+        let text = self.text.get(pooled_text.start as usize..end).unwrap_or_default();
         text.strip_suffix(TERMINATOR).unwrap_or_default()
     }
 
     pub(crate) fn add_attributes(&mut self, attributes: DeviceAttributes) -> u32 {
-        if let Some(known) = self.numbers.get(&attributes) {
-            return *known;
+        if let Some(existing_number) = self.numbers.get(&attributes) {
+            return *existing_number;
         }
 
         let new = number(self.attributes.len());
@@ -136,23 +139,33 @@ impl Pool {
         while let Some(PooledText { start: begin, .. }) = texts.first() {
             let longest = begin.saturating_add(number(SEARCH_CHUNK_BYTES));
             let count = texts.partition_point(|text| text.start < longest).max(1);
+
+            // The split cannot fail, because `texts` is not empty and `count` is at most its
+            // length.
             let (chunk, later) = texts.split_at_checked(count).unwrap_or((texts, &[]));
             let end = later.first().map_or(self.text.len(), |text| text.start as usize);
 
+            // Step 0 always counts as due, so this yields once per chunk.
             yield_periodically(0);
             piece.clear();
+
+            // The range is always valid, because both ends are boundaries of pooled texts.
             piece.push_str(self.text.get(*begin as usize..end).unwrap_or_default());
             piece.make_ascii_lowercase();
 
             let mut owners = chunk.iter().peekable();
-            for at in finder.find_iter(piece.as_bytes()) {
-                let at = begin.saturating_add(number(at));
-                // The match belongs to the last text that starts at or before it.
-                let mut owner = None;
-                while let Some(text) = owners.next_if(|text| text.start <= at) {
-                    owner = Some(text.slot);
+            for offset in finder.find_iter(piece.as_bytes()) {
+                let position = begin.saturating_add(number(offset));
+                // The match belongs to the last text that starts at or before it. Each text is
+                // taken from `owners` only once, so a second match in the same text leaves `owner`
+                // at `NO_ROW` and adds no duplicate.
+                let mut owner = NO_ROW;
+                while let Some(text) = owners.next_if(|text| text.start <= position) {
+                    owner = text.slot;
                 }
-                slots.extend(owner.filter(|slot| *slot != NO_ROW));
+                if owner != NO_ROW {
+                    slots.push(owner);
+                }
             }
 
             texts = later;

@@ -53,14 +53,17 @@ pub struct RecoveryAuditFilter {
     /// Selects key requests for a device with this id, or with this host name at the time; empty
     /// matches all.
     pub computer: String,
-    /// The devices that have or had the name `computer`. They match if a host name was erased.
+    /// The devices that have or had the name `computer`. An audit record about one of them matches
+    /// even if its host name was erased.
     pub named: BTreeSet<DeviceId>,
-    /// The records that were merged into a device named `computer`. They match under any name.
+    /// The device records that were merged into a device named `computer`. An audit record about
+    /// one of them matches whatever its host name.
     pub merged: BTreeSet<DeviceId>,
     /// Selects successful (`true`) or failed (`false`) key requests; `None` matches both.
     pub successful: Option<bool>,
     pub key_type: Option<KeyType>,
-    /// Whether lines have the words for reasons and refusals, and not the codes that programs read.
+    /// Whether lines show reasons and refusals in words for people, instead of as codes for
+    /// programs.
     pub in_words: bool,
 }
 
@@ -69,10 +72,10 @@ impl KeyType {
     /// request. A call that the server rejected before it became a key request is recognised by the
     /// call's name.
     fn of(record: &AuditRecord) -> Option<Self> {
-        let refused = |call| record.details.get(Detail::Operation) == Some(call);
-        if record.action == AuditAction::Disclose || refused("DiscloseKey") {
+        let is_refusal_of = |call| record.details.get(Detail::Operation) == Some(call);
+        if record.action == AuditAction::Disclose || is_refusal_of("DiscloseKey") {
             Some(Self::Password)
-        } else if record.action == AuditAction::Find || refused("FindKeys") {
+        } else if record.action == AuditAction::Find || is_refusal_of("FindKeys") {
             Some(Self::Id)
         } else {
             None
@@ -103,49 +106,37 @@ impl RecoveryAuditFilter {
 
         let user = record.user.as_ref();
         let domain_user = user.map(ToString::to_string).unwrap_or_default();
-        let is_end_user =
-            |named: User| user.is_some_and(|user| self.user_domains.finds(&named, user));
-        let matches =
-            |filter: &str, value: &str| filter.is_empty() || filter.eq_ignore_ascii_case(value);
-        let is_computer = |device: DeviceId| {
-            self.merged.contains(&device)
-                || (record.subject.is_erased() && self.named.contains(&device))
-                || self.computer.parse::<DeviceId>().is_ok_and(|id| id == device)
-        };
-
         let is_match = self.key_type.is_none_or(|filter| filter == key_type)
             && self.successful.is_none_or(|filter| filter == successful)
-            && (matches(&self.helpdesk_user, helper)
-                || record.has_actor_named(&self.helpdesk_user))
-            && (self.end_user.is_empty() || self.end_user.parse().is_ok_and(is_end_user))
-            && (self.computer.is_empty()
-                || host_name_matches(computer, &self.computer)
-                || record.device.is_some_and(is_computer));
+            && self.matches_helpdesk_user(record, helper)
+            && self.matches_end_user(record)
+            && self.matches_computer(record);
         if !is_match {
             return None;
         }
 
-        let status = match successful {
-            true => "Successful".to_owned(),
-            false if self.in_words => {
-                format!("Failed ({})", wording::refusal(record.outcome.as_str()))
-            }
-            false => format!("Failed ({})", record.outcome.as_str()),
+        let status = if successful {
+            "Successful".to_owned()
+        } else if self.in_words {
+            format!("Failed ({})", wording::refusal(record.outcome.as_str()))
+        } else {
+            format!("Failed ({})", record.outcome.as_str())
         };
         let key_type = match key_type {
             KeyType::Password => "Recovery Key Password",
             KeyType::Id => "Recovery Key ID",
         };
 
-        let reason = record.reason.as_ref().map(|reason| match self.in_words {
-            true => wording::reason(reason.code(), reason.text()),
-            false => format!("{} {}", reason.code(), reason.text()),
-        });
-        // The report has MBAM's columns, so the mark shares the one with free text.
-        let reason = match record.details.has(Detail::ClockInDoubt) {
-            true => Some(format!("(clock in doubt) {}", reason.unwrap_or_default())),
-            false => reason,
+        let mut reason = match &record.reason {
+            Some(reason) if self.in_words => wording::reason(reason.code(), reason.text()),
+            Some(reason) => format!("{} {}", reason.code(), reason.text()),
+            None => String::new(),
         };
+        // The report keeps MBAM's columns and has none for this warning, so the warning goes into
+        // the free-text reason.
+        if record.details.has(Detail::ClockInDoubt) {
+            reason = format!("(clock in doubt) {reason}");
+        }
 
         Some(vec![
             record.time.into(),
@@ -155,12 +146,39 @@ impl RecoveryAuditFilter {
             if record.subject.is_erased() { ERASED } else { domain_user.as_str() }.into(),
             if record.subject.is_erased() { ERASED } else { computer }.into(),
             key_type.into(),
-            reason.unwrap_or_default().trim().into(),
+            reason.trim().into(),
             record.ticket.to_string().into(),
             record.protector.map(|key| key.to_string()).unwrap_or_default().into(),
             record.device.map(|device| device.to_string()).unwrap_or_default().into(),
             record.sequence.into(),
         ])
+    }
+
+    fn matches_helpdesk_user(&self, record: &AuditRecord, helper: &str) -> bool {
+        self.helpdesk_user.is_empty()
+            || self.helpdesk_user.eq_ignore_ascii_case(helper)
+            || record.has_actor_named(&self.helpdesk_user)
+    }
+
+    fn matches_end_user(&self, record: &AuditRecord) -> bool {
+        if self.end_user.is_empty() {
+            return true;
+        }
+
+        let Ok(end_user) = self.end_user.parse::<User>() else { return false };
+        record.user.as_ref().is_some_and(|user| self.user_domains.finds(&end_user, user))
+    }
+
+    fn matches_computer(&self, record: &AuditRecord) -> bool {
+        if self.computer.is_empty() || host_name_matches(record.host_name.as_str(), &self.computer)
+        {
+            return true;
+        }
+
+        let Some(device) = record.device else { return false };
+        self.merged.contains(&device)
+            || (record.subject.is_erased() && self.named.contains(&device))
+            || self.computer.parse::<DeviceId>().is_ok_and(|id| id == device)
     }
 }
 

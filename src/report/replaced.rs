@@ -1,6 +1,7 @@
 //! The devices that a later enrolment has probably replaced, as after a reinstallation.
 //!
-//! The match rests on what devices report, so it only fills a list. An administrator decides.
+//! The match relies on what devices report, so it only puts a device on a list. An administrator
+//! decides whether to retire the device.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -11,15 +12,23 @@ use holdfast_state::DeviceState;
 
 use super::fleet::{Fleet, is_in};
 use super::idle::{at_idle_priority, yield_periodically};
-use super::kinds::line;
+use super::kinds::write_line;
 use super::row::{Entry, hash_of};
 use super::selection::Filter;
 
 /// The id of each probably replaced device, with that of the newest device of the same machine.
 pub type Replacements = BTreeMap<DeviceId, DeviceId>;
 
-/// Returns the hashes of the identifiers of a device's machine. The name counts only if there is
-/// no other, because different machines often have the same default name.
+/// The hash of one identifier of a machine, and the slot of a device that has it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct IndexedIdentifier {
+    hash: NonZeroU64,
+    slot: u32,
+}
+
+/// Returns the hashes of the identifiers of a device's machine: its firmware UUID and serial
+/// number. The host name is used only if both are missing, because different machines often have
+/// the same default name.
 fn identifiers(row: Entry<'_>) -> impl Iterator<Item = NonZeroU64> {
     let of_text = |text: &str| (!text.is_empty()).then(|| hash_of(&text.to_lowercase()));
     let hashes = match [row.firmware, of_text(row.serial_number())] {
@@ -27,7 +36,8 @@ fn identifiers(row: Entry<'_>) -> impl Iterator<Item = NonZeroU64> {
         hardware => hardware,
     };
 
-    // Windows beside Linux is more probably dual boot than a reinstallation.
+    // Include in each hash whether the system is Windows, so that a Windows device never matches a
+    // Linux device. Both on one machine more probably mean dual boot than a reinstallation.
     let is_windows = row
         .attributes()
         .is_some_and(|attributes| contains(attributes.operating_system.as_str(), "windows"));
@@ -40,26 +50,29 @@ impl Fleet {
     /// its thief could otherwise have it retired.
     pub(crate) fn replacements(&self, scope: &DeviceScope) -> Replacements {
         let within = self.within(&Filter::default(), scope);
-        let entry = |slot: u32| self.rows.entry(slot as usize);
+        let entry_at = |slot: u32| self.rows.entry(slot as usize);
 
         at_idle_priority(|| {
-            let is_active =
-                |row: Entry<'_>| is_in(&within, &row) && row.state == DeviceState::Active;
+            let active_slots = self.rows.find(&Filter::default(), |row| {
+                is_in(&within, &row) && row.state == DeviceState::Active
+            });
             let mut index = Vec::new();
-            for slot in self.rows.find(&Filter::default(), is_active) {
+            for slot in active_slots {
                 yield_periodically(slot);
-                index.extend(entry(slot).into_iter().flat_map(identifiers).map(|id| (id, slot)));
+                let Some(row) = entry_at(slot) else { continue };
+                index.extend(identifiers(row).map(|hash| IndexedIdentifier { hash, slot }));
             }
             index.sort_unstable();
 
             let mut replacements = Replacements::new();
-            for machine in index.chunk_by(|first, next| first.0 == next.0) {
-                let rows = machine.iter().filter_map(|(_, slot)| entry(*slot));
+            for machine in index.chunk_by(|first, next| first.hash == next.hash) {
+                let rows = machine.iter().filter_map(|identifier| entry_at(identifier.slot));
                 let Some(newest) = rows.clone().max_by_key(|row| row.first_seen) else { continue };
-                let replaced = rows.filter(|row| {
-                    !row.is_lost && row.last_contact.max(row.first_seen) < newest.first_seen
-                });
-                replacements.extend(replaced.map(|row| (row.id, newest.id)));
+                for row in rows {
+                    if !row.is_lost && row.last_contact.max(row.first_seen) < newest.first_seen {
+                        replacements.insert(row.id, newest.id);
+                    }
+                }
             }
 
             replacements
@@ -77,7 +90,7 @@ pub fn replaced_line(
 ) {
     let new = replacements.get(&id).and_then(|new| fleet.entry(*new, scope));
     if let Some((old, new)) = fleet.entry(id, scope).zip(new) {
-        line(old, out, |out| {
+        write_line(old, out, |out| {
             out.text(old.serial_number());
             out.text(&old.user_list());
             out.text(new.host_name());

@@ -6,8 +6,8 @@ use std::num::NonZeroU64;
 use std::ops::Deref;
 
 use holdfast_core::domain::{
-    ComplianceStatus, DAY_MS, DeviceId, DevicePosture, Exemption, ReasonCodes, Timestamp, User,
-    UserDomains, Verdict, VolumeNote, VolumePosture,
+    ComplianceStatus, DAY_MS, DeviceId, DevicePosture, Exemption, IndexedNote, ReasonCodes,
+    Timestamp, User, UserDomains, Verdict, VolumePosture,
 };
 
 use super::pool::{DeviceAttributes, Pool};
@@ -99,7 +99,8 @@ impl Row {
                 || device.has_clones()
                 || device.volumes.iter().any(|volume| volume.rotation_due || volume.key_missing),
             keyless,
-            // An import creates a device's record together with its first key.
+            // An import creates a device's record together with its first key. An unmanaged device,
+            // and a device into which an imported record was merged, therefore always has a key.
             has_key: device.state() == DeviceState::Unmanaged
                 || device.merged_from.iter().any(|record| record.is_name_derived())
                 || device.volumes.iter().any(|volume| volume.key.is_some()),
@@ -116,8 +117,8 @@ impl Row {
     /// Returns the number of days since the device last checked in. For an imported device that
     /// never has, this counts from the import.
     pub(crate) fn silent_days(&self, now: Timestamp) -> u64 {
-        let since = self.last_contact.max(self.first_seen);
-        now.as_millis().saturating_sub(since.as_millis()) / DAY_MS
+        let last_seen = self.last_contact.max(self.first_seen);
+        now.as_millis().saturating_sub(last_seen.as_millis()) / DAY_MS
     }
 
     /// Returns whether the device is retired, and has been for at least `days`.
@@ -147,7 +148,7 @@ pub(crate) fn text_of(device: &Device) -> String {
 pub(crate) fn attributes_of(
     device: &Device,
     drives: Vec<VolumePosture>,
-    notes: Vec<(usize, VolumeNote)>,
+    notes: Vec<IndexedNote>,
 ) -> DeviceAttributes {
     DeviceAttributes {
         operating_system: device.operating_system.clone(),
@@ -168,6 +169,14 @@ pub(crate) struct Entry<'a> {
     pub(crate) pool: &'a Pool,
 }
 
+/// The two parts of a row's searchable text.
+struct RowTexts<'a> {
+    /// The host name, a tab and the serial number.
+    machine: &'a str,
+    /// The users, one per line.
+    users: &'a str,
+}
+
 impl Deref for Entry<'_> {
     type Target = Row;
 
@@ -182,31 +191,39 @@ impl<'a> Entry<'a> {
         self.pool.text(self.row.text)
     }
 
-    /// Returns the host name with the serial number, and the users with one per line.
-    fn texts(self) -> (&'a str, &'a str) {
+    /// Splits the searchable text after its first line.
+    fn texts(self) -> RowTexts<'a> {
         let text = self.searchable_text();
         let end = memchr::memchr(b'\n', text.as_bytes()).unwrap_or(text.len());
-        (text.get(..end).unwrap_or_default(), text.get(end + 1..).unwrap_or_default())
+
+        // `..end` is always a valid range. `end + 1..` is invalid only if there is no newline, and
+        // then there are no users.
+        RowTexts {
+            machine: text.get(..end).unwrap_or_default(),
+            users: text.get(end + 1..).unwrap_or_default(),
+        }
     }
 
     pub(crate) fn host_name(self) -> &'a str {
         let text = self.searchable_text();
         let end = memchr::memchr2(b'\t', b'\n', text.as_bytes()).unwrap_or(text.len());
+
+        // The range is always valid, because `end` is at an ASCII byte or at the end of the text.
         text.get(..end).unwrap_or_default()
     }
 
     pub(crate) fn serial_number(self) -> &'a str {
-        self.texts().0.split_once('\t').map_or("", |(_, serial_number)| serial_number)
+        self.texts().machine.split_once('\t').map_or("", |(_, serial_number)| serial_number)
     }
 
     /// Returns the device's users in display form, `DOMAIN\name` or the name alone.
     pub(crate) fn users(self) -> impl Iterator<Item = &'a str> {
-        self.texts().1.lines()
+        self.texts().users.lines()
     }
 
     /// Returns the users as a comma-separated list.
     pub(crate) fn user_list(self) -> Cow<'a, str> {
-        let (_, users) = self.texts();
+        let users = self.texts().users;
         if users.contains('\n') { users.replace('\n', ", ").into() } else { users.into() }
     }
 
@@ -216,16 +233,20 @@ impl<'a> Entry<'a> {
 
     /// Returns the domain of the host name or, failing that, of the first user.
     pub(crate) fn domain(self) -> &'a str {
-        let of_name = self.host_name().split_once('.').map(|(_, domain)| domain);
-        let of_user = || self.users().next()?.split_once('\\').map(|(domain, _)| domain);
-        of_name.or_else(of_user).unwrap_or_default()
+        if let Some((_, domain)) = self.host_name().split_once('.') {
+            return domain;
+        }
+
+        let Some(user) = self.users().next() else { return "" };
+        user.split_once('\\').map_or("", |(domain, _)| domain)
     }
 
     /// Returns true if a search for the user `needle`, in display form, finds this device.
     pub(crate) fn has_user(self, needle: &str, domains: &UserDomains) -> bool {
-        let is_named = |user: &&str| account_name(user).eq_ignore_ascii_case(account_name(needle));
-        let mut named = self.users().filter(is_named).filter_map(|user| user.parse::<User>().ok());
-        named.any(|user| needle.parse().is_ok_and(|needle| domains.finds(&needle, &user)))
+        self.users()
+            .filter(|user| account_name(user).eq_ignore_ascii_case(account_name(needle)))
+            .filter_map(|user| user.parse::<User>().ok())
+            .any(|user| needle.parse().is_ok_and(|needle| domains.finds(&needle, &user)))
     }
 
     /// Returns a pagination cursor at this device, which is valid for any sort order.
@@ -257,6 +278,8 @@ impl<'a> Entry<'a> {
 pub(crate) fn hash_of(identifier: &impl Hash) -> NonZeroU64 {
     let mut hasher = DefaultHasher::new();
     identifier.hash(&mut hasher);
+
+    // Setting the lowest bit makes the hash non-zero.
     NonZeroU64::MIN | hasher.finish()
 }
 
@@ -268,15 +291,23 @@ pub(crate) fn account_name(user: &str) -> &str {
 /// Returns a Bloom filter with five bits per user name, so that a search for a user needs to read
 /// few texts.
 pub(crate) fn user_bloom_filter<'a>(users: impl IntoIterator<Item = &'a str>) -> u32 {
-    let bits = |user: &str| {
-        let mut hasher = DefaultHasher::new();
-        account_name(user).to_ascii_lowercase().hash(&mut hasher);
-        let hash = hasher.finish();
-        // Pick five distinct bits, which almost always succeeds. Fewer bits would match many other
-        // users.
-        let candidates = (0..12).map(|n| 1_u32 << (hash >> (5 * n) & 31));
-        candidates.fold(0_u32, |bits, bit| if bits.count_ones() < 5 { bits | bit } else { bits })
-    };
+    users.into_iter().fold(0, |filter, user| filter | bloom_bits(user))
+}
 
-    users.into_iter().fold(0, |filter, user| filter | bits(user))
+/// Returns the bits of one user name in the Bloom filter.
+fn bloom_bits(user: &str) -> u32 {
+    let mut hasher = DefaultHasher::new();
+    account_name(user).to_ascii_lowercase().hash(&mut hasher);
+    let hash = hasher.finish();
+
+    // Each 5-bit slice of the 64-bit hash selects one of the 32 bits. Use slices until five
+    // distinct bits are set, for which the 12 slices almost always suffice. A name with fewer bits
+    // would match many other users.
+    let mut bits = 0_u32;
+    for n in 0..12 {
+        if bits.count_ones() < 5 {
+            bits |= 1_u32 << (hash >> (5 * n) & 31);
+        }
+    }
+    bits
 }

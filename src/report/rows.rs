@@ -36,6 +36,13 @@ pub(crate) struct Rows {
     changed: Vec<u32>,
 }
 
+/// The result of [`Rows::put`].
+pub(crate) struct Placement {
+    pub(crate) slot: usize,
+    /// The row that was replaced, if the device had one.
+    pub(crate) old: Option<Row>,
+}
+
 impl Rows {
     pub(crate) const fn len(&self) -> usize {
         self.rows.len()
@@ -50,25 +57,29 @@ impl Rows {
     }
 
     pub(crate) fn slot(&self, id: DeviceId) -> Option<usize> {
-        let ordered = self.rows.get(..self.in_order).unwrap_or_default();
-        let slot_in_order = ordered.binary_search_by_key(&id, |row| row.id).ok();
-        slot_in_order.or_else(|| self.others.get(&id).map(|slot| *slot as usize))
+        // The range is always valid, because `in_order` never exceeds the number of rows.
+        let ordered_rows = self.rows.get(..self.in_order).unwrap_or_default();
+        if let Ok(slot) = ordered_rows.binary_search_by_key(&id, |row| row.id) {
+            return Some(slot);
+        }
+        self.others.get(&id).map(|slot| *slot as usize)
     }
 
-    /// Stores a row with its text and attributes, replacing the device's old row. Returns the slot
-    /// and the old row.
+    /// Stores a row with its text and attributes, replacing the device's old row.
     pub(crate) fn put(
         &mut self,
         mut row: Row,
         text: &str,
         attributes: DeviceAttributes,
-    ) -> (usize, Option<Row>) {
+    ) -> Placement {
         row.attributes = self.pool.add_attributes(attributes);
         let slot = self.slot(row.id);
         let old = slot.and_then(|slot| self.rows.get(slot).copied());
         let slot = slot.unwrap_or(self.rows.len());
 
-        if let Some(old) = old.filter(|old| old.attributes != row.attributes) {
+        if let Some(old) = old
+            && old.attributes != row.attributes
+        {
             self.pool.drop_attributes(old.attributes);
         }
         match old {
@@ -84,8 +95,8 @@ impl Rows {
 
         let users = user_bloom_filter(text.lines().skip(1));
         match (self.rows.get_mut(slot), self.users.get_mut(slot)) {
-            (Some(kept), Some(bits)) => {
-                *kept = row;
+            (Some(stored_row), Some(bits)) => {
+                *stored_row = row;
                 *bits = users;
             }
             _ => {
@@ -100,7 +111,7 @@ impl Rows {
             }
         }
 
-        (slot, old)
+        Placement { slot, old }
     }
 
     /// Rebuilds the pool of texts and attributes without its unused entries, if much of it is
@@ -127,33 +138,30 @@ impl Rows {
         changed.dedup();
 
         let mut by_name = std::mem::take(&mut self.by_name);
-        // Slots are assigned sequentially, so a slot beyond the length of the name order belongs to
-        // a new row.
+        // Remove the changed rows from the name order, to insert them again below. That is needed
+        // only if an existing row has changed. Slots are assigned sequentially, so a slot beyond
+        // the length of the name order belongs to a new row.
         if changed.first().is_some_and(|slot| (*slot as usize) < by_name.len()) {
             by_name.retain(|slot| changed.binary_search(slot).is_err());
         }
 
         // Most names differ in their first bytes, which can be cached as a sort key instead of
         // looking up each name repeatedly.
-        let beginning = |slot: u32| {
-            let name = self.entry(slot as usize).map_or("", Entry::host_name);
-            let mut bytes = [0; 16];
-            for (target, byte) in bytes.iter_mut().zip(name.bytes()) {
-                *target = byte.to_ascii_lowercase();
-            }
-            u128::from_be_bytes(bytes)
-        };
-        changed.sort_by_cached_key(|slot| beginning(*slot));
-        for alike in changed.chunk_by_mut(|left, right| beginning(*left) == beginning(*right)) {
-            alike.sort_unstable_by(|left, right| self.compare(Order::Name, *left, *right));
+        changed.sort_by_cached_key(|slot| self.name_prefix(*slot));
+        for ties in
+            changed.chunk_by_mut(|left, right| self.name_prefix(*left) == self.name_prefix(*right))
+        {
+            ties.sort_unstable_by(|left, right| self.compare(Order::Name, *left, *right));
         }
 
         let mut merged = Vec::with_capacity(by_name.len() + changed.len());
         let mut rest = by_name.as_slice();
         for slot in changed {
-            let before =
-                rest.partition_point(|known| self.compare(Order::Name, *known, slot).is_lt());
-            let (earlier, later) = rest.split_at_checked(before).unwrap_or((rest, &[]));
+            let position =
+                rest.partition_point(|other| self.compare(Order::Name, *other, slot).is_lt());
+
+            // The split cannot fail, because a partition point is at most the slice's length.
+            let (earlier, later) = rest.split_at_checked(position).unwrap_or((rest, &[]));
             merged.extend_from_slice(earlier);
             merged.push(slot);
             rest = later;
@@ -163,12 +171,21 @@ impl Rows {
         self.by_name = merged;
     }
 
+    /// Returns the start of a row's host name in lower case, as an integer that sorts like it.
+    fn name_prefix(&self, slot: u32) -> u128 {
+        let name = self.entry(slot as usize).map_or("", Entry::host_name);
+        let mut bytes = [0; 16];
+        for (target, byte) in bytes.iter_mut().zip(name.bytes()) {
+            *target = byte.to_ascii_lowercase();
+        }
+        u128::from_be_bytes(bytes)
+    }
+
     fn compare(&self, order: Order, left: u32, right: u32) -> Ordering {
         match (self.entry(left as usize), self.entry(right as usize)) {
-            (Some(left), Some(right)) => {
-                let names = || [left.host_name(), right.host_name()];
-                order.compare(left.sort_key(), right.sort_key(), names)
-            }
+            (Some(left), Some(right)) => order.compare(left.sort_key(), right.sort_key(), || {
+                [left.host_name(), right.host_name()]
+            }),
             _ => Ordering::Equal,
         }
     }
@@ -176,10 +193,15 @@ impl Rows {
     /// Returns the slots of the rows that may match the filter's user or device name and that
     /// satisfy `is_match`.
     pub(crate) fn find(&self, filter: &Filter, is_match: impl Fn(Entry<'_>) -> bool) -> Vec<u32> {
-        // The pool is searched for ASCII text only, and the longest part narrows the result most.
-        let parts = filter.search.iter().chain([filter.computer.as_str()]);
-        let parts = parts.flat_map(|part| part.split(|c: char| !c.is_ascii()));
-        let part = parts.max_by_key(|part| part.len()).unwrap_or_default();
+        // Choose the text to search the pool for. That search ignores only ASCII case, so split the
+        // words at other characters. The longest piece narrows the result most.
+        let part = filter
+            .search
+            .iter()
+            .chain([filter.computer.as_str()])
+            .flat_map(|part| part.split(|c: char| !c.is_ascii()))
+            .max_by_key(|part| part.len())
+            .unwrap_or_default();
 
         if filter.user.is_empty() && part.is_empty() {
             let mut slots = Vec::new();
@@ -188,10 +210,10 @@ impl Rows {
                 .zip(self.rows.chunks(STEPS_PER_YIELD as usize))
             {
                 yield_periodically(first);
-                let matching = (first..)
+                let matching_rows = (first..)
                     .zip(piece)
                     .filter(|(_, row)| is_match(Entry { row, pool: &self.pool }));
-                slots.extend(matching.map(|(slot, _)| slot));
+                slots.extend(matching_rows.map(|(slot, _)| slot));
             }
             return slots;
         }
@@ -199,80 +221,107 @@ impl Rows {
         let is_match = |slot: &u32| self.entry(*slot as usize).is_some_and(&is_match);
         if !filter.user.is_empty() {
             let bits = user_bloom_filter([filter.user.as_str()]);
-            let may = |users: &u32| users & bits == bits;
-            // Without a branch per row, one SIMD instruction tests many rows.
-            let pieces = (0..).step_by(BLOOM_CHUNK_ROWS).zip(self.users.chunks(BLOOM_CHUNK_ROWS));
-            let pieces =
-                pieces.filter(|(_, piece)| piece.iter().fold(false, |any, users| any | may(users)));
-            let may_use = pieces
+            let has_bits = |users: &u32| users & bits == bits;
+            // First test each chunk as a whole. `fold` with `|` has no branch per row, unlike
+            // `any`, so that one SIMD instruction can test many rows.
+            return (0..)
+                .step_by(BLOOM_CHUNK_ROWS)
+                .zip(self.users.chunks(BLOOM_CHUNK_ROWS))
+                .filter(|(_, piece)| piece.iter().fold(false, |any, users| any | has_bits(users)))
                 .flat_map(|(first, piece)| (first..).zip(piece))
-                .filter(|(_, users)| may(users));
-            return may_use.map(|(slot, _)| slot).filter(is_match).collect();
+                .filter(|(_, users)| has_bits(users))
+                .map(|(slot, _)| slot)
+                .filter(is_match)
+                .collect();
         }
 
         self.pool.search(part).into_iter().filter(is_match).collect()
     }
 
     /// Sorts the devices in these slots, and returns the page that the selection asks for.
-    pub(super) fn sorted(&self, mut slots: Vec<u32>, selection: &Selection) -> Vec<DeviceId> {
-        let Selection { order, descending, skip, limit, .. } = *selection;
-        let after = selection.after.as_ref();
-        let directed = |ordering: Ordering| if descending { ordering.reverse() } else { ordering };
-        let is_after = |slot: &u32| {
-            let (Some(mark), Some(entry)) = (after, self.entry(*slot as usize)) else {
-                return true;
-            };
-            let names = || [entry.host_name(), &mark.host_name];
-            directed(order.compare(entry.sort_key(), mark.sort_key(), names)).is_gt()
+    pub(super) fn sorted(&self, slots: Vec<u32>, selection: &Selection) -> Vec<DeviceId> {
+        // The precomputed name order helps when sorting by name, and also by status, because the
+        // many devices with the same status are ordered by name. It does not help when sorting by
+        // last contact, which differs for almost all devices.
+        let page = if selection.order != Order::LastContact && slots.len() > MAX_DIRECT_SORT_ROWS {
+            self.page_from_name_order(slots, selection)
+        } else {
+            self.page_by_sorting(slots, selection)
         };
 
-        // Many devices have the same status, so the name order helps. Almost none have the same
-        // last contact.
-        if order != Order::LastContact && slots.len() > MAX_DIRECT_SORT_ROWS {
-            let mut is_found = vec![false; self.rows.len()];
-            for slot in slots {
-                if let Some(flag) = is_found.get_mut(slot as usize) {
-                    *flag = true;
-                }
-            }
-
-            let in_order = self.by_name.iter().copied();
-            slots = in_order.filter(|slot| is_found.get(*slot as usize) == Some(&true)).collect();
-            if order == Order::Status {
-                slots.sort_by_key(|slot| self.entry(*slot as usize).map(|entry| entry.status));
-            }
-            if descending {
-                slots.reverse();
-            }
-
-            let begin = slots.partition_point(|slot| !is_after(slot)).saturating_add(skip);
-            slots = slots.into_iter().skip(begin).take(limit).collect();
-        } else {
-            slots.retain(is_after);
-            let mut steps = 0_u32;
-            let mut compare = |left: &u32, right: &u32| {
-                steps = steps.wrapping_add(1);
-                yield_periodically(steps);
-                directed(self.compare(order, *left, *right))
-            };
-
-            if (1..slots.len()).contains(&skip) {
-                slots.select_nth_unstable_by(skip, &mut compare);
-            }
-            slots.drain(..skip.min(slots.len()));
-
-            if limit < slots.len() {
-                slots.select_nth_unstable_by(limit, &mut compare);
-                slots.truncate(limit);
-            }
-
-            slots.sort_unstable_by(compare);
-        }
-
-        slots
-            .into_iter()
+        page.into_iter()
             .filter_map(|slot| self.entry(slot as usize).map(|entry| entry.id))
             .collect()
+    }
+
+    /// Picks the slots of the selected page from the precomputed name order.
+    fn page_from_name_order(&self, slots: Vec<u32>, selection: &Selection) -> Vec<u32> {
+        let mut is_found = vec![false; self.rows.len()];
+        for slot in slots {
+            if let Some(flag) = is_found.get_mut(slot as usize) {
+                *flag = true;
+            }
+        }
+
+        let mut slots: Vec<u32> = self
+            .by_name
+            .iter()
+            .copied()
+            .filter(|slot| is_found.get(*slot as usize) == Some(&true))
+            .collect();
+        if selection.order == Order::Status {
+            slots.sort_by_key(|slot| self.entry(*slot as usize).map(|entry| entry.status));
+        }
+        if selection.descending {
+            slots.reverse();
+        }
+
+        let begin = slots
+            .partition_point(|slot| !self.is_after_cursor(*slot, selection))
+            .saturating_add(selection.skip);
+        slots.into_iter().skip(begin).take(selection.limit).collect()
+    }
+
+    /// Finds the slots of the selected page, and sorts only those.
+    fn page_by_sorting(&self, mut slots: Vec<u32>, selection: &Selection) -> Vec<u32> {
+        let Selection { order, descending, skip, limit, .. } = *selection;
+        slots.retain(|slot| self.is_after_cursor(*slot, selection));
+
+        let mut steps = 0_u32;
+        let mut compare_slots = |left: &u32, right: &u32| {
+            steps = steps.wrapping_add(1);
+            yield_periodically(steps);
+            let ordering = self.compare(order, *left, *right);
+            if descending { ordering.reverse() } else { ordering }
+        };
+
+        // Partition instead of sorting everything: move the first `skip` devices to the front and
+        // drop them, then keep the first `limit` of the rest.
+        if (1..slots.len()).contains(&skip) {
+            slots.select_nth_unstable_by(skip, &mut compare_slots);
+        }
+        slots.drain(..skip.min(slots.len()));
+
+        if limit < slots.len() {
+            slots.select_nth_unstable_by(limit, &mut compare_slots);
+            slots.truncate(limit);
+        }
+
+        slots.sort_unstable_by(compare_slots);
+        slots
+    }
+
+    /// Returns true if the selection has no cursor, or lists this row after its cursor.
+    fn is_after_cursor(&self, slot: u32, selection: &Selection) -> bool {
+        let (Some(mark), Some(entry)) = (selection.after.as_ref(), self.entry(slot as usize))
+        else {
+            return true;
+        };
+
+        let ordering = selection
+            .order
+            .compare(entry.sort_key(), mark.sort_key(), || [entry.host_name(), &mark.host_name]);
+        if selection.descending { ordering.is_lt() } else { ordering.is_gt() }
     }
 }
 

@@ -149,12 +149,18 @@ impl Order {
             Self::LastContact => right.last_contact.cmp(&left.last_contact),
             Self::Status => left.status.cmp(&right.status),
         };
-        let by_name = || {
-            let [left, right] = names();
-            let left = left.bytes().map(|byte| byte.to_ascii_lowercase());
-            left.cmp(right.bytes().map(|byte| byte.to_ascii_lowercase()))
-        };
 
-        primary.then_with(by_name).then_with(|| left.id.cmp(&right.id))
+        primary
+            .then_with(|| {
+                let [left_name, right_name] = names();
+                compare_ignoring_case(left_name, right_name)
+            })
+            .then_with(|| left.id.cmp(&right.id))
     }
+}
+
+/// Compares two names without regard to the case of ASCII letters.
+fn compare_ignoring_case(left: &str, right: &str) -> Ordering {
+    let to_lowercase = |byte: u8| byte.to_ascii_lowercase();
+    left.bytes().map(to_lowercase).cmp(right.bytes().map(to_lowercase))
 }

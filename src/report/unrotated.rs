@@ -15,59 +15,75 @@ pub(crate) fn lines(
 ) -> Result<Vec<Vec<Cell>>, StoreError> {
     let mut keys = Vec::new();
     for volume in &device.volumes {
-        let newest = volume.key.filter(|_| volume.rotation_due);
-        for at in newest.into_iter().chain(volume.verified_predecessor()) {
-            keys.extend(query::key(store, at.protector, at.version)?.map(|key| key.summary));
+        let newest = if volume.rotation_due { volume.key } else { None };
+        for key_ref in newest.into_iter().chain(volume.verified_predecessor()) {
+            if let Some(key) = query::key(store, key_ref.protector, key_ref.version)? {
+                keys.push(key.summary);
+            }
         }
     }
 
-    // The predecessor comes from the device's report, which can name any key.
+    // Ignore keys of other devices. The predecessor comes from the device's report, which can name
+    // any key.
     keys.retain(|key| key.device == device.id);
     if device.has_disclosed_import {
         keys.extend(query::imported_keys(store, device)?);
     }
 
-    let is_exposed = |key: &KeySummary| key.rotation_due || key.disclosed_at.is_some();
-    keys.retain(|key| key.replacement_due || (is_exposed(key) && key.status.is_current()));
+    keys.retain(|key| {
+        let is_exposed = key.rotation_due || key.disclosed_at.is_some();
+        key.replacement_due || (is_exposed && key.status.is_current())
+    });
     let may_wait = device.volumes.iter().any(|volume| volume.rotation_deferrable);
     let rules = if may_wait { query::device_rules(store, device.id)? } else { Rules::default() };
 
-    let line = |key: KeySummary| {
-        let volume = device.volume(key.volume);
-        let pending = volume
-            .filter(|_| !key.device_denied)
-            .filter(|volume| key.rotation_due || volume.exposed.contains(&key.protector));
-        let replacement = match pending {
-            _ if key.device_denied && !key.volume_unreported => "blocked-while-denied",
-            Some(volume) => replacement_of(volume, &rules),
-            None if key.replacement_due => "manual",
-            None => "immediate",
-        };
-        let until = pending.and_then(|volume| volume.rotation_deferred_until(&rules));
+    Ok(keys.into_iter().map(|key| key_line(key, device, &rules, users)).collect())
+}
 
-        let report = volume.and_then(|volume| volume.compliance.as_ref());
-        let letter = report.map(|(report, _)| report.mount_point.to_string());
-        vec![
-            letter.unwrap_or_default().into(),
-            key.protector.to_string().into(),
-            key.disclosed_at.unwrap_or_default().into(),
-            users.to_owned().into(),
-            Cell::Key(key.status),
-            replacement.into(),
-            until.unwrap_or_default().into(),
-        ]
+/// Returns the cells for one key of `device` that must be replaced.
+fn key_line(key: KeySummary, device: &Device, rules: &Rules, users: &str) -> Vec<Cell> {
+    let volume = device.volume(key.volume);
+    let pending = if key.device_denied {
+        None
+    } else {
+        volume.filter(|volume| key.rotation_due || volume.exposed.contains(&key.protector))
     };
+    let replacement = if key.device_denied && !key.volume_unreported {
+        "blocked-while-denied"
+    } else if let Some(volume) = pending {
+        replacement_of(volume, rules)
+    } else if key.replacement_due {
+        "manual"
+    } else {
+        "immediate"
+    };
+    let until = pending.and_then(|volume| volume.rotation_deferred_until(rules));
 
-    Ok(keys.into_iter().map(line).collect())
+    let letter = volume
+        .and_then(|volume| volume.compliance.as_ref())
+        .map(|(report, _)| report.mount_point.to_string());
+    vec![
+        letter.unwrap_or_default().into(),
+        key.protector.to_string().into(),
+        key.disclosed_at.unwrap_or_default().into(),
+        users.to_owned().into(),
+        Cell::Key(key.status),
+        replacement.into(),
+        until.unwrap_or_default().into(),
+    ]
 }
 
 /// Returns the word for how a disclosed key leaves a volume of a device that is not denied.
 fn replacement_of(volume: &Volume, rules: &Rules) -> &'static str {
-    match volume.deferral_hours(rules) {
-        // The agent has replaced its own key, and has left the disclosed key of another tool.
-        _ if volume.key.is_some() && !volume.rotation_due => "manual",
-        0 => "immediate",
-        _ if volume.deferral_needs_rule => "after-time-limit",
-        _ => "after-new-passphrase",
+    if volume.key.is_some() && !volume.rotation_due {
+        // The agent has already replaced its own key. The disclosed key belongs to another tool,
+        // and the agent leaves it on the volume.
+        "manual"
+    } else if volume.deferral_hours(rules) == 0 {
+        "immediate"
+    } else if volume.deferral_needs_rule {
+        "after-time-limit"
+    } else {
+        "after-new-passphrase"
     }
 }

@@ -44,7 +44,7 @@ fn only_active_devices_are_in_the_compliance_figures() {
 
     let listed = |state| {
         let page = query::devices_in(rig.store(), None, 9, 9, None, state, |_| true);
-        page.unwrap().0.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>()
+        page.unwrap().devices.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>()
     };
     assert_eq!(listed(None), [device(1), device(2), device(3)]);
     assert_eq!(listed(Some(DeviceState::Retired)), [device(2)]);
@@ -85,7 +85,8 @@ fn a_deleted_device_leaves_the_reports() {
     }
     rig.accept(node(1), CommandBody::Retention(RetentionStep::AdvanceDeletion(device(1))));
 
-    let removed = |table| (table, device(1).as_bytes().to_vec().into(), None);
+    let removed =
+        |table| ChangedRecord { table, key: device(1).as_bytes().to_vec().into(), value: None };
     let changes = [removed(Table::Devices), removed(Table::DeviceGroups)];
     fleet.apply_changes(rig.store(), &changes, at(rig.now)).unwrap();
     let fresh = Fleet::read(rig.store(), at(rig.now)).unwrap();

@@ -38,7 +38,8 @@ impl Site {
 
         let store = self.rig.store();
         let key = device(d).as_bytes().to_vec();
-        let change = (Table::Devices, key.clone().into(), store.get(Table::Devices, &key).unwrap());
+        let value = store.get(Table::Devices, &key).unwrap();
+        let change = ChangedRecord { table: Table::Devices, key: key.into(), value };
         self.fleet.apply_changes(store, &[change], at(self.rig.now)).unwrap();
         self.rig.now += 1;
     }
