@@ -98,7 +98,7 @@ struct Context {
 
 /// Runs `holdfast-agent` with the process's command-line arguments, and returns its exit code.
 pub fn run() -> u8 {
-    run_line(std::env::args_os())
+    run_command_line(std::env::args_os())
 }
 
 /// Returns the command-line definition, for generating documentation.
@@ -109,10 +109,10 @@ pub fn command() -> clap::Command {
 /// Runs `holdfast-agent` with the given arguments, which exclude the program name, and returns its
 /// exit code.
 pub fn run_with(args: Vec<OsString>) -> u8 {
-    run_line([OsString::from("holdfast-agent")].into_iter().chain(args))
+    run_command_line([OsString::from("holdfast-agent")].into_iter().chain(args))
 }
 
-fn run_line(line: impl IntoIterator<Item = OsString>) -> u8 {
+fn run_command_line(line: impl IntoIterator<Item = OsString>) -> u8 {
     let cli: Cli = match parse_args(line) {
         Ok(cli) => cli,
         Err(code) => return code,
@@ -120,8 +120,9 @@ fn run_line(line: impl IntoIterator<Item = OsString>) -> u8 {
 
     let printer = Printer::new(cli.output);
     let is_service = matches!(cli.command, Command::Run);
-    let work = move || run_command(cli, printer);
-    finish(if is_service { platform::host(work) } else { work() }, printer)
+    let run_to_completion = move || run_command(cli, printer);
+    let result = if is_service { platform::host(run_to_completion) } else { run_to_completion() };
+    finish(result, printer)
 }
 
 fn run_command(mut cli: Cli, printer: Printer) -> CommandResult {
@@ -129,7 +130,8 @@ fn run_command(mut cli: Cli, printer: Printer) -> CommandResult {
         CliError::failed(format!("this process's memory can't be kept private: {error}"))
     })?;
 
-    // These commands must work while the configuration is missing or invalid.
+    // Handle the MSI's actions and the Windows service first, because they must work even if the
+    // configuration is missing or invalid.
     #[cfg(windows)]
     match &cli.command {
         Command::Msi(command) => return msi::run(command, printer),
@@ -139,7 +141,8 @@ fn run_command(mut cli: Cli, printer: Printer) -> CommandResult {
         _ => {}
     }
 
-    // The commands for users need only the socket, because users may not read the configuration.
+    // `prompt` and `set-passphrase` are run by ordinary users, who may not read the configuration.
+    // Look up only the socket for them, and skip loading the configuration.
     let prompt_args = if let Command::Prompt(args) = cli.command { Some(args) } else { None };
     if prompt_args.is_some() || matches!(cli.command, Command::SetPassphrase) {
         let socket = cli.sources.socket().map_err(|error| CliError::usage(error.to_string()))?;
@@ -169,7 +172,7 @@ fn run_command(mut cli: Cli, printer: Printer) -> CommandResult {
     let context = Context { config, printer };
     let result = runtime.block_on(dispatch(context, cli.command));
 
-    // Do not wait for a disk read that hangs.
+    // Shut down without waiting for blocking tasks, because a disk read may hang.
     runtime.shutdown_background();
     result
 }

@@ -21,7 +21,7 @@ use holdfast_client::{Address, ClientOptions, IdentityFiles, ProxySettings};
 use holdfast_core::crypto::Authority;
 use holdfast_core::domain::{FirmwareUuid, Text, User, limits};
 use holdfast_core::settings::{
-    ConfigError, between, invalid_setting, is_host_and_port, read_file, readable,
+    ConfigError, between, invalid_setting, is_host_and_port, read_file, require_readable,
 };
 use holdfast_core::telemetry::{self, LogFormat};
 
@@ -70,19 +70,28 @@ impl Sources {
     /// Loads the agent's configuration: reads the file, if any, applies flags and environment
     /// variables over it, and validates the result.
     pub fn load(self) -> Result<Config, ConfigError> {
-        // If existence cannot be checked, assume that the file exists: reading it then reports the
-        // error.
-        let exists = |path: &PathBuf| path.try_exists().unwrap_or(true);
-        let default_file = || Some(PathBuf::from(platform::CONFIG)).filter(exists);
-
-        // A file that is named explicitly describes another agent than the machine's own.
+        // Group Policy configures only the machine's own agent. An explicitly named file describes
+        // a different agent, so the policy is ignored in that case.
         let policy =
             if self.config.is_none() { platform::policy_settings()? } else { Layer::default() };
         let file = self.config.or_else(default_file);
-        let layer = file.as_deref().map(read_file).transpose()?.unwrap_or_default();
+        let file_layer = match &file {
+            Some(path) => read_file(path)?,
+            None => Layer::default(),
+        };
 
-        Ok(Config { file, ..Config::from_layer(self.flags.over(policy).over(layer))? })
+        let config = Config::from_layer(self.flags.over(policy).over(file_layer))?;
+        Ok(Config { file, ..config })
     }
+}
+
+/// Returns the path of the default configuration file, if that exists.
+fn default_file() -> Option<PathBuf> {
+    let path = PathBuf::from(platform::CONFIG);
+    // If existence cannot be checked, assume that the file exists: reading it then reports the
+    // error.
+    let exists = path.try_exists().unwrap_or(true);
+    exists.then_some(path)
 }
 
 /// The agent's validated configuration, with defaults filled in.
@@ -192,17 +201,17 @@ impl Config {
     /// Builds the configuration from a merged layer, filling in defaults and validating every
     /// setting.
     pub fn from_layer(layer: Layer) -> Result<Self, ConfigError> {
-        let servers = addresses("servers", layer.servers.unwrap_or_default())?;
+        let servers = validate_addresses("servers", layer.servers.unwrap_or_default())?;
         if servers.is_empty() {
             return Err(invalid_setting("servers", "is missing"));
         }
 
         let proxy = match ProxySettings::from_env() {
+            Some(proxy) => Some(proxy),
             None => platform::system_proxy(&servers)?,
-            given => given,
         };
 
-        let node_ca = readable("node_ca", layer.node_ca)?;
+        let node_ca = require_readable("node_ca", layer.node_ca)?;
         Authority::from_pem_file("node", &node_ca)
             .map_err(|error| invalid_setting("node_ca", error.to_string()))?;
 
@@ -223,22 +232,25 @@ impl Config {
             servers,
             proxy,
             node_ca,
-            state_dir: absolute("state_dir", state_dir)?,
-            socket: absolute("socket", socket)?,
-            firmware_uuid: layer.firmware_uuid.as_deref().map(firmware_uuid).transpose()?,
+            state_dir: require_absolute("state_dir", state_dir)?,
+            socket: require_absolute("socket", socket)?,
+            firmware_uuid: layer.firmware_uuid.as_deref().map(parse_firmware_uuid).transpose()?,
             host_name,
             users,
-            token_file: layer.token_file.map(|path| absolute("token_file", path)).transpose()?,
-            volumes: volumes(layer.volumes.unwrap_or_default())?,
+            token_file: layer
+                .token_file
+                .map(|path| require_absolute("token_file", path))
+                .transpose()?,
+            volumes: validate_volumes(layer.volumes.unwrap_or_default())?,
             manage_system_volumes: layer.manage_system_volumes.unwrap_or(true),
             network_unlock: layer.network_unlock.unwrap_or(false),
             report: ReportConfig {
                 every_s: between("report.every_s", layer.report.every_s, 5400, 60..=DAY_S)?,
                 jitter_s: between("report.jitter_s", layer.report.jitter_s, 5400, 0..=DAY_S)?,
             },
-            keys: keys(layer.keys)?,
-            luks2: luks2(layer.luks2)?,
-            log: log(layer.log)?,
+            keys: validate_keys_config(layer.keys)?,
+            luks2: validate_luks2_config(layer.luks2)?,
+            log: validate_log_config(layer.log)?,
         })
     }
 
@@ -274,12 +286,14 @@ impl Config {
         }
     }
 
-    /// Returns the proxy settings for these addresses. The system's bypass list was evaluated only
-    /// for the configured addresses, whose settings apply if the list has become unreadable.
+    /// Returns the proxy settings for these addresses. The system's bypass list is evaluated again,
+    /// because `self.proxy` takes only the configured addresses into account. If the list has
+    /// become unreadable, `self.proxy` is the fallback.
     fn proxy_for(&self, addresses: &[Address]) -> Option<ProxySettings> {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        let from_system = || platform::system_proxy(&addresses).ok().flatten();
-        ProxySettings::from_env().or_else(from_system).or_else(|| self.proxy.clone())
+        ProxySettings::from_env()
+            .or_else(|| platform::system_proxy(&addresses).ok().flatten())
+            .or_else(|| self.proxy.clone())
     }
 
     /// Returns the configured users of this device.
@@ -288,7 +302,7 @@ impl Config {
     }
 }
 
-fn addresses(key: &'static str, texts: Vec<String>) -> Result<Vec<String>, ConfigError> {
+fn validate_addresses(key: &'static str, texts: Vec<String>) -> Result<Vec<String>, ConfigError> {
     match texts.iter().find(|text| !is_host_and_port(text) || text.parse::<Address>().is_err()) {
         Some(text) => Err(invalid_setting(
             key,
@@ -298,7 +312,7 @@ fn addresses(key: &'static str, texts: Vec<String>) -> Result<Vec<String>, Confi
     }
 }
 
-fn absolute(key: &'static str, path: PathBuf) -> Result<PathBuf, ConfigError> {
+fn require_absolute(key: &'static str, path: PathBuf) -> Result<PathBuf, ConfigError> {
     if path.is_absolute() {
         Ok(path)
     } else {
@@ -306,7 +320,7 @@ fn absolute(key: &'static str, path: PathBuf) -> Result<PathBuf, ConfigError> {
     }
 }
 
-fn firmware_uuid(text: &str) -> Result<FirmwareUuid, ConfigError> {
+fn parse_firmware_uuid(text: &str) -> Result<FirmwareUuid, ConfigError> {
     text.parse().map_err(|_| invalid_setting("firmware_uuid", "must be a UUID"))
 }
 
@@ -327,7 +341,7 @@ fn check_users(users: &[String]) -> Result<(), ConfigError> {
 }
 
 /// Validates a list of volumes to protect.
-pub(crate) fn volumes(paths: Vec<PathBuf>) -> Result<Vec<PathBuf>, ConfigError> {
+pub(crate) fn validate_volumes(paths: Vec<PathBuf>) -> Result<Vec<PathBuf>, ConfigError> {
     if paths.len() > limits::MAX_DEVICE_VOLUMES {
         return Err(invalid_setting(
             "volumes",
@@ -344,34 +358,35 @@ pub(crate) fn volumes(paths: Vec<PathBuf>) -> Result<Vec<PathBuf>, ConfigError> 
     }
 }
 
-fn keys(layer: KeysLayer) -> Result<KeysConfig, ConfigError> {
-    let seal_with = layer.seal_with.map_or_else(
-        || Ok(SealWith::default()),
-        |name| SealWith::deserialize(name.as_str().into_deserializer()),
-    );
-    let seal_with = seal_with.map_err(|_: ValueError| {
-        invalid_setting("keys.seal_with", "must be auto, tpm2, host or never")
-    })?;
+fn validate_keys_config(layer: KeysLayer) -> Result<KeysConfig, ConfigError> {
+    let seal_with = match layer.seal_with {
+        Some(name) => {
+            SealWith::deserialize(name.as_str().into_deserializer()).map_err(|_: ValueError| {
+                invalid_setting("keys.seal_with", "must be auto, tpm2, host or never")
+            })?
+        }
+        None => SealWith::default(),
+    };
 
-    let days = layer.rotate_after_days;
-    let days = days.map(|days| between("keys.rotate_after_days", Some(days), 0, 1..=3650));
+    let verify_interval_s =
+        between("keys.verify_interval_s", layer.verify_interval_s, DAY_S, 60..=30 * DAY_S)?;
+    let rotate_after_days = layer
+        .rotate_after_days
+        .map(|days| between("keys.rotate_after_days", Some(days), 0, 1..=3650))
+        .transpose()?;
 
     Ok(KeysConfig {
-        verify_interval_s: between(
-            "keys.verify_interval_s",
-            layer.verify_interval_s,
-            DAY_S,
-            60..=30 * DAY_S,
-        )?,
-        rotate_after_days: days.transpose()?,
+        verify_interval_s,
+        rotate_after_days,
         seal_with,
         tpm2_device: layer.tpm2_device.unwrap_or_else(|| "auto".to_owned()),
     })
 }
 
-fn luks2(layer: Luks2Layer) -> Result<Luks2Config, ConfigError> {
+fn validate_luks2_config(layer: Luks2Layer) -> Result<Luks2Config, ConfigError> {
     let cryptsetup = layer.cryptsetup.unwrap_or_else(|| "/usr/sbin/cryptsetup".into());
-    // On Windows a Linux path is never absolute, and one file may be shared by all machines.
+    // Uses `has_root` instead of `is_absolute`: one configuration file may be shared by Linux and
+    // Windows machines, and on Windows a Linux path is never absolute.
     if cryptsetup.has_root() {
         Ok(Luks2Config { cryptsetup })
     } else {
@@ -379,7 +394,7 @@ fn luks2(layer: Luks2Layer) -> Result<Luks2Config, ConfigError> {
     }
 }
 
-fn log(layer: LogLayer) -> Result<LogConfig, ConfigError> {
+fn validate_log_config(layer: LogLayer) -> Result<LogConfig, ConfigError> {
     let level = layer.level.unwrap_or_else(|| "info".to_owned());
     telemetry::check_filter(&level)
         .map_err(|error| invalid_setting("log.level", error.to_string()))?;

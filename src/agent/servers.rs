@@ -36,12 +36,14 @@ use crate::volume::other_keys::OtherKeys;
 use addresses::LearnedAddresses;
 use cache::ServerCache;
 use enrolment::{cluster, fall_back, identity_files, identity_path};
-use uploader::Servers;
+use uploader::{Servers, StatedPolicy};
 
 /// Maximum time for which a client is reused, in milliseconds. A resumed TLS session does not check
-/// the server's certificate again, so this is how long an expired one can go unnoticed. A new
-/// client also picks a random server, which evens out the load after an outage.
+/// the server's certificate again, so this is how long an expired certificate can go unnoticed.
+/// A new client also picks a random server, which evens out the load after an outage.
 const MAX_CLIENT_AGE_MS: u64 = DAY_MS;
+/// The digest of a report for which the servers sent none. No check-in can refer to that report.
+const NO_DIGEST: u64 = 0;
 
 /// The connection to the configured servers. Clones share the connection.
 #[derive(Clone)]
@@ -167,8 +169,8 @@ impl ServerLink {
             return Err(ClientError::Deferred(reason));
         }
 
-        let mut open = self.0.client.lock();
-        if let Some(client) = &*open {
+        let mut open_client = self.0.client.lock();
+        if let Some(client) = &*open_client {
             return Ok(client.clone());
         }
 
@@ -178,19 +180,20 @@ impl ServerLink {
             return Err(ClientError::Deferred(reason));
         }
 
-        // `Client::open` reports a file that cannot be read.
+        // An unreadable file only prevents reuse here. `Client::open` below reports the error.
         let file_hashes = file_hash(&self.0.config.node_ca).zip(file_hash(&path)).map(Into::into);
         let mut reusable = self.0.reusable.lock();
         let now = SystemClock.now();
-        if let Some(earlier) =
-            reusable.as_ref().filter(|earlier| earlier.is_current(file_hashes, now))
+        if let Some(earlier) = reusable.as_ref()
+            && earlier.is_current(file_hashes, now)
         {
-            return Ok(open.insert(earlier.client.clone()).clone());
+            *open_client = Some(earlier.client.clone());
+            return Ok(earlier.client.clone());
         }
 
         let identity = Some(identity_files(&self.0.config));
-        let learned = self.0.cache.addresses(&self.0.config.servers);
-        let mut options = self.0.config.client_options(learned.as_ref(), identity);
+        let learned_addresses = self.0.cache.addresses(&self.0.config.servers);
+        let mut options = self.0.config.client_options(learned_addresses.as_ref(), identity);
         options.escrow_epoch = cluster(&self.0.config).map(|id| self.0.cache.newest_epoch(id));
         let client = Client::open(options)?;
 
@@ -199,7 +202,7 @@ impl ServerLink {
             opened_at: now,
             file_hashes,
         });
-        *open = Some(client.clone());
+        *open_client = Some(client.clone());
         Ok(client)
     }
 
@@ -212,42 +215,57 @@ impl ServerLink {
         let client = self.client()?;
 
         let content = v1::ReportComplianceRequest { request_id: String::new(), ..request.clone() };
-        let last = self.0.reporting.lock().last_report.take();
-        let checked_in = match last {
-            Some(last) if last.content == content && last.digest != 0 => {
-                self.record_outcome(client.check_in(&request.device_id, last.digest).await)?
+        let last_report = self.0.reporting.lock().last_report.take();
+        let check_in_response = match last_report {
+            Some(report) if report.content == content && report.digest != NO_DIGEST => {
+                let outcome = client.check_in(&request.device_id, report.digest).await;
+                self.record_outcome(outcome)?
             }
             _ => None,
         };
-        let is_unchanged = checked_in.is_some();
-        let response = match checked_in {
+        let is_unchanged = check_in_response.is_some();
+        let response = match check_in_response {
             Some(response) => response,
-            None => self.record_outcome(client.report_compliance(request.clone()).await)?,
+            None => {
+                let outcome = client.report_compliance(request.clone()).await;
+                self.record_outcome(outcome)?
+            }
         };
 
-        // The verdict on an earlier report says nothing about a changed one.
+        // If the response has no verdict, the previous verdict is kept only for an unchanged
+        // report. A changed report then counts as failing, because the previous verdict does not
+        // apply to it.
         if response.verdict.is_some() || !is_unchanged {
             let summary = "the server sent none: run holdfast-agent report".to_owned();
             let failing_volume_ids =
                 request.volumes.iter().map(|volume| volume.volume_id.clone()).collect();
-            let missing = v1::DeviceVerdict { summary, failing: true, failing_volume_ids };
-            let verdict = response.verdict.clone().unwrap_or(missing);
+            let fallback_verdict = v1::DeviceVerdict { summary, failing: true, failing_volume_ids };
+            let verdict = response.verdict.clone().unwrap_or(fallback_verdict);
             self.0.reporting.lock().verdict = Some(verdict);
         }
         self.0.reporting.lock().last_report =
             Some(StoredReport { content, digest: response.digest });
 
-        let offered = &response.server_addresses;
+        self.learn_addresses(&response.server_addresses, &client);
+        Ok(response)
+    }
+
+    /// Saves the addresses that a server has offered to `client`.
+    fn learn_addresses(&self, offered: &[String], client: &Client) {
         let responder = client.current_address();
         let configured = &self.0.config.servers;
         let previous = self.0.cache.addresses(configured);
-        let learned = LearnedAddresses::new(offered, responder.as_ref(), configured, previous);
-        if learned.is_some_and(|learned| self.0.cache.save_addresses(learned)) {
-            // The addresses of a client are fixed.
+        let Some(addresses) =
+            LearnedAddresses::new(offered, responder.as_ref(), configured, previous)
+        else {
+            return;
+        };
+
+        let has_changed = self.0.cache.save_addresses(addresses);
+        if has_changed {
+            // A client cannot change its addresses, so the next connection must open a new client.
             *self.0.reusable.lock() = None;
         }
-
-        Ok(response)
     }
 
     /// Sends a change of unlock methods, which the servers audit once however often it is sent.
@@ -255,10 +273,13 @@ impl ServerLink {
         &self,
         change: v1::ReportUnlockChangeRequest,
     ) -> Result<(), ClientError> {
-        self.record_outcome(self.client()?.report_unlock_change(change).await).map(drop)
+        let outcome = self.client()?.report_unlock_change(change).await;
+        self.record_outcome(outcome)?;
+        Ok(())
     }
 
-    /// Returns the orders for network unlock once, because the caller's own calls outdate them.
+    /// Removes and returns the orders for network unlock. They are returned only once, because the
+    /// calls that carry them out make them outdated.
     pub(crate) fn take_unlock_orders(&self) -> Option<UnlockOrders> {
         self.0.reporting.lock().unlock_orders.take()
     }
@@ -268,7 +289,8 @@ impl ServerLink {
         device: DeviceId,
         volume: VolumeId,
     ) -> Result<Point, ClientError> {
-        self.record_outcome(self.client()?.create_binding(device, volume).await)
+        let outcome = self.client()?.create_binding(device, volume).await;
+        self.record_outcome(outcome)
     }
 
     pub(crate) async fn report_binding(
@@ -278,21 +300,26 @@ impl ServerLink {
         status: BindingStatus,
         cause: &str,
     ) -> Result<(), ClientError> {
-        let reported = self.client()?.report_binding(device, binding, status, cause).await;
-        self.record_outcome(reported).map(drop)
+        let outcome = self.client()?.report_binding(device, binding, status, cause).await;
+        self.record_outcome(outcome)?;
+        Ok(())
     }
 
     /// Returns the addresses that the servers sent last; empty if they have sent none.
     pub fn learned_addresses(&self) -> Vec<String> {
-        let learned = self.0.cache.addresses(&self.0.config.servers);
-        learned.map(|learned| learned.addresses).unwrap_or_default()
+        self.0
+            .cache
+            .addresses(&self.0.config.servers)
+            .map(|learned| learned.addresses)
+            .unwrap_or_default()
     }
 
     /// Records the outcome of a call. Once all servers have failed, they are not tried again until
     /// [`Self::disconnect`], because each attempt would take just as long.
     fn record_outcome<T>(&self, outcome: Result<T, ClientError>) -> Result<T, ClientError> {
         if outcome.is_err() {
-            // Only a full TLS handshake shows whether the servers reject the certificate.
+            // After a failure, the next connection opens a new client, because only a full TLS
+            // handshake shows whether the servers reject the certificate.
             *self.0.reusable.lock() = None;
         }
 
@@ -311,7 +338,8 @@ impl ServerLink {
                 *self.0.answered_at.lock() = Some(SystemClock.now());
                 self.0.certificate_rejected.store(false, Ordering::Relaxed);
             }
-            // The next connection uses the other certificate.
+            // Swap the current and the previous certificate, so that the next connection tries the
+            // other.
             Err(ClientError::IdentityRefused { .. }) => {
                 self.0.certificate_rejected.store(true, Ordering::Relaxed);
                 match fall_back(&self.0.config, SystemClock.now()) {
@@ -320,8 +348,9 @@ impl ServerLink {
                              the previous one again";
                         tracing::warn!(event = "agent.certificate_fallback", "{reason}");
 
-                        // Make no more calls on this connection: it still uses the rejected
-                        // certificate, and a second rejection would swap that back in.
+                        // Block further calls on this connection. It still uses the rejected
+                        // certificate, and a second rejection would swap the rejected certificate
+                        // back in.
                         self.0.blockers.lock().unreachable = Some(reason.to_owned());
                     }
                     Ok(false) => {}
@@ -381,7 +410,7 @@ impl ServerLink {
     }
 
     /// Records that the device has a new certificate.
-    pub fn certificate_replaced(&self) {
+    pub fn record_new_certificate(&self) {
         self.0.certificate_rejected.store(false, Ordering::Relaxed);
         self.0.needs_new_certificate.store(false, Ordering::Relaxed);
     }
@@ -422,15 +451,18 @@ impl Servers for ServerLink {
     ) -> Result<SealedEscrow, ClientError> {
         let client = self.client()?;
         // Escrows are rare and agents run for months, so fetch the newest escrow key each time.
-        let newest = self.record_outcome(client.refresh_escrow_key().await)?;
-        self.0.cache.save_epoch(newest.identity(), newest.suite());
+        let outcome = client.refresh_escrow_key().await;
+        let newest_key = self.record_outcome(outcome)?;
+        self.0.cache.save_epoch(newest_key.identity(), newest_key.suite());
 
-        let package = package.filter(|_| self.rules().escrow_key_packages != Some(false));
-        SealedEscrow::seal(&newest, escrow, key, package.map(Secret::expose_secret))
+        let wants_packages = self.rules().escrow_key_packages != Some(false);
+        let package = if wants_packages { package } else { None };
+        SealedEscrow::seal(&newest_key, escrow, key, package.map(Secret::expose_secret))
     }
 
     async fn escrow(&self, sealed: &SealedEscrow) -> Result<Receipt, ClientError> {
-        self.record_outcome(self.client()?.send(sealed).await)
+        let outcome = self.client()?.send(sealed).await;
+        self.record_outcome(outcome)
     }
 
     async fn report(
@@ -439,15 +471,17 @@ impl Servers for ServerLink {
     ) -> Result<v1::ReportComplianceResponse, ClientError> {
         let response = self.send_report(request).await?;
 
-        let orders = response.network_unlock.as_ref();
-        let orders = orders.and_then(|orders| UnlockOrders::of(&request.device_id, orders));
+        let orders = response
+            .network_unlock
+            .as_ref()
+            .and_then(|orders| UnlockOrders::parse(&request.device_id, orders));
         self.0.reporting.lock().unlock_orders = orders;
 
         self.0.cache.save_policy(&response.policy);
         self.0.cache.save_grace(response.grace_remaining_ms, SystemClock.now());
-        self.0.cache.save_exemptions(Exemptions::of(&response));
-        self.0.cache.save_deferrals(Deferrals::of(&response));
-        self.0.cache.save_other_keys(OtherKeys::of(&response));
+        self.0.cache.save_exemptions(Exemptions::from_response(&response));
+        self.0.cache.save_deferrals(Deferrals::from_response(&response));
+        self.0.cache.save_other_keys(OtherKeys::from_response(&response));
 
         if response.renew_certificate {
             self.0.needs_new_certificate.store(true, Ordering::Relaxed);
@@ -460,11 +494,12 @@ impl Servers for ServerLink {
     }
 
     fn check_available(&self) -> Result<(), ClientError> {
-        self.client().map(drop)
+        self.client()?;
+        Ok(())
     }
 
-    fn policy(&self) -> Option<(Rules, Timestamp)> {
-        Some((self.rules(), self.0.cache.grace_ends()?))
+    fn policy(&self) -> Option<StatedPolicy> {
+        Some(StatedPolicy { rules: self.rules(), grace_ends: self.0.cache.grace_ends()? })
     }
 
     fn exemptions(&self) -> Exemptions {
@@ -500,9 +535,9 @@ mod tests {
         let (_dir, config) = config();
         let path = identity_path(&config.state_dir);
         let ca = TestCa::new("agent");
-        let install =
+        let install_new_identity =
             || write(&path, &ca.issue(&CertificateSpec::actor(&Actor::Agent(DEVICE))).pem());
-        install();
+        install_new_identity();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         let link = ServerLink::new(config.clone());
 
@@ -521,7 +556,7 @@ mod tests {
         assert!(is_reused(DAY_MS - 3_600_000));
         assert!(!is_reused(DAY_MS));
 
-        install();
+        install_new_identity();
         assert!(!is_reused(1000));
         assert!(is_reused(1000));
 
@@ -534,12 +569,12 @@ mod tests {
     fn rejected_new_certificate_falls_back_to_the_previous_one() {
         let (_dir, config) = config();
         let path = identity_path(&config.state_dir);
-        let spec = || CertificateSpec::actor(&Actor::Agent(DEVICE));
-        write(&path, &TestCa::new("agent").issue(&spec()).pem());
+        let agent_spec = || CertificateSpec::actor(&Actor::Agent(DEVICE));
+        write(&path, &TestCa::new("agent").issue(&agent_spec()).pem());
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         let machine = Machine::from(DEVICE);
-        let known = || certificate(&config, &machine).unwrap().unwrap();
-        let old = known();
+        let read_certificate = || certificate(&config, &machine).unwrap().unwrap();
+        let old = read_certificate();
 
         // A malicious server forges a certificate.
         let renew = |spec: &CertificateSpec| {
@@ -555,11 +590,11 @@ mod tests {
             )
         };
 
-        assert!(renew(&spec().expired()).unwrap_err().to_string().contains("ends before"));
-        assert_eq!(known(), old);
+        assert!(renew(&agent_spec().expired()).unwrap_err().to_string().contains("ends before"));
+        assert_eq!(read_certificate(), old);
 
-        renew(&spec()).unwrap();
-        let new = known();
+        renew(&agent_spec()).unwrap();
+        let new = read_certificate();
         assert_ne!(new, old);
 
         let link = ServerLink::new(config.clone());
@@ -572,7 +607,7 @@ mod tests {
                 ClientError::IdentityRefused { endpoint, problem, outcome_unknown: false };
             link.record_outcome::<()>(Err(refused)).unwrap_err();
 
-            assert_eq!(known(), *next);
+            assert_eq!(read_certificate(), *next);
             // No further call is made on this connection: a second rejection would swap the
             // certificate back.
             assert!(matches!(link.client(), Err(ClientError::Deferred(_))));

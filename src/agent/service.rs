@@ -58,8 +58,10 @@ const STARTUP_DELAY_REASON: &str = "the agent has just started, and delays its f
 /// Creates a runtime with a single thread: the agent mostly sleeps, and should have a small
 /// footprint.
 pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| CliError::failed(format!("starting the runtime: {error}")))
 }
 
 /// Runs the agent as a service, with its control socket, until a shutdown signal arrives.
@@ -76,7 +78,7 @@ pub(crate) async fn run(config: Config) -> CommandResult {
     let prompts = SharedPrompts::default();
     let (requests, user_inbox) = mpsc::channel(prompt::server::MAX_CONNECTIONS);
     let users = UserChannel::new(user_inbox, Arc::clone(&prompts));
-    let prompting = tokio::spawn(prompt::server::serve(listener, prompts, requests));
+    let prompt_server = tokio::spawn(prompt::server::serve(listener, prompts, requests));
 
     let heartbeat = tokio::spawn(run_id::keep_alive());
     notify("READY=1");
@@ -85,12 +87,11 @@ pub(crate) async fn run(config: Config) -> CommandResult {
     // terminated with its caller.
     let worker_config = config.clone();
     let worker_status = Arc::clone(&status);
-    let mut worker =
-        Worker::start(
-            move || async move { work(&worker_config, worker_status, inbox, users).await },
-        )?;
-    let ended = tokio::select! {
-        ended = worker.supervise(&status) => ended,
+    let mut worker = Worker::start(move || async move {
+        run_agent(&worker_config, worker_status, inbox, users).await
+    })?;
+    let outcome = tokio::select! {
+        outcome = worker.supervise(&status) => outcome,
         () = stop.wait() => {
             notify("STOPPING=1");
             tracing::info!("stopping");
@@ -100,14 +101,14 @@ pub(crate) async fn run(config: Config) -> CommandResult {
     };
 
     control.abort();
-    prompting.abort();
+    prompt_server.abort();
     heartbeat.abort();
     platform::remove(&user_socket);
     platform::remove(&config.socket);
-    ended
+    outcome
 }
 
-async fn work(
+async fn run_agent(
     config: &Config,
     status: SharedStatus,
     mut inbox: mpsc::Receiver<ControlTask>,
@@ -125,12 +126,15 @@ async fn work(
                 }
                 "the disk has failed".to_owned()
             }
-            // This includes a command that holds the state, which eventually finishes. A second
-            // service has already been ruled out when the socket was bound.
+            // Opening also fails while a command holds the state, so it is retried until the
+            // command has finished. The holder cannot be a second service, because binding the
+            // socket would have failed.
             Err(error) => error.to_string(),
         };
 
-        if status.lock().fault(Component::State, Some(error.clone()), SystemClock.now()) {
+        let is_new_fault =
+            status.lock().set_fault(Component::State, Some(error.clone()), SystemClock.now());
+        if is_new_fault {
             tracing::error!(
                 error,
                 event = "agent.state_unavailable",
@@ -153,10 +157,12 @@ async fn run_rounds(
     agent.recover().await;
     // Work that needs no server, such as an interrupted encryption, resumes immediately.
     agent.defer_calls(schedule.deferral_reason());
-    let outcome = agent.round(false).await.map_err(|error| error.to_string());
-    schedule.finish_round(false, &outcome);
+    let is_report_due = false;
+    let outcome = agent.round(is_report_due).await.map_err(|error| error.to_string());
+    schedule.finish_round(is_report_due, &outcome);
 
-    // A report needs no disk, so a disk that breaks the spool after each start must not prevent it.
+    // With a broken spool, the loop still continues if a report is due. A report needs no disk, and
+    // must be sent even if the disk breaks the spool after each start.
     while !agent.is_broken() || Instant::now() >= schedule.report_at {
         users.publish(agent, schedule);
         schedule.report_interval = agent.report_interval();
@@ -178,23 +184,30 @@ async fn run_rounds(
             () = tokio::time::sleep_until(schedule.next) => None,
         };
 
-        let report = schedule.begin(task.is_some());
+        let is_requested = task.is_some();
+        let is_report_due = schedule.begin_round(is_requested);
         agent.defer_calls(schedule.deferral_reason());
         match task {
             None => {
-                let outcome = agent.round(report).await.map_err(|error| error.to_string());
+                let outcome = agent.round(is_report_due).await.map_err(|error| error.to_string());
                 schedule.report_interval = agent.report_interval();
-                schedule.finish_round(report, &outcome);
+                schedule.finish_round(is_report_due, &outcome);
             }
             Some(ControlTask { request, input, reply }) => {
-                let report = request.sends_report();
+                let sends_report = request.sends_report();
                 let outcome = agent.execute(request, input).await.transpose();
                 if let Some(outcome) = &outcome {
-                    // A request that failed may not have sent its report.
-                    schedule.finish_round(report && outcome.is_ok(), outcome);
+                    // The report counts as sent only on success, because a request may fail before
+                    // it reports.
+                    schedule.finish_round(sends_report && outcome.is_ok(), outcome);
                 }
+
+                let response = match outcome {
+                    Some(Err(error)) => Err(error),
+                    Some(Ok(_)) | None => Ok(()),
+                };
                 // The client may have stopped waiting for the response.
-                drop(reply.send(outcome.transpose().map(drop)));
+                drop(reply.send(response));
             }
         }
     }
@@ -248,10 +261,11 @@ impl Schedule {
     /// Creates a schedule with a random initial delay, so that machines that boot together do not
     /// call the servers together.
     fn new(config: &Config) -> Self {
-        // A device that has just been set up must not wait for its first escrow.
+        // A device that has just been set up gets no delay, so that its first key is escrowed at
+        // once.
         let is_new = pending_setup_path(&config.state_dir).exists();
         let jitter = Duration::from_secs(if is_new { 0 } else { config.report.jitter_s });
-        let first = Instant::now() + jitter.mul_f64(rand::rng().random_range(0.0..=1.0));
+        let first_call = Instant::now() + jitter.mul_f64(rand::rng().random_range(0.0..=1.0));
         let report_interval = Duration::from_secs(config.report.every_s);
         let may_call = jitter.is_zero();
         let backoff = CALL_BACKOFF;
@@ -259,8 +273,8 @@ impl Schedule {
 
         Self {
             report_interval,
-            report_at: first,
-            next: first,
+            report_at: first_call,
+            next: first_call,
             backoff,
             may_call,
             calling,
@@ -272,14 +286,16 @@ impl Schedule {
     ///
     /// A purely local round, such as a poll of the encryption progress, does not call the servers
     /// during a backoff.
-    fn begin(&mut self, is_requested: bool) -> bool {
+    fn begin_round(&mut self, is_requested: bool) -> bool {
         let now = Instant::now();
-        let report = now >= self.report_at;
-        self.may_call |= report || is_requested;
+        let is_report_due = now >= self.report_at;
+        if is_report_due || is_requested {
+            self.may_call = true;
+        }
         let has_backoff_ended = self.deferral.as_ref().is_none_or(|deferral| now >= deferral.until);
-        self.calling = self.may_call && (report || is_requested || has_backoff_ended);
+        self.calling = self.may_call && (is_report_due || is_requested || has_backoff_ended);
 
-        report
+        is_report_due
     }
 
     /// Returns why the current round may not call the servers; `None` if it may.
@@ -299,38 +315,41 @@ impl Schedule {
             self.report_at = now + self.report_interval;
         }
 
-        let soon = match outcome {
+        let local_retry_at = match outcome {
             Ok(outcome) if outcome.encrypting => Some(now + PROGRESS_POLL_INTERVAL),
             Ok(outcome) if outcome.failed => Some(now + LOCAL_RETRY_DELAY),
             Ok(_) => None,
             Err(_) => Some(now + LOCAL_RETRY_DELAY),
         };
 
-        // A round that called no server has learned nothing about their availability.
+        // The backoff is updated only after a round that could call the servers. Any other round
+        // says nothing about their availability.
         if self.calling || reported {
             let delivery_error =
                 outcome.as_ref().ok().and_then(|outcome| outcome.delivery_error.as_ref());
-            self.deferral = delivery_error.map(|delivery_error| {
-                let pause = self
-                    .backoff
-                    .next_with_full_jitter(delivery_error.retry_after, &mut rand::rng());
-                tracing::debug!(
-                    ?pause,
-                    why = delivery_error.message,
-                    "backoff until the next call"
-                );
-                Deferral { until: now + pause, reason: backoff_reason(delivery_error) }
-            });
-            if self.deferral.is_none() {
-                self.backoff.reset();
-            }
+            self.update_backoff(delivery_error, now);
         }
 
-        let next = self
-            .deferral
-            .as_ref()
-            .map_or(self.report_at, |deferral| self.report_at.min(deferral.until));
-        self.next = soon.map_or(next, |soon| soon.min(next));
+        let next_call = match &self.deferral {
+            Some(deferral) => self.report_at.min(deferral.until),
+            None => self.report_at,
+        };
+        self.next = local_retry_at.map_or(next_call, |retry_at| retry_at.min(next_call));
+    }
+
+    /// Defers the next call after a delivery error, and ends the backoff if there was none.
+    fn update_backoff(&mut self, delivery_error: Option<&DeliveryError>, now: Instant) {
+        let Some(delivery_error) = delivery_error else {
+            self.deferral = None;
+            self.backoff.reset();
+            return;
+        };
+
+        let pause =
+            self.backoff.next_with_full_jitter(delivery_error.retry_after, &mut rand::rng());
+        tracing::debug!(?pause, why = delivery_error.message, "backoff until the next call");
+        self.deferral =
+            Some(Deferral { until: now + pause, reason: backoff_reason(delivery_error) });
     }
 }
 
@@ -431,7 +450,7 @@ mod tests {
         let mut rounds = 0;
         let mut calls = 0;
         while begun.elapsed() < Duration::from_secs(5000) {
-            let report = schedule.begin(false);
+            let report = schedule.begin_round(false);
             rounds += 1;
             calls += u32::from(schedule.deferral_reason().is_none());
             schedule.finish_round(report, &encrypting);
@@ -440,7 +459,7 @@ mod tests {
 
         assert!(rounds >= 300 && (8..=60).contains(&calls), "{calls} calls in {rounds} rounds");
 
-        schedule.begin(true);
+        schedule.begin_round(true);
         assert_eq!(schedule.deferral_reason(), None, "what is ordered is done at once");
     }
 
@@ -462,7 +481,7 @@ mod tests {
         let (_orders, inbox) = mpsc::channel(1);
         let users = UserChannel::new(mpsc::channel(1).1, SharedPrompts::default());
 
-        let service = work(&config, Arc::clone(&status), inbox, users);
+        let service = run_agent(&config, Arc::clone(&status), inbox, users);
         assert!(tokio::time::timeout(REOPEN_DELAY * 3, service).await.is_err());
 
         let fault = status.lock().faults.first().cloned().unwrap();

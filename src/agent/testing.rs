@@ -74,20 +74,21 @@ pub(crate) fn sealed(volume_number: u8, version: u8) -> SealedEscrow {
 /// Returns a receipt as the client returns it after verification.
 pub(crate) fn receipt(escrow: &SealedEscrow) -> Receipt {
     let key = escrow.message().sealed_key.as_ref().unwrap();
-    let part = Sealed::new(
+    let sealed_key = Sealed::new(
         "sealed_key",
         Epoch::new(key.epoch),
         key.encapsulated_key.clone(),
         key.ciphertext.clone(),
         1024,
-    );
+    )
+    .unwrap();
 
     let fields = ReceiptFields {
         device: escrow.device(),
         volume: escrow.volume(),
         protector: escrow.protector(),
         version: escrow.version(),
-        sealed_digest: sealed_digest(&part.unwrap(), None),
+        sealed_digest: sealed_digest(&sealed_key, None),
         term: 1,
         index: 7,
         audit_sequence: 3,

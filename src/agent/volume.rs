@@ -53,8 +53,8 @@ pub(crate) fn plain_id(device: DeviceId, mount_point: &Path) -> VolumeId {
         .finalize();
 
     let mut bytes = [0; 16];
-    for (to, from) in bytes.iter_mut().zip(hash.iter()) {
-        *to = *from;
+    for (byte, hash_byte) in bytes.iter_mut().zip(hash.iter()) {
+        *byte = *hash_byte;
     }
     VolumeId::new(uuid::Builder::from_custom_bytes(bytes).into_uuid())
 }
@@ -62,6 +62,8 @@ pub(crate) fn plain_id(device: DeviceId, mount_point: &Path) -> VolumeId {
 /// Returns a 63-bit hash of the concatenated parts, which is never zero.
 pub(crate) fn short_hash(parts: &[&[u8]]) -> u64 {
     let digest = Sha256::digest(parts.concat());
+
+    // The first eight bytes form the number. Setting the lowest bit ensures that it is not zero.
     digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)) | 1
 }
 
@@ -76,7 +78,7 @@ pub struct KeyName {
 impl KeyName {
     /// Returns true for the agent's admin key.
     pub const fn is_admin(self) -> bool {
-        self.version.get() == 0
+        self.version.get() == KeyVersion::NONE.get()
     }
 }
 
@@ -210,8 +212,8 @@ impl Protector {
         }
     }
 
-    /// Returns true for a regular unlock method. A binding is none, because the servers can revoke
-    /// it at any time.
+    /// Returns true for a regular unlock method. A binding does not count as one, because the
+    /// servers can revoke it at any time.
     pub(crate) const fn is_regular(&self) -> bool {
         self.own.is_none() && self.binding().is_none()
     }
@@ -407,9 +409,10 @@ pub struct Volume {
     pub slots: Slots,
     /// A hash that all copies of a LUKS2 volume share until they are re-encrypted.
     pub volume_key_hash: Option<u64>,
-    /// True if the volume is no part of this system, and shows a thief nothing: an image or a
-    /// container on storage that is judged itself, or the protected volume of a Windows beside it.
-    /// Such a volume is reported only if the agent manages it.
+    /// True if the volume is not part of this system and exposes no data of its own to a thief.
+    /// That applies to an image or container whose underlying storage is assessed separately, and
+    /// to the protected volume of a Windows installation on the same machine. A foreign volume is
+    /// reported only if the agent manages it.
     pub is_foreign: bool,
 }
 
@@ -425,27 +428,33 @@ impl Volume {
 
     /// Returns the status of one of the agent's keys; `None` if the volume has no trace of it.
     pub(crate) fn key_status(&self, key: ProtectorId) -> Option<KeyStatus> {
-        let mut own_keys = self.protectors.iter().filter_map(|protector| protector.own);
-        own_keys.find(|own_key| own_key.name.id == key).map(|own_key| own_key.status)
+        self.protectors
+            .iter()
+            .filter_map(|protector| protector.own)
+            .find(|own_key| own_key.name.id == key)
+            .map(|own_key| own_key.status)
     }
 
     /// Returns the recovery keys that are only in externally changed slots. They may still unlock
     /// the volume.
     pub(crate) fn changed_keys(&self) -> impl Iterator<Item = (KeyName, Option<u8>)> {
-        let present = |key: KeyName| {
-            self.protectors.iter().any(|protector| {
-                protector.own == Some(AgentKey { name: key, status: KeyStatus::Present })
+        self.protectors
+            .iter()
+            .filter(|protector| protector.kind == ProtectorType::RecoveryKey)
+            .filter_map(move |protector| match protector.own {
+                Some(AgentKey { name, status: KeyStatus::Changed })
+                    if !self.has_intact_key(name) =>
+                {
+                    Some((name, protector.slot))
+                }
+                _ => None,
             })
-        };
+    }
 
-        let recovery =
-            self.protectors.iter().filter(|protector| protector.kind == ProtectorType::RecoveryKey);
-        recovery.filter_map(move |protector| match protector.own {
-            Some(AgentKey { name, status: KeyStatus::Changed }) if !present(name) => {
-                Some((name, protector.slot))
-            }
-            _ => None,
-        })
+    /// Returns true if one of the agent's keys is in a slot that is unchanged.
+    fn has_intact_key(&self, name: KeyName) -> bool {
+        let intact_key = AgentKey { name, status: KeyStatus::Present };
+        self.protectors.iter().any(|protector| protector.own == Some(intact_key))
     }
 }
 

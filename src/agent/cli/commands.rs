@@ -74,18 +74,19 @@ pub(super) struct ExemptionArgs {
 }
 
 /// Executes a control request in the running agent, or in this process if none is running.
-async fn request(
+async fn execute_request(
     context: &Context,
     request: ControlRequest,
     secret: Option<UnlockSecret>,
 ) -> Result<Status, CliError> {
     let config = &context.config;
-    if let Some((result, status)) =
-        control::send_request(&config.socket, &request, secret.as_ref()).await?
-    {
-        return result.map(|()| status);
+    let answer = control::send_request(&config.socket, &request, secret.as_ref()).await?;
+    if let Some((result, status)) = answer {
+        result?;
+        return Ok(status);
     }
 
+    // No agent is running, so execute the request in this process.
     let status = Arc::new(Mutex::new(Status::default()));
     let mut agent = Agent::open(config, Arc::clone(&status)).map_err(|error| match error {
         EngineError::InUse(_) => {
@@ -102,7 +103,8 @@ async fn request(
 
     let tpm2 = matches!(request, ControlRequest::Protect { tpm2: true, .. });
     let mut remaining = agent.execute(request, UnlockInput { secret, tpm2 }).await?;
-    // No daemon would continue the encryption, so wait for it here.
+    // No agent is running that would continue the encryption after this process exits, so wait
+    // until it has finished.
     while remaining.is_some_and(|remaining| remaining.encrypting) {
         agent.encryption_finished().await;
         remaining = agent.execute(ControlRequest::Report, UnlockInput::default()).await?;
@@ -117,42 +119,45 @@ async fn request(
 }
 
 /// Returns the status of the running agent, or the status that the last agent saved.
-async fn current(context: &Context) -> Result<StatusView, CliError> {
+async fn fetch_status(context: &Context) -> Result<StatusView, CliError> {
     let config = &context.config;
-    match control::send_request(&config.socket, &ControlRequest::Status, None).await? {
-        Some((result, status)) => result.map(|()| StatusView { running: true, status }),
-        None => {
-            let status = Status::read(&config.state_dir).ok_or_else(|| {
-                let problem = format!(
-                    "no agent is running, and there is no saved status in {}: start it ({})",
-                    config.state_dir.display(),
-                    platform::START_COMMAND
-                );
-                CliError::new(Exit::NotFound, problem)
-            })?;
-            Ok(StatusView { running: false, status })
-        }
+    let answer = control::send_request(&config.socket, &ControlRequest::Status, None).await?;
+    if let Some((result, status)) = answer {
+        result?;
+        return Ok(StatusView { running: true, status });
     }
+
+    let Some(status) = Status::read(&config.state_dir) else {
+        let problem = format!(
+            "no agent is running, and there is no saved status in {}: start it ({})",
+            config.state_dir.display(),
+            platform::START_COMMAND
+        );
+        return Err(CliError::new(Exit::NotFound, problem));
+    };
+    Ok(StatusView { running: false, status })
 }
 
 pub(super) async fn status(context: &Context, args: &StatusArgs) -> CommandResult {
-    let view = current(context).await?;
+    let view = fetch_status(context).await?;
     context.printer.print(&view)?;
 
-    // An agent that has just started for the first time has not inspected any volume yet.
-    let healthy = view.running && view.status.as_of_ms > 0 && view.status.is_healthy();
+    // An agent that has just started for the first time has not inspected any volume yet. Its
+    // status has no timestamp, and must not count as healthy.
+    let has_inspected_volumes = view.status.as_of_ms > 0;
+    let healthy = view.running && has_inspected_volumes && view.status.is_healthy();
     Ok(if args.check && !healthy { Exit::Partial } else { Exit::Ok })
 }
 
 fn volume_path(path: &Path) -> Result<PathBuf, CliError> {
-    let missing = |error| CliError::new(Exit::NotFound, format!("{}: {error}", path.display()));
-    platform::volume_path(path).map_err(missing)
+    platform::volume_path(path)
+        .map_err(|error| CliError::new(Exit::NotFound, format!("{}: {error}", path.display())))
 }
 
 pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResult {
     let path = volume_path(&args.path)?;
-    let volume = platform::provider(&context.config).inspect(&path).await;
-    let volume = volume.map_err(volume_cli_error)?;
+    let volume =
+        platform::provider(&context.config).inspect(&path).await.map_err(volume_cli_error)?;
     if let VolumeState::Plain { blocker: Some(blocker) } = &volume.state {
         return Err(CliError::new(Exit::Conflict, format!("{}: {blocker}", path.display())));
     }
@@ -172,8 +177,8 @@ pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResu
         );
     }
 
-    let is_needless = !platform::ASKS_FOR_SECRETS || args.tpm2 && is_new;
-    let secret = if is_needless && args.key_file.is_none() {
+    let needs_no_secret = !platform::ASKS_FOR_SECRETS || (args.tpm2 && is_new);
+    let secret = if needs_no_secret && args.key_file.is_none() {
         None
     } else {
         Some(secret::read(args.key_file.as_deref(), is_new)?)
@@ -191,10 +196,11 @@ pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResu
 
     let protect_request =
         ControlRequest::Protect { path: path.clone(), tpm2: args.tpm2, take_over: args.take_over };
-    let mut status = request(context, protect_request, secret).await?;
+    let mut status = execute_request(context, protect_request, secret).await?;
 
-    let is_left_alone = |volume: &&VolumeStatus| volume.status == ProtectionStatus::NotManaged;
-    if let Some(volume) = status.volume(&path).filter(is_left_alone) {
+    if let Some(volume) = status.volume(&path)
+        && volume.status == ProtectionStatus::NotManaged
+    {
         let problem = format!(
             "{}. If this system is to manage the volume instead, repeat the command with \
              --take-over, which removes the other system's recovery key and admin key",
@@ -203,15 +209,16 @@ pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResu
         return Err(CliError::new(Exit::Conflict, problem));
     }
 
-    let unfinished = |status: &Status| status.volume(&path).is_none_or(|volume| !volume.finished);
     let mut last_message = String::new();
-    while args.wait && unfinished(&status) {
-        if let Some(volume) = status.volume(&path).filter(|volume| volume.summary != last_message) {
+    while args.wait && is_unfinished(&status, &path) {
+        if let Some(volume) = status.volume(&path)
+            && volume.summary != last_message
+        {
             context.printer.progress(&volume.summary);
             last_message.clone_from(&volume.summary);
         }
 
-        let view = current(context).await?;
+        let view = fetch_status(context).await?;
         let is_progressing = is_progressing(&view, &path);
         status = view.status;
         if !is_progressing {
@@ -220,33 +227,42 @@ pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResu
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
-    let is_left = args.wait && unfinished(&status);
-    let exit = outcome(context, &status, Some(&path))?;
-    Ok(if is_left { Exit::Partial } else { exit })
+    let has_waited_in_vain = args.wait && is_unfinished(&status, &path);
+    let exit = print_outcome(context, &status, Some(&path))?;
+    Ok(if has_waited_in_vain { Exit::Partial } else { exit })
+}
+
+/// Returns true if the agent does not know the volume or still has work to do on it.
+fn is_unfinished(status: &Status, path: &Path) -> bool {
+    status.volume(path).is_none_or(|volume| !volume.finished)
 }
 
 /// Returns true if waiting for the volume makes sense: an agent is running, and needs no user
 /// action to proceed.
 fn is_progressing(view: &StatusView, path: &Path) -> bool {
-    let needs_user = |volume: &VolumeStatus| {
-        use ProtectionStatus::{Blocked, Exempt, WaitingForPerson};
-        matches!(volume.status, WaitingForPerson | Blocked | Exempt)
-    };
-    view.running && !view.status.volume(path).is_some_and(needs_user)
+    use ProtectionStatus::{Blocked, Exempt, WaitingForPerson};
+
+    let needs_user = view
+        .status
+        .volume(path)
+        .is_some_and(|volume| matches!(volume.status, WaitingForPerson | Blocked | Exempt));
+    view.running && !needs_user
 }
 
 pub(super) async fn rotate(context: &Context, args: VolumeArgs) -> CommandResult {
     let path = args.path.as_deref().map(volume_path).transpose()?;
-    let status = request(context, ControlRequest::Rotate { path: path.clone() }, None).await?;
-    outcome(context, &status, path.as_deref())
+    let status =
+        execute_request(context, ControlRequest::Rotate { path: path.clone() }, None).await?;
+    print_outcome(context, &status, path.as_deref())
 }
 
 pub(super) async fn verify_keys(context: &Context) -> CommandResult {
-    outcome(context, &request(context, ControlRequest::VerifyKeys, None).await?, None)
+    let status = execute_request(context, ControlRequest::VerifyKeys, None).await?;
+    print_outcome(context, &status, None)
 }
 
 pub(super) async fn report(context: &Context) -> CommandResult {
-    let status = request(context, ControlRequest::Report, None).await?;
+    let status = execute_request(context, ControlRequest::Report, None).await?;
 
     if status.spool.report {
         let reason =
@@ -254,16 +270,16 @@ pub(super) async fn report(context: &Context) -> CommandResult {
         let problem = format!("the report waits in the spool and is sent later: {reason}");
         return Err(CliError::new(Exit::Unavailable, problem));
     }
-    if let Some(refused) = status.faults.iter().find(|fault| fault.of == Component::Report) {
-        return Err(CliError::failed(refused.what.clone()));
+    if let Some(refusal) = status.faults.iter().find(|fault| fault.of == Component::Report) {
+        return Err(CliError::failed(refusal.what.clone()));
     }
 
-    outcome(context, &status, None)
+    print_outcome(context, &status, None)
 }
 
 pub(super) async fn request_exemption(context: &Context, args: ExemptionArgs) -> CommandResult {
     let ExemptionArgs { user, reason } = args;
-    request(context, ControlRequest::RequestExemption { user, reason }, None).await?;
+    execute_request(context, ControlRequest::RequestExemption { user, reason }, None).await?;
     context.printer.print(&ExemptionRequestedView { waits_for_approval: true })?;
     Ok(Exit::Ok)
 }
@@ -289,35 +305,41 @@ struct OutcomeView {
 
 impl Show for OutcomeView {
     fn text_output(&self) -> TextOutput {
-        self.volumes.iter().fold(TextOutput::new(), |output, volume| output.line(&volume.summary))
+        let mut output = TextOutput::new();
+        for volume in &self.volumes {
+            output = output.line(&volume.summary);
+        }
+        output
     }
 }
 
-/// Prints the volumes that a request applied to. Unfinished work continues automatically, and is
-/// indicated by the exit code.
-fn outcome(context: &Context, status: &Status, path: Option<&Path>) -> CommandResult {
+/// Prints the volumes that a request applied to. Returns [`Exit::Partial`] if the request has not
+/// yet succeeded for all of them; the agent continues unfinished work automatically.
+fn print_outcome(context: &Context, status: &Status, path: Option<&Path>) -> CommandResult {
     let volumes: Vec<VolumeStatus> = match path {
         Some(path) => status.volume(path).cloned().into_iter().collect(),
-        None => {
-            let managed = status
-                .volumes
-                .iter()
-                .filter(|volume| volume.status != ProtectionStatus::NotManaged);
-            managed.cloned().collect()
-        }
+        None => status
+            .volumes
+            .iter()
+            .filter(|volume| volume.status != ProtectionStatus::NotManaged)
+            .cloned()
+            .collect(),
     };
 
-    // An exemption is a failure only for a request that names the volume.
-    let healthy = |volume: &VolumeStatus| {
-        volume.finished
-            || volume.status == ProtectionStatus::Encrypting
-            || (volume.status == ProtectionStatus::Exempt && path.is_none())
-    };
-    let is_there = path.is_none() || !volumes.is_empty();
-    let is_done = is_there && volumes.iter().all(healthy);
+    let names_volume = path.is_some();
+    let is_missing = names_volume && volumes.is_empty();
+    let is_done = !is_missing && volumes.iter().all(|volume| is_success(volume, names_volume));
 
     context.printer.print(&OutcomeView { volumes })?;
     Ok(if is_done { Exit::Ok } else { Exit::Partial })
+}
+
+/// Returns true if a request has succeeded for the volume. An exemption is a failure only for a
+/// request that names the volume.
+fn is_success(volume: &VolumeStatus, names_volume: bool) -> bool {
+    volume.finished
+        || volume.status == ProtectionStatus::Encrypting
+        || (volume.status == ProtectionStatus::Exempt && !names_volume)
 }
 
 /// The output of `holdfast-agent spool`: the spooled keys, any pending report, and damaged files.
@@ -348,12 +370,15 @@ impl Show for SpoolView {
         if self.spool.report {
             output = output.line("a compliance report is waiting to be sent");
         }
-        self.spool.damaged.iter().fold(output, |output, damaged| output.line(damaged))
+        for damage in &self.spool.damaged {
+            output = output.line(damage);
+        }
+        output
     }
 }
 
 pub(super) async fn spool(context: &Context) -> CommandResult {
-    let spool = current(context).await?.status.spool;
+    let spool = fetch_status(context).await?.status.spool;
     context.printer.print(&SpoolView { spool })?;
     Ok(Exit::Ok)
 }

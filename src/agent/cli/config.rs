@@ -32,14 +32,14 @@ pub(super) fn run(context: &Context, command: &ConfigCommand) -> CommandResult {
     match (command, context.printer.format()) {
         (ConfigCommand::Check, _) => context.printer.print(&ValidView { valid: true })?,
         (ConfigCommand::Show, Format::Table | Format::Csv) => {
-            let text = context.config.to_toml();
-            let text = text.map_err(|error| CliError::failed(error.to_string()))?;
-            context.printer.raw(text.as_bytes())?;
+            let text =
+                context.config.to_toml().map_err(|error| CliError::failed(error.to_string()))?;
+            context.printer.print_raw(text.as_bytes())?;
         }
         (ConfigCommand::Show, Format::Json) => {
-            let json = serde_json::to_string_pretty(&context.config);
-            let json = json.map_err(|error| CliError::failed(error.to_string()))?;
-            context.printer.raw(format!("{json}\n").as_bytes())?;
+            let json = serde_json::to_string_pretty(&context.config)
+                .map_err(|error| CliError::failed(error.to_string()))?;
+            context.printer.print_raw(format!("{json}\n").as_bytes())?;
         }
     }
     Ok(Exit::Ok)

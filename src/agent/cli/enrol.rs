@@ -37,7 +37,8 @@ pub(super) struct EnrolArgs {
 }
 
 impl EnrolArgs {
-    /// Reads the set-up file, and adds its settings to `sources`, which may have none of their own.
+    /// Reads the set-up file, and adds its settings to `sources`. This must precede loading the
+    /// configuration, because a new device may have no other settings.
     pub(super) fn prepare(&mut self, sources: &mut Sources) -> Result<(), CliError> {
         self.setup = Some(Box::new(StagedSetup::read(&self.file, sources)?));
         Ok(())
@@ -68,15 +69,20 @@ struct SetupView {
 
 impl Show for SetupView {
     fn text_output(&self) -> TextOutput {
-        let certificate = |device: &DeviceId, until: &u64| {
+        let describe_certificate = |device: &DeviceId, until: &u64| {
             TextOutput::new()
                 .key_values([("device", device.to_string()), ("valid until", time(*until))])
         };
 
         let output = match &self.outcome {
-            Outcome::Enrolled { device, not_after_ms } => certificate(device, not_after_ms),
-            Outcome::AlreadyEnrolled { device, not_after_ms } => certificate(device, not_after_ms)
-                .line("This device is enrolled already, so the token was not used (see --again)."),
+            Outcome::Enrolled { device, not_after_ms } => {
+                describe_certificate(device, not_after_ms)
+            }
+            Outcome::AlreadyEnrolled { device, not_after_ms } => {
+                describe_certificate(device, not_after_ms).line(
+                    "This device is enrolled already, so the token was not used (see --again).",
+                )
+            }
             Outcome::Pending { reason } => {
                 TextOutput::new().line(format!("The device is not enrolled yet: {reason}")).line(
                     "The service enrols it as soon as it reaches a server. The token must still \
@@ -85,10 +91,11 @@ impl Show for SetupView {
             }
         };
 
-        output.line(match self.service_running {
-            true => "The service is running. Its state: holdfast-agent status",
-            false => "The service is not running yet.",
-        })
+        if self.service_running {
+            output.line("The service is running. Its state: holdfast-agent status")
+        } else {
+            output.line("The service is not running yet.")
+        }
     }
 }
 
@@ -96,18 +103,22 @@ pub(super) async fn run(context: &Context, args: EnrolArgs) -> CommandResult {
     let config = &context.config;
     let setup = args.setup.ok_or_else(|| CliError::usage("give a set-up file"))?;
 
-    // An installer may not yet have given the system the machine id with which it will boot, and a
-    // chroot may be an image for other machines.
+    // In a chroot, leave the enrolment to the service. An installer may not yet have given the
+    // system the machine id with which it will boot, and the chroot may be an image for other
+    // machines.
     let deferred = args.defer || (setup.is_for_service() && platform::is_chroot());
-    let outcome = match (deferred, args.again) {
-        (true, true) => return Err(CliError::usage("--again: run it in the booted system")),
-        (true, false) => {
-            refuse_other_cluster(config, &setup)?;
-            Outcome::Pending { reason: "that is left to the next start of the service".to_owned() }
-        }
-        (false, again) => enrol_now(config, &setup, again).await?,
+    if deferred && args.again {
+        return Err(CliError::usage("--again: run it in the booted system"));
+    }
+
+    let outcome = if deferred {
+        refuse_other_cluster(config, &setup)?;
+        Outcome::Pending { reason: "that is left to the next start of the service".to_owned() }
+    } else {
+        enrol_now(config, &setup, args.again).await?
     };
 
+    // `changed` becomes true if any of the following steps changes something.
     let mut changed = setup.commit(config)?;
     let is_pending = matches!(outcome, Outcome::Pending { .. });
     let is_new = matches!(outcome, Outcome::Enrolled { .. });
@@ -118,9 +129,9 @@ pub(super) async fn run(context: &Context, args: EnrolArgs) -> CommandResult {
 
     let service_running = if setup.is_for_service() {
         changed |= platform::enable_service()?;
-        !deferred && platform::start_service(changed)?
+        if deferred { false } else { platform::start_service(changed)? }
     } else {
-        wake_up(context).await
+        wake_up_agent(context).await
     };
 
     context.printer.print(&SetupView { outcome, changed, service_running })?;
@@ -141,23 +152,27 @@ async fn enrol_now(config: &Config, setup: &StagedSetup, again: bool) -> Result<
     let machine_info = platform::machine().map_err(|error| CliError::failed(error.to_string()))?;
     let machine = Machine::identify(config, &machine_info);
 
-    let mut known = None;
+    let mut existing_certificate = None;
     if !again {
         refuse_other_cluster(config, setup)?;
-        known = certificate(config, &machine)?;
+        existing_certificate = certificate(config, &machine)?;
     }
 
-    let enrolled = async {
-        if let Some(known) = known {
-            let kept =
-                |not_after_ms| Outcome::AlreadyEnrolled { device: known.device, not_after_ms };
-            if SystemClock.now() < known.not_after {
-                return Ok(kept(known.not_after.as_millis()));
+    let enrolment = async {
+        if let Some(certificate) = existing_certificate {
+            let device = certificate.device;
+            if SystemClock.now() < certificate.not_after {
+                let not_after_ms = certificate.not_after.as_millis();
+                return Ok(Outcome::AlreadyEnrolled { device, not_after_ms });
             }
 
-            // An enrolment would create a new device, so the token is the last resort.
-            match renew_expired(config, &known).await {
-                Ok(renewed) => return Ok(kept(renewed.not_after_ms)),
+            // The certificate has expired. Try to renew it first, because enrolling with the token
+            // would create a new device. Enrol only if the servers refuse the renewal for good.
+            match renew_expired(config, &certificate).await {
+                Ok(renewal) => {
+                    let not_after_ms = renewal.not_after_ms;
+                    return Ok(Outcome::AlreadyEnrolled { device, not_after_ms });
+                }
                 Err(error) if !is_final_refusal(&error) => return Err(error),
                 Err(_) => {}
             }
@@ -167,8 +182,9 @@ async fn enrol_now(config: &Config, setup: &StagedSetup, again: bool) -> Result<
         Ok(Outcome::Enrolled { device: issued.device, not_after_ms: issued.not_after_ms })
     };
 
-    match enrolled.await {
-        // The service would not enrol a device again that has a certificate.
+    match enrolment.await {
+        // If no server is available, leave the enrolment to the service. That is not possible with
+        // `--again`, because the service does not enrol a device that has a certificate.
         Err(error) if is_unavailable(&error) && !again => {
             Ok(Outcome::Pending { reason: error.to_string() })
         }
@@ -180,7 +196,8 @@ fn is_unavailable(error: &EnrolmentError) -> bool {
     matches!(error, EnrolmentError::Servers(error) if error.kind() == ErrorKind::Unavailable)
 }
 
-/// Returns true if the servers have decided against a renewal, and not because of the local clock.
+/// Returns true if the servers have refused a renewal for good. A refusal because the certificate
+/// has not expired does not count: it only shows that the local clock is ahead.
 fn is_final_refusal(error: &EnrolmentError) -> bool {
     let is_refusal = matches!(
         error,
@@ -205,12 +222,13 @@ fn leave_for_service(config: &Config, setup: &StagedSetup) -> Result<bool, CliEr
 }
 
 /// Wakes up an agent that runs with this configuration. Returns false if there is none.
-async fn wake_up(context: &Context) -> bool {
-    let sent =
-        control::send_request(&context.config.socket, &ControlRequest::Reconcile, None).await;
-    sent.map(|answer| answer.is_some()).unwrap_or_else(|error| {
-        let note = format!("the running agent will pick up the certificate later: {error}");
-        context.printer.progress(note);
-        true
-    })
+async fn wake_up_agent(context: &Context) -> bool {
+    match control::send_request(&context.config.socket, &ControlRequest::Reconcile, None).await {
+        Ok(answer) => answer.is_some(),
+        Err(error) => {
+            let note = format!("the running agent will pick up the certificate later: {error}");
+            context.printer.progress(note);
+            true
+        }
+    }
 }

@@ -42,7 +42,11 @@ pub(super) struct Properties {
 
 impl Properties {
     fn setup_file(&self) -> Option<PathBuf> {
-        let path = Some(self.setup_file.trim()).filter(|path| !path.is_empty())?;
+        let path = self.setup_file.trim();
+        if path.is_empty() {
+            return None;
+        }
+
         Some(parent(&self.package).join(path))
     }
 
@@ -54,52 +58,61 @@ impl Properties {
 /// Runs one action of the MSI.
 pub(super) fn run(command: &MsiCommand, printer: Printer) -> CommandResult {
     let result = match command {
-        MsiCommand::Check(properties) => check(properties),
-        MsiCommand::ConfigureService => create_private_dir(STATE_DIR.as_ref())
-            .map_err(|error| CliError::failed(error.to_string()))
-            .and_then(|()| service::configure()),
-        MsiCommand::Apply(properties) => apply(properties, printer),
+        MsiCommand::Check(properties) => check_properties(properties),
+        MsiCommand::ConfigureService => configure_service(),
+        MsiCommand::Apply(properties) => apply_properties(properties, printer),
     };
 
-    result.map(|()| Exit::Ok).inspect_err(|error| {
+    if let Err(error) = result {
         record_event(&EventKind::InstallationFailed.with(error.to_string()));
-    })
+        return Err(error);
+    }
+    Ok(Exit::Ok)
+}
+
+/// Restricts the state directory, and sets how Windows starts the service.
+fn configure_service() -> Result<(), CliError> {
+    create_private_dir(STATE_DIR.as_ref()).map_err(|error| CliError::failed(error.to_string()))?;
+    service::configure()
 }
 
 fn invalid(name: &str, error: impl Display) -> CliError {
     CliError::usage(format!("{name}: {error}"))
 }
 
-fn check(properties: &Properties) -> Result<(), CliError> {
+fn check_properties(properties: &Properties) -> Result<(), CliError> {
     let volumes = properties.volumes().into_iter().map(PathBuf::from).collect();
-    config::volumes(volumes).map_err(|error| invalid("VOLUMES", error))?;
+    config::validate_volumes(volumes).map_err(|error| invalid("VOLUMES", error))?;
 
     let empty = tempfile::NamedTempFile::new().map_err(|error| invalid("TEMP", error))?;
     let file = match std::fs::File::open(CONFIG).map_err(|error| error.kind()) {
-        // After a double click this action runs without elevation, and cannot read the file.
+        // Validate an empty file instead if there is no configuration or it cannot be read. It is
+        // unreadable if the MSI was started by a double click, because this action then runs
+        // without elevation.
         Err(ErrorKind::NotFound | ErrorKind::PermissionDenied) => empty.path(),
         _ => Path::new(CONFIG),
     };
-    let unusable = |error| invalid("the existing configuration", error);
-    let layer: Layer = read_file(file).map_err(unusable)?;
+    let existing_config_error = |error| invalid("the existing configuration", error);
+    let layer: Layer = read_file(file).map_err(existing_config_error)?;
 
-    // Naming the file excludes the registry, which the installation does not change.
+    // Name the configuration file explicitly, so that settings in the registry are not loaded. The
+    // installation does not change the registry's settings.
     let mut sources = Sources { config: Some(file.to_owned()), ..Sources::default() };
     if let Some(path) = properties.setup_file() {
-        let in_setup_file = |error| invalid("SETUPFILE", error);
-        let setup = StagedSetup::read(&path, &mut sources).map_err(in_setup_file)?;
-        let config = sources.load().map_err(unusable)?;
-        super::enrol::refuse_other_cluster(&config, &setup).map_err(in_setup_file)?;
+        let setup_file_error = |error| invalid("SETUPFILE", error);
+        let setup = StagedSetup::read(&path, &mut sources).map_err(setup_file_error)?;
+        let config = sources.load().map_err(existing_config_error)?;
+        super::enrol::refuse_other_cluster(&config, &setup).map_err(setup_file_error)?;
     } else if layer.servers.is_some() && layer.node_ca.is_some() {
-        sources.load().map_err(unusable)?;
+        sources.load().map_err(existing_config_error)?;
     }
 
     Ok(())
 }
 
-fn apply(properties: &Properties, printer: Printer) -> Result<(), CliError> {
+fn apply_properties(properties: &Properties, printer: Printer) -> Result<(), CliError> {
     if let Some(path) = properties.setup_file() {
-        // The service enrols the device, so that an installation needs no server.
+        // Defer the enrolment to the service, so that the installation succeeds without a server.
         let line =
             ["holdfast-agent".as_ref(), "enrol".as_ref(), "--defer".as_ref(), path.as_os_str()];
         let cli = super::Cli::try_parse_from(line).map_err(|error| invalid("SETUPFILE", error))?;

@@ -22,7 +22,7 @@ const POSTPONEMENT_MS: u64 = 4 * 3_600_000;
 /// Time after which `--watch` asks for a PIN again once the grace period has ended, in
 /// milliseconds.
 const OVERDUE_INTERVAL_MS: u64 = 15 * 60_000;
-/// Timeout of `--hint`, for which a login waits.
+/// Timeout of `--hint`. It is short because the login shell waits for the command.
 const HINT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `prompt`.
@@ -38,16 +38,17 @@ pub(super) struct PromptArgs {
 
 /// Runs `prompt` with these arguments, or `set-passphrase` without any.
 pub(super) fn run(socket: &Path, args: Option<PromptArgs>, printer: Printer) -> CommandResult {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| CliError::failed(format!("starting the runtime: {error}")))?;
 
     let agent = &PromptClient::new(socket);
     runtime.block_on(async {
         match args {
             None => set_passphrase(agent).await,
             Some(PromptArgs { watch: true, .. }) => watch(agent, printer).await,
-            Some(PromptArgs { hint: true, .. }) => hint(agent).await,
+            Some(PromptArgs { hint: true, .. }) => print_hint(agent).await,
             Some(_) => ask_in_terminal(agent).await,
         }
     })
@@ -57,9 +58,11 @@ async fn set_passphrase(agent: &PromptClient) -> CommandResult {
     let text = "Enter the current passphrase of the disk. If you have forgotten it, enter the \
          recovery key that you got from the help desk or the self-service portal.";
 
-    match (Conversation { agent, user: &mut Terminal }).set_passphrase(text, false).await? {
+    let mut conversation = Conversation { agent, user: &mut Terminal };
+    let asks_for_key = false;
+    match conversation.set_passphrase(text, asks_for_key).await? {
         Outcome::Done => Ok(Exit::Ok),
-        Outcome::Postponed => postponed(),
+        Outcome::Postponed => report_postponement(),
     }
 }
 
@@ -71,32 +74,39 @@ async fn ask_in_terminal(agent: &PromptClient) -> CommandResult {
 
     let mut exit = Exit::Ok;
     for (position, prompt) in prompts.iter().enumerate() {
-        // One answer can serve several volumes.
+        // Skip a prompt that is no longer pending: an earlier answer may have served several
+        // volumes.
         if position > 0 && !agent.current().await?.contains(prompt) {
             continue;
         }
-        if (Conversation { agent, user: &mut Terminal }).ask(prompt).await? == Outcome::Postponed {
-            exit = postponed()?;
+        let outcome = Conversation { agent, user: &mut Terminal }.ask(prompt).await?;
+        if outcome == Outcome::Postponed {
+            exit = report_postponement()?;
         }
     }
 
     Ok(exit)
 }
 
-fn postponed() -> CommandResult {
-    Terminal.inform("Postponed. Nothing was changed.").map(|()| Exit::Partial)
+fn report_postponement() -> CommandResult {
+    Terminal.inform("Postponed. Nothing was changed.")?;
+    Ok(Exit::Partial)
 }
 
-/// Prints how to answer a pending prompt. An agent that is stopped or busy must not disturb a
-/// login, so nothing is printed then.
-async fn hint(agent: &PromptClient) -> CommandResult {
-    let pending = async {
-        let listed = agent.listed().await?;
-        let needs_servers = listed.iter().all(|prompt| prompt.kind.needs_servers());
-        if needs_servers && !listed.is_empty() { agent.current().await } else { Ok(listed) }
+/// Prints how to answer a pending prompt. Prints nothing if the agent is stopped or busy, because
+/// that must not disturb a login.
+async fn print_hint(agent: &PromptClient) -> CommandResult {
+    let pending_prompts = async {
+        let listed_prompts = agent.listed().await?;
+        let needs_servers = listed_prompts.iter().all(|prompt| prompt.kind.needs_servers());
+        if needs_servers && !listed_prompts.is_empty() {
+            agent.current().await
+        } else {
+            Ok(listed_prompts)
+        }
     };
 
-    if let Ok(Ok(prompts)) = tokio::time::timeout(HINT_TIMEOUT, pending).await
+    if let Ok(Ok(prompts)) = tokio::time::timeout(HINT_TIMEOUT, pending_prompts).await
         && !prompts.is_empty()
     {
         Terminal.inform("Disk encryption needs your attention. Run: holdfast-agent prompt")?;
@@ -107,35 +117,44 @@ async fn hint(agent: &PromptClient) -> CommandResult {
 /// Shows each prompt in a dialog until the session ends.
 async fn watch(agent: &PromptClient, printer: Printer) -> CommandResult {
     let mut desktop = Desktop::new()?;
-    let mut postponed_at: BTreeMap<(VolumeId, PromptKind), u64> = BTreeMap::new();
+    let mut postponements = Postponements::new();
 
     while !platform::session_has_ended() {
         let now = SystemClock.now().as_millis();
-        let is_due = |prompt: &Prompt| {
-            let is_overdue =
-                prompt.kind == PromptKind::NewPin && prompt.until_ms.is_none_or(|end| end <= now);
-            let pause = if is_overdue { OVERDUE_INTERVAL_MS } else { POSTPONEMENT_MS };
-            let postponed = postponed_at.get(&(prompt.volume, prompt.kind));
-            postponed.is_none_or(|since| now.abs_diff(*since) >= pause)
-        };
 
-        // The agent may be restarting, and its own status shows if it stays away.
-        if agent.listed().await.is_ok_and(|listed| listed.iter().any(is_due))
+        // Ignore errors from the agent and try again at the next poll. The agent may be restarting,
+        // and a lasting failure shows in `holdfast-agent status`.
+        if let Ok(listed_prompts) = agent.listed().await
+            && listed_prompts.iter().any(|prompt| is_due(prompt, &postponements, now))
             && let Ok(prompts) = agent.current().await
-            && let Some(prompt) = prompts.into_iter().find(is_due)
+            && let Some(prompt) =
+                prompts.into_iter().find(|prompt| is_due(prompt, &postponements, now))
         {
             let outcome = Conversation { agent, user: &mut desktop }.ask(&prompt).await;
             if let Err(error) = &outcome
-                && let Err(unseen) = desktop.inform(&format!("That did not work: {error}."))
+                && let Err(dialog_error) = desktop.inform(&format!("That did not work: {error}."))
             {
-                printer.progress(format!("{error}; {unseen}"));
+                printer.progress(format!("{error}; {dialog_error}"));
             }
             if !matches!(outcome, Ok(Outcome::Done)) {
-                postponed_at.insert((prompt.volume, prompt.kind), SystemClock.now().as_millis());
+                postponements.insert((prompt.volume, prompt.kind), SystemClock.now().as_millis());
             }
         }
 
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(Exit::Ok)
+}
+
+/// The time at which each prompt was last postponed, in milliseconds.
+type Postponements = BTreeMap<(VolumeId, PromptKind), u64>;
+
+/// Returns true if a prompt was never postponed, or long enough ago.
+fn is_due(prompt: &Prompt, postponements: &Postponements, now: u64) -> bool {
+    let Some(postponed_at) = postponements.get(&(prompt.volume, prompt.kind)) else { return true };
+
+    let is_overdue =
+        prompt.kind == PromptKind::NewPin && prompt.until_ms.is_none_or(|end| end <= now);
+    let pause = if is_overdue { OVERDUE_INTERVAL_MS } else { POSTPONEMENT_MS };
+    now.abs_diff(*postponed_at) >= pause
 }

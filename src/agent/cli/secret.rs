@@ -13,8 +13,8 @@ use crate::service::control::secret_of;
 use crate::volume::{MAX_UNLOCK_SECRET_BYTES, UnlockSecret, without_line_end};
 
 /// Reads a secret. A key file is used byte for byte; input from standard input or a prompt is used
-/// without its line ending. A new passphrase is prompted for twice, because a typo could not be
-/// reconstructed later.
+/// without its line ending. A new passphrase is prompted for twice, because the user could not
+/// reproduce a mistyped passphrase later.
 pub(super) fn read(key_file: Option<&Path>, is_new: bool) -> Result<UnlockSecret, CliError> {
     let max_bytes = u64::try_from(MAX_UNLOCK_SECRET_BYTES).unwrap_or(u64::MAX);
     let bytes = match key_file {
@@ -29,25 +29,27 @@ pub(super) fn read(key_file: Option<&Path>, is_new: bool) -> Result<UnlockSecret
     };
 
     let source = key_file.unwrap_or(Path::new("-"));
-    secret_of(bytes.map_err(|error| CliError::usage(format!("{}: {error}", source.display())))?)
+    let bytes = bytes.map_err(|error| CliError::usage(format!("{}: {error}", source.display())))?;
+    secret_of(bytes)
 }
 
 fn prompt_secret(is_new: bool) -> Result<UnlockSecret, CliError> {
-    let ask = |prompt: &str| {
-        let typed = rpassword::prompt_password(prompt);
-        let typed =
-            typed.map_err(|error| CliError::usage(format!("nothing was typed: {error}")))?;
-        Ok::<_, CliError>(Zeroizing::new(typed.into_bytes()))
-    };
-
     if !is_new {
-        return secret_of(ask("a passphrase that opens the volume: ")?);
+        let passphrase = prompt_hidden_line("a passphrase that opens the volume: ")?;
+        return secret_of(passphrase);
     }
 
-    let first = ask("new passphrase for the volume: ")?;
-    if *first == *ask("repeat the passphrase: ")? {
-        secret_of(first)
-    } else {
-        Err(CliError::usage("the two passphrases differ; nothing was changed"))
+    let passphrase = prompt_hidden_line("new passphrase for the volume: ")?;
+    let repetition = prompt_hidden_line("repeat the passphrase: ")?;
+    if *passphrase != *repetition {
+        return Err(CliError::usage("the two passphrases differ; nothing was changed"));
     }
+    secret_of(passphrase)
+}
+
+/// Reads one line from the terminal without echoing it.
+fn prompt_hidden_line(prompt: &str) -> Result<Zeroizing<Vec<u8>>, CliError> {
+    let line = rpassword::prompt_password(prompt)
+        .map_err(|error| CliError::usage(format!("nothing was typed: {error}")))?;
+    Ok(Zeroizing::new(line.into_bytes()))
 }

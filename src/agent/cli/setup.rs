@@ -1,5 +1,6 @@
-//! Applies a set-up file to the agent's configuration, in two steps, so that a refused token leaves
-//! the configuration unchanged.
+//! Applies a set-up file to the agent's configuration in two steps: first only for this process,
+//! then on disk. If the servers refuse the token, the second step is skipped and the configuration
+//! stays unchanged.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf, absolute};
@@ -15,7 +16,8 @@ use toml_edit::{Array, DocumentMut, value};
 use crate::config::{Config, Sources};
 use crate::platform;
 
-/// The name of the CA file beside the configuration. A server on the same host owns `node-ca.pem`.
+/// The name of the CA file beside the configuration. It is not `node-ca.pem`, because a server on
+/// the same host uses that name.
 const CA_FILE: &str = "agent-node-ca.pem";
 /// Maximum size of the configuration file, in bytes.
 pub(super) const MAX_CONFIG_BYTES: u64 = 1024 * 1024;
@@ -24,7 +26,8 @@ pub(super) const MAX_CONFIG_BYTES: u64 = 1024 * 1024;
 #[derive(Debug)]
 pub(super) struct StagedSetup {
     pub(super) file: SetupFile,
-    /// The configuration file to update; `None` if flags or the environment replace it.
+    /// The configuration file to update. `None` if flags or the environment supply both the servers
+    /// and the CA, so that nothing needs to be written.
     target: Option<PathBuf>,
     /// The current contents of the configuration file.
     document: DocumentMut,
@@ -37,45 +40,57 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> CliError {
     move |error| CliError::failed(format!("{}: {error}", path.display()))
 }
 
+fn invalid(path: &Path, problem: impl std::fmt::Display) -> CliError {
+    CliError::usage(format!("{}: {problem}", path.display()))
+}
+
+/// Writes a private file into the staging directory, and returns its path.
+fn write_staged_file(directory: &TempDir, name: &str, contents: &str) -> Result<PathBuf, CliError> {
+    let path = directory.path().join(name);
+    replace_private(&path, contents.as_bytes()).map_err(failed(&path))?;
+    Ok(path)
+}
+
 impl StagedSetup {
     /// Reads the set-up file at `path` (`-` for standard input), and makes `sources` yield its
     /// servers and its CA.
     pub(super) fn read(path: &Path, sources: &mut Sources) -> Result<Self, CliError> {
-        let contents = match path == Path::new("-") {
-            true => text::read_from(io::stdin(), SetupFile::MAX_BYTES),
-            false => text::read(path, SetupFile::MAX_BYTES),
+        let contents = if path == Path::new("-") {
+            text::read_from(io::stdin(), SetupFile::MAX_BYTES)
+        } else {
+            text::read(path, SetupFile::MAX_BYTES)
         };
-        let invalid =
-            |path: &Path, problem| CliError::usage(format!("{}: {problem}", path.display()));
         let file = contents
-            .map_err(|error| error.to_string())
-            .and_then(|contents| contents.parse::<SetupFile>().map_err(|error| error.to_string()));
-        let file = file.map_err(|problem| invalid(path, problem))?;
+            .map_err(|error| invalid(path, error))?
+            .parse::<SetupFile>()
+            .map_err(|error| invalid(path, error))?;
 
         let directory = tempfile::tempdir().map_err(failed(&std::env::temp_dir()))?;
-        let stage = |name: &str, contents: &str| {
-            let path = directory.path().join(name);
-            replace_private(&path, contents.as_bytes()).map_err(failed(&path)).map(|()| path)
-        };
 
         let target = sources.config.clone().unwrap_or_else(|| platform::CONFIG.into());
         let target = absolute(&target).map_err(failed(&target))?;
         let mut document = DocumentMut::new();
         if target.try_exists().map_err(failed(&target))? {
             let current = text::read(&target, MAX_CONFIG_BYTES).map_err(failed(&target))?;
-            document = current.parse().map_err(|error| invalid(&target, format!("{error}")))?;
+            document = current.parse::<DocumentMut>().map_err(|error| invalid(&target, error))?;
         } else if sources.config.is_some() {
-            sources.config = Some(stage("agent.toml", "")?);
+            // Loading fails if an explicitly named file is missing, so an empty file stands in
+            // until `commit` creates the real one.
+            let empty_config = write_staged_file(&directory, "agent.toml", "")?;
+            sources.config = Some(empty_config);
         }
 
-        let current_ca = document.get("node_ca").and_then(|path| path.as_str());
-        let current_ca =
-            current_ca.and_then(|ca_path| Authority::from_pem_file("node", ca_path.as_ref()).ok());
+        let current_ca = document
+            .get("node_ca")
+            .and_then(|path| path.as_str())
+            .and_then(|ca_path| Authority::from_pem_file("node", ca_path.as_ref()).ok());
 
         let flags = &mut sources.flags;
-        let target = (flags.servers.is_none() || flags.node_ca.is_none()).then_some(target);
+        let needs_config_file = flags.servers.is_none() || flags.node_ca.is_none();
+        let target = needs_config_file.then_some(target);
         flags.servers.get_or_insert_with(|| file.servers.iter().map(ToString::to_string).collect());
-        flags.node_ca.get_or_insert(stage(CA_FILE, &file.node_ca_pem())?);
+        let staged_ca = write_staged_file(&directory, CA_FILE, &file.node_ca_pem())?;
+        flags.node_ca.get_or_insert(staged_ca);
 
         Ok(Self { file, target, document, current_ca, _directory: directory })
     }
@@ -96,11 +111,13 @@ impl StagedSetup {
     pub(super) fn commit(&self, config: &Config) -> Result<bool, CliError> {
         let Some(target) = &self.target else { return Ok(false) };
 
-        // On Windows the configuration is in the state directory, which must be private.
+        // On Windows the configuration is in the state directory, so that directory is created with
+        // private permissions before anything is written.
         create_private_dir(&config.state_dir).map_err(failed(&config.state_dir))?;
         let mut document = self.document.clone();
 
-        // During a CA rotation the device trusts more CAs than an older set-up file carries.
+        // During a CA rotation the device trusts more CAs than an older set-up file carries. The CA
+        // file is therefore replaced only if it lacks a CA of the set-up file.
         let has_ca = self.current_ca.as_ref().is_some_and(|current| {
             self.file.node_ca.certificates().iter().all(|ca| current.certificates().contains(ca))
         });
@@ -111,10 +128,12 @@ impl StagedSetup {
         }
 
         let servers: Vec<String> = self.file.servers.iter().map(ToString::to_string).collect();
-        let listed = document.get("servers").and_then(|servers| servers.as_array());
-        let has_servers = listed.is_some_and(|listed| {
-            let listed = listed.iter().map(|item| item.as_str());
-            listed.eq(servers.iter().map(|server| Some(server.as_str())))
+        let current_servers = document.get("servers").and_then(|servers| servers.as_array());
+        let has_servers = current_servers.is_some_and(|items| {
+            items
+                .iter()
+                .map(|item| item.as_str())
+                .eq(servers.iter().map(|server| Some(server.as_str())))
         });
         if !has_servers {
             *document.entry("servers").or_insert(value("")) = value(Array::from_iter(servers));

@@ -17,8 +17,9 @@ use crate::service;
 
 /// Interval between checks for a changed configuration.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for which a change must last. A refresh of Group Policy removes all values before it writes
-/// them again.
+/// Time for which a changed configuration must stay the same before it is applied. A refresh of
+/// Group Policy removes all values before it writes them again, and that intermediate state must be
+/// ignored.
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
 /// Time that a pending call to WMI gets before the agent starts again with a new configuration.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
@@ -26,30 +27,34 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 /// Runs the agent until the service control manager stops it.
 pub(super) fn run(sources: &Sources) -> CommandResult {
     let mut config = load_protected(sources).ok();
-    let started = match &config {
+    let log_result = match &config {
         Some(config) => platform::start_log(config, &config.log.level),
         None => platform::log_to_files(platform::STATE_DIR.as_ref(), LogFormat::Text, "info"),
     };
-    started.map_err(|error| CliError::failed(error.to_string()))?;
+    log_result.map_err(|error| CliError::failed(error.to_string()))?;
 
     loop {
-        // Ending the runtime also ends the tasks that hold the pipes.
+        // Each configuration gets its own runtime, because shutting the runtime down also ends the
+        // tasks that hold the named pipes.
         let runtime = service::runtime()?;
-        let changed = runtime.block_on(async {
+
+        // `Ok` holds a new configuration to restart with; `Err` holds the result of an agent that
+        // has stopped.
+        let next_config = runtime.block_on(async {
             tokio::select! {
-                ended = work(config.clone()) => Err(ended),
-                changed = changed_config(sources, config.as_ref()) => Ok(changed),
+                result = run_agent_or_wait(config.clone()) => Err(result),
+                new_config = wait_for_new_config(sources, config.as_ref()) => Ok(new_config),
             }
         });
 
-        match changed {
-            Ok(changed) => {
+        match next_config {
+            Ok(new_config) => {
                 runtime.shutdown_timeout(RELOAD_TIMEOUT);
-                config = Some(changed);
+                config = Some(new_config);
             }
-            Err(ended) => {
+            Err(result) => {
                 runtime.shutdown_background();
-                return ended;
+                return result;
             }
         }
     }
@@ -63,7 +68,7 @@ fn load_protected(sources: &Sources) -> Result<Config, String> {
 }
 
 /// Runs the agent or, without a configuration, only waits until the service is stopped.
-async fn work(config: Option<Config>) -> CommandResult {
+async fn run_agent_or_wait(config: Option<Config>) -> CommandResult {
     let Some(config) = config else {
         ShutdownSignal::new()?.wait().await;
         return Ok(Exit::Ok);
@@ -79,19 +84,19 @@ async fn work(config: Option<Config>) -> CommandResult {
 }
 
 /// Waits for a valid configuration other than `current`, and reports each invalid one once.
-async fn changed_config(sources: &Sources, current: Option<&Config>) -> Config {
-    let load = || sources.clone().load().map_err(|error| error.to_string());
-    let mut known = current.cloned().map(Ok);
+async fn wait_for_new_config(sources: &Sources, current: Option<&Config>) -> Config {
+    let load_config = || sources.clone().load().map_err(|error| error.to_string());
+    let mut last_reading = current.cloned().map(Ok);
 
     loop {
-        let loaded = load();
-        if known.as_ref() == Some(&loaded) {
+        let reading = load_config();
+        if last_reading.as_ref() == Some(&reading) {
             tokio::time::sleep(CHECK_INTERVAL).await;
             continue;
         }
 
         tokio::time::sleep(SETTLE_DELAY).await;
-        if load() != loaded {
+        if load_config() != reading {
             continue;
         }
 
@@ -108,6 +113,6 @@ async fn changed_config(sources: &Sources, current: Option<&Config>) -> Config {
                 record_event(&EventKind::ConfigurationInvalid.with(text));
             }
         }
-        known = Some(loaded);
+        last_reading = Some(reading);
     }
 }

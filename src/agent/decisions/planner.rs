@@ -119,24 +119,33 @@ pub enum Step {
 
 impl ObservedState {
     pub fn next(&self) -> Step {
-        // Pending spool entries are still delivered, because that does not need the volume.
+        // Waiting for an unusable volume does not delay the delivery of pending spool entries,
+        // because delivery does not need the volume.
         match &self.phase {
             EncryptionPhase::Unusable(reason) => return Step::AwaitVolume(reason.clone()),
-            EncryptionPhase::Encrypting { begun } => return self.encrypting(*begun),
+            EncryptionPhase::Encrypting { begun } => return self.plan_while_encrypting(*begun),
             EncryptionPhase::Plain | EncryptionPhase::Encrypted => {}
         }
 
+        if let Some(key) = self.key_in_memory
+            && self.receipt == Some(key)
+        {
+            return self.plan_with_receipt(key);
+        }
+        if self.escrow_pending {
+            return Step::AwaitReceipt;
+        }
+
         match self.key_in_memory {
-            Some(key) if self.receipt == Some(key) => self.with_receipt(key),
-            _ if self.escrow_pending => Step::AwaitReceipt,
-            Some(key) if self.on_volume.contains(&key) => self.without_receipt(key),
-            // The key was rejected permanently, or never reached the spool.
+            Some(key) if self.on_volume.contains(&key) => self.plan_without_receipt(key),
+            // The key is not on the volume, has no receipt and is not pending. It was rejected
+            // permanently or never reached the spool, so a new key is needed.
             Some(_) => self.generate_key(),
-            None => self.without_key(),
+            None => self.plan_without_key(),
         }
     }
 
-    fn encrypting(&self, begun: bool) -> Step {
+    fn plan_while_encrypting(&self, begun: bool) -> Step {
         let key_on_volume = self.key_in_memory.filter(|key| self.on_volume.contains(key));
         match key_on_volume {
             Some(key) if !self.is_escrowed(key) && self.escrow_pending => Step::AwaitReceipt,
@@ -149,20 +158,21 @@ impl ObservedState {
             Some(key) if self.verified != Some(key) => Step::VerifyKey,
             Some(_) => Step::Encrypt,
             None if !begun && !self.on_volume.is_empty() => Step::AbandonEncryption,
-            // This applies even if the servers have lost that key: no other key can be added until
-            // the encryption is complete.
+            // The volume's key once had a receipt, so the encryption continues. It continues even
+            // if the servers have since lost the key, because no other key can be added until the
+            // encryption is complete.
             None if self.was_escrowed => Step::Encrypt,
             None => Step::AwaitVolume(FOREIGN_ENCRYPTION_REASON.to_owned()),
         }
     }
 
-    /// Returns true if this key is the servers' newest, under any version: a key that was escrowed
-    /// again has a later version than the one recorded on the volume.
+    /// Returns true if this key is the servers' newest. Only the ids are compared, because a key
+    /// that was escrowed again has a later version than the version recorded on the volume.
     fn is_escrowed(&self, key: KeyName) -> bool {
         self.receipt.is_some_and(|receipt| receipt.id == key.id)
     }
 
-    fn with_receipt(&self, key: KeyName) -> Step {
+    fn plan_with_receipt(&self, key: KeyName) -> Step {
         if self.phase == EncryptionPhase::Plain {
             Step::BeginEncryption
         } else if !self.on_volume.contains(&key) {
@@ -170,14 +180,14 @@ impl ObservedState {
         } else if self.verified != Some(key) {
             Step::VerifyKey
         } else {
-            self.without_key()
+            self.plan_without_key()
         }
     }
 
     /// Plans for an in-memory key that the servers have lost, or have under a different version
     /// than the volume records. It may be the only key that unlocks the volume, so it is used to
     /// add the other unlock methods before it is replaced.
-    fn without_receipt(&self, key: KeyName) -> Step {
+    fn plan_without_receipt(&self, key: KeyName) -> Step {
         if self.verified != Some(key) {
             Step::VerifyKey
         } else if self.admin_key_due {
@@ -190,16 +200,17 @@ impl ObservedState {
     }
 
     /// Plans the remaining steps if the newest key is verified; otherwise generates another key.
-    fn without_key(&self) -> Step {
-        let newest = self.verified.filter(|verified| {
-            self.receipt == Some(*verified)
-                && verified.version == self.server_version
-                && self.on_volume.contains(verified)
-        });
-        let Some(newest) = newest else { return self.generate_key() };
+    fn plan_without_key(&self) -> Step {
+        let Some(newest) = self.verified else { return self.generate_key() };
+        let is_current = self.receipt == Some(newest)
+            && newest.version == self.server_version
+            && self.on_volume.contains(&newest);
+        if !is_current {
+            return self.generate_key();
+        }
 
-        // Do this while the in-memory key unlocks the volume: once it is gone, a user would have to
-        // supply a secret.
+        // Add the admin key and the unlock method before any rotation, while the in-memory key can
+        // authorise them. Once that key is gone, a user would have to supply a secret.
         if self.admin_key_due {
             return Step::AddAdminKey;
         }
@@ -215,6 +226,9 @@ impl ObservedState {
         // disk, with that machine's keys on it.
         match self.on_volume.iter().find(|key| **key != newest) {
             Some(other) if key_in_memory => Step::RemoveKey(*other),
+
+            // A key may be removed only while the newest key is in memory, so a new key must be
+            // generated first.
             Some(_) => self.generate_key(),
             None => Step::Nothing,
         }

@@ -46,8 +46,8 @@ pub use secrets::{
 };
 pub use status::{VolumeReport, WaitReason};
 
-/// Maximum number of consecutive steps for one volume. Every step makes progress and a key needs
-/// seven, so exceeding this indicates a bug.
+/// Maximum number of consecutive steps for one volume. Every step makes progress, and a new key
+/// needs seven steps, so exceeding this limit indicates a bug.
 const MAX_STEPS: u32 = 40;
 /// Maximum number of keys sent for a volume in one round. If the servers reject them all, the next
 /// key is sent in a later round.
@@ -183,6 +183,12 @@ struct PlaintextKey {
     failed_verification: bool,
 }
 
+/// A step that could not add an unlock method.
+struct FailedStep {
+    step: Step,
+    error: ReconcileError,
+}
+
 /// The reconciler that protects the volumes of this machine.
 pub struct Reconciler<P, S, U> {
     device: DeviceIdentity,
@@ -193,8 +199,8 @@ pub struct Reconciler<P, S, U> {
     enforcement: EnforcementState,
     /// Volumes whose key must be verified now, however recent the last verification is.
     verification_due: BTreeSet<VolumeId>,
-    /// Keys that were sent again since startup and have no new receipt, so that a rejected key is
-    /// not sent after every report.
+    /// Keys that were sent again since startup and have no new receipt. They are remembered so that
+    /// a key that the servers reject is not sent again after every report.
     resend_attempts: BTreeSet<ProtectorId>,
     /// Key ids that the servers have for another device, such as an earlier enrolment.
     taken_ids: Vec<ProtectorId>,
@@ -204,8 +210,8 @@ pub struct Reconciler<P, S, U> {
     /// response to each report.
     exposed: Vec<ProtectorId>,
     tpm_requests: tpm::TpmRequests,
-    /// True if a report follows the next round. Its response may request a new key, which needs the
-    /// secret that the user supplied.
+    /// True if a report follows the next round. The response to that report may request a new key,
+    /// and adding that key needs the secret that the user supplied.
     pub(crate) report_follows: bool,
     /// True if the next round must not start an encryption, because the response to the report that
     /// follows it may exempt the volume.
@@ -292,12 +298,13 @@ where
     }
 
     async fn recover_volume(&self, path: &Path) -> Result<(), VolumeError> {
-        // A header that this agent has only partly written can't be inspected before its repair.
+        // If the inspection fails, the repair runs without the permission check: a header that this
+        // agent has only partly written can't be inspected until it is repaired.
         if let Ok(volume) = self.parts.provider.inspect(path).await {
             match self.check_change(&volume, Change::Repair).await {
                 // The next round reports that another system manages the volume.
                 Err(VolumeError::Refused { .. }) => return Ok(()),
-                checked => checked?,
+                result => result?,
             }
         }
 
@@ -323,26 +330,29 @@ where
         let mut deliveries = 0;
         loop {
             deliveries += 1;
-            let delivered = self.deliver().await;
+            let delivery = self.deliver().await;
 
             let mut progress = false;
             let mut reports = Vec::with_capacity(paths.len());
             for path in paths {
-                let spooled = self.parts.spool.waiting().count();
-                reports.push(match &delivered {
-                    // The records lack a response of the servers, so no step may rely on them.
+                let spooled_before = self.parts.spool.waiting().count();
+                let report = match &delivery {
+                    // A response of the servers could not be saved, so the volume records are out
+                    // of date and no step may be planned from them.
                     Err(error) => self.report_failure(path, error).await,
                     Ok(_) => match self.reconcile_volume(path).await {
                         Ok(report) => report,
                         Err(bug @ ReconcileError::Bug(_)) => return Err(bug),
                         Err(error) => self.report_failure(path, &error).await,
                     },
-                });
-                progress |= self.parts.spool.waiting().count() > spooled;
+                };
+                reports.push(report);
+                progress |= self.parts.spool.waiting().count() > spooled_before;
             }
 
             // A key that was just spooled is sent immediately if the servers are reachable.
-            if !progress || !matches!(delivered, Ok(false)) || deliveries == MAX_DELIVERIES {
+            let are_servers_reachable = matches!(delivery, Ok(false));
+            if !progress || !are_servers_reachable || deliveries == MAX_DELIVERIES {
                 return Ok(reports);
             }
         }
@@ -367,11 +377,12 @@ where
     async fn deliver(&mut self) -> Result<bool, ReconcileError> {
         loop {
             let round = deliver(&mut self.parts.spool, &self.parts.servers).await;
-            let spooled = self.parts.spool.waiting().count();
+            let spooled_before = self.parts.spool.waiting().count();
             self.delivery_error = round.delivery_error;
 
             if !round.events.is_empty() {
-                // The response to a report describes a state that any later response supersedes.
+                // New responses make the unsaved response to an earlier report obsolete, so it is
+                // dropped. Receipts and rejections of keys must still be saved.
                 self.unsaved_events.retain(|event| {
                     matches!(event, UploadEvent::Escrowed { .. } | UploadEvent::Refused { .. })
                 });
@@ -385,8 +396,10 @@ where
                 }
             }
 
-            // Only the response to a report spools a key here, and there is one report.
-            if self.parts.spool.waiting().count() == spooled {
+            // Handling the response to a report may have spooled a key again, which another pass
+            // delivers. The loop ends, because no other event spools a key and the spool holds only
+            // one report.
+            if self.parts.spool.waiting().count() == spooled_before {
                 break;
             }
         }
@@ -400,18 +413,17 @@ where
             UploadEvent::Escrowed { receipt, .. } => {
                 let fields = &receipt.fields;
                 let key = KeyName { id: fields.protector, version: fields.version };
-                if self.record_resent(fields.volume, key)? {
+                let was_resent = self.record_resent(fields.volume, key)?;
+                if was_resent {
                     return Ok(());
                 }
 
                 let mut record = self.record(fields.volume, None);
                 // Use the local clock, by which the key's age is measured: the servers' clocks may
                 // differ by years.
-                record.escrowed(fields.version, fields.protector, now);
-                if record
-                    .verification
-                    .as_ref()
-                    .is_some_and(|verification| verification.protector == fields.protector)
+                record.record_escrow(fields.version, fields.protector, now);
+                if let Some(verification) = &record.verification
+                    && verification.protector == fields.protector
                 {
                     // The key was already on the volume as its only key, and has been escrowed
                     // again. The earlier rotation request referred to a version that is now
@@ -424,8 +436,10 @@ where
             // Keep the in-memory key: it may be the only key on the volume. The next generated key
             // replaces it.
             UploadEvent::Refused { volume, reason, current, .. } => {
-                if ErrorReason::parse(reason) == Some(ErrorReason::ForeignVolume) {
-                    self.taken_ids.extend(self.keys_in_memory.get(volume).map(|key| key.name.id));
+                if ErrorReason::parse(reason) == Some(ErrorReason::ForeignVolume)
+                    && let Some(key) = self.keys_in_memory.get(volume)
+                {
+                    self.taken_ids.push(key.name.id);
                 }
 
                 let mut record = self.record(*volume, None);
@@ -453,9 +467,9 @@ where
                 }
 
                 for volume in rotation_due {
-                    // Never create a record for a volume just because the servers name it. They
-                    // repeat the request with each report, so a volume whose record was lost gets
-                    // it later.
+                    // Never create a record for a volume just because the servers name it. The
+                    // request is not lost: the servers repeat it in the response to each report, so
+                    // it is applied once the volume has a record again.
                     let Some(mut record) = self.parts.volume_store.get(*volume).cloned() else {
                         tracing::debug!(
                             %volume,
@@ -474,42 +488,48 @@ where
         Ok(())
     }
 
-    /// Checks that the last key that this agent escrowed is the servers' newest key, which is the
-    /// one that the help desk discloses.
+    /// Checks that the servers' newest key is the last key that this agent escrowed. This matters
+    /// because the help desk discloses the newest key.
     fn check_newest_key(
         &mut self,
         volume: VolumeId,
         newest: Option<KeyName>,
     ) -> Result<(), ReconcileError> {
         let is_waiting = self.parts.spool.waiting().any(|entry| entry.sealed.volume() == volume);
-        let Some(mut record) = self.parts.volume_store.get(volume).cloned().filter(|_| !is_waiting)
-        else {
+        if is_waiting {
+            return Ok(());
+        }
+        let Some(mut record) = self.parts.volume_store.get(volume).cloned() else {
             return Ok(());
         };
 
-        if self.resend_if_lost(volume, newest)? {
+        let was_resent = self.resend_if_lost(volume, newest)?;
+        if was_resent {
             return Ok(());
         }
 
         let now = self.parts.clock.now();
-        let Some(escrowed) = record.receipt else {
-            // The servers were restored again, and have the lost key back, before another key could
-            // be generated.
-            let restored = newest.filter(|newest| record.lost == Some(newest.id));
-            if let Some(restored) = restored.filter(|key| self.has_receipt(volume, key.version)) {
+        let Some(escrowed_id) = record.receipt else {
+            // The servers had lost this key, but a second restore brought it back before the agent
+            // generated another key. The key's receipt is therefore valid again.
+            if let Some(key) = newest
+                && record.lost == Some(key.id)
+                && self.has_receipt(volume, key.version)
+            {
                 record.set_last_event("the servers have its key again".to_owned(), now);
-                record.restore_receipt(restored);
+                record.restore_receipt(key);
             } else {
-                // A server may have reported a different version when it rejected a key, and may
-                // have been wrong.
+                // Take the servers' version from this response. The recorded version may come from
+                // a server's rejection of a key, and that server may have been wrong.
                 record.set_server_version(newest.map_or(KeyVersion::NONE, |newest| newest.version));
                 record.lose_receipt(newest.map(|newest| newest.id));
             }
 
-            return Ok(self.parts.volume_store.put(record)?);
+            self.parts.volume_store.put(record)?;
+            return Ok(());
         };
 
-        if newest == Some(KeyName { id: escrowed, version: record.known() }) {
+        if newest == Some(KeyName { id: escrowed_id, version: record.known() }) {
             return Ok(());
         }
 
@@ -523,15 +543,17 @@ where
         record.set_last_event(status::superseded_message(newest), now);
         record.set_server_version(newest.map_or(KeyVersion::NONE, |newest| newest.version));
         record.lose_receipt(newest.map(|newest| newest.id));
-        Ok(self.parts.volume_store.put(record)?)
+        self.parts.volume_store.put(record)?;
+        Ok(())
     }
 
     /// Returns a copy of the volume's stored record, or a new empty record if there is none. If
     /// `path` is given, it replaces the record's path.
     fn record(&self, volume: VolumeId, path: Option<&Path>) -> VolumeRecord {
-        let known = self.parts.volume_store.get(volume).cloned();
-        let mut record = known
-            .unwrap_or_else(|| VolumeRecord::new(volume, path.unwrap_or_else(|| Path::new(""))));
+        let mut record =
+            self.parts.volume_store.get(volume).cloned().unwrap_or_else(|| {
+                VolumeRecord::new(volume, path.unwrap_or_else(|| Path::new("")))
+            });
         if let Some(path) = path {
             path.clone_into(&mut record.path);
         }
@@ -549,7 +571,8 @@ where
         Ok(self.restore_token(volume, id).await?)
     }
 
-    /// Returns why no step may be planned for a volume; `None` if one may.
+    /// Returns the reason why no step may be planned for a volume now; `None` if planning can go
+    /// ahead.
     async fn hold_reason(
         &mut self,
         volume: &Volume,
@@ -566,7 +589,8 @@ where
     /// for.
     fn finish_volume(&mut self, volume: &Volume, id: VolumeId) -> WaitReason {
         let tpm = self.tpm_wait_reason(volume, id);
-        // The enrolment with the new PIN may need the secret that a user supplied.
+        // Keep the secrets while the volume waits for a PIN: enrolling the TPM with the new PIN may
+        // need the secret that a user supplied.
         if tpm != WaitReason::Pin {
             self.wipe_secrets(volume, id);
         }
@@ -578,9 +602,9 @@ where
     async fn reconcile_volume(&mut self, path: &Path) -> Result<VolumeReport, ReconcileError> {
         self.encryptions.reap_finished();
 
-        // Unlock methods that could not be added in this round. They must not block the removal of
-        // a disclosed key.
-        let mut failed_unlock_steps: Vec<(Step, ReconcileError)> = Vec::new();
+        // The steps that failed to add an unlock method in this round. They are skipped from then
+        // on, so that they do not block the removal of a disclosed key.
+        let mut failed_unlock_steps: Vec<FailedStep> = Vec::new();
         for steps_taken in 0..MAX_STEPS {
             let volume = match self.parts.provider.inspect(path).await {
                 Ok(volume) => volume,
@@ -606,9 +630,13 @@ where
                 }
                 other => other?,
             };
-            let has_failed = |step| failed_unlock_steps.iter().any(|(failed, _)| *failed == step);
-            observed.admin_key_due &= !has_failed(Step::AddAdminKey);
-            observed.unlock_method_due &= !has_failed(Step::AddUnlockMethod);
+            let has_failed = |step| failed_unlock_steps.iter().any(|failure| failure.step == step);
+            if has_failed(Step::AddAdminKey) {
+                observed.admin_key_due = false;
+            }
+            if has_failed(Step::AddUnlockMethod) {
+                observed.unlock_method_due = false;
+            }
 
             let step = observed.next();
             if let Some(report) = self.report_if_left_plain(&volume, id, &observed, &step) {
@@ -619,15 +647,16 @@ where
             let is_tpm_due = step == Step::Nothing && self.is_tpm_repair_due(&volume, id);
             let result = match step {
                 Step::Nothing if P::ENFORCES_POLICY => return self.enforce(&volume, id).await,
-                _ if is_tpm_due => self.repair_tpm(&volume, id).await,
+                Step::Nothing if is_tpm_due => self.repair_tpm(&volume, id).await,
                 Step::AwaitReceipt | Step::AwaitVolume(_) | Step::Nothing | Step::Exhausted => {
                     let mut waiting = match failed_unlock_steps.first() {
-                        Some((_, error)) if step == Step::Nothing => WaitReason::after(error),
-                        _ => self.waiting(&volume, id, &step),
+                        Some(failure) if step == Step::Nothing => WaitReason::after(&failure.error),
+                        _ => self.wait_reason_for_step(&volume, id, &step),
                     };
 
-                    // Until all unlock methods are added, the in-memory key may be the only one
-                    // that unlocks the volume.
+                    // Wipe the secrets only when nothing is left to wait for. Until all unlock
+                    // methods are added, the in-memory key may be the only key that unlocks the
+                    // volume.
                     if waiting == WaitReason::Nothing {
                         waiting = self.finish_volume(&volume, id);
                     }
@@ -641,12 +670,17 @@ where
             match result {
                 Err(error) if error.is_volume_specific() => {
                     if !matches!(step, Step::AddAdminKey | Step::AddUnlockMethod) {
-                        // No secret is available because an unlock method could not be added, so
-                        // report that cause.
-                        let cause = failed_unlock_steps.first().filter(|_| {
-                            matches!(error, ReconcileError::NoSecret | ReconcileError::NoPassphrase)
-                        });
-                        let waiting = WaitReason::after(cause.map_or(&error, |(_, cause)| cause));
+                        // If this step lacks a secret and an earlier step failed to add an unlock
+                        // method, the earlier failure is the real cause and is reported instead.
+                        let lacks_secret = matches!(
+                            error,
+                            ReconcileError::NoSecret | ReconcileError::NoPassphrase
+                        );
+                        let cause = match failed_unlock_steps.first() {
+                            Some(failure) if lacks_secret => &failure.error,
+                            _ => &error,
+                        };
+                        let waiting = WaitReason::after(cause);
                         self.save_input(&volume, id, &waiting).await;
                         return Ok(self.report(&volume, id, waiting));
                     }
@@ -658,7 +692,7 @@ where
                         event = "agent.unlock_method_failed",
                         "an unlock method can't be added to the volume now"
                     );
-                    failed_unlock_steps.push((step, error));
+                    failed_unlock_steps.push(FailedStep { step, error });
                 }
                 other => other?,
             }

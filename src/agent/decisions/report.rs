@@ -8,7 +8,6 @@ mod findings;
 pub(crate) mod run_id;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 use holdfast_client::{new_request_id, wire};
 use holdfast_core::domain::{DeviceId, Login, VolumeFailure, VolumeId, limits};
@@ -36,36 +35,37 @@ const BOOT_MOUNT_POINTS: [&str; 6] = [
 
 /// Builds the compliance report from the console logins, the discovered volumes and the
 /// reconciler's reports on the managed volumes.
-pub fn compliance(
+pub fn build_report(
     profile: &DeviceProfile,
     logins: &[Login],
     volumes: &[Volume],
     reports: &[VolumeReport],
 ) -> v1::ReportComplianceRequest {
-    // The servers accept each id only once, so a volume with its own id takes precedence over an id
-    // that is only known to have been at a path.
-    let (named, others): (Vec<_>, Vec<_>) = volumes.iter().partition(|volume| volume.id.is_some());
+    // The servers accept each id only once per report. Volumes that carry their own id come first,
+    // so that they take precedence over a volume whose id is only remembered for its path.
+    let (with_id, without_id): (Vec<_>, Vec<_>) =
+        volumes.iter().partition(|volume| volume.id.is_some());
 
     let mut ids = BTreeSet::new();
-    let listed = named.into_iter().chain(others).filter_map(|volume| {
-        let at_path = reports.iter().find(|report| report.path == volume.path);
-        // A file that has since been unlocked appears as its loop device.
-        let is_match =
-            |report: &&VolumeReport| volume.id.is_some() && report.volume_id == volume.id;
-        compliance_of(profile.device.id, volume, at_path.or_else(|| reports.iter().find(is_match)))
-    });
+    let mut entries = Vec::new();
+    for volume in with_id.into_iter().chain(without_id) {
+        let report = find_report(reports, volume);
+        let Some(entry) = compliance_of(profile.device.id, volume, report) else { continue };
+        let is_new = ids.insert(entry.volume_id.clone());
+        if is_new {
+            entries.push(entry);
+        }
+    }
 
-    let listed = listed.filter(|volume| ids.insert(volume.volume_id.clone()));
-    let mut listed: Vec<_> = listed.collect();
-
-    // A report that exceeds the limit must not lose the volumes that decide the verdict.
-    if listed.len() > limits::MAX_DEVICE_VOLUMES {
-        listed.sort_by_key(|volume| {
+    // If there are too many volumes, keep those that decide the verdict. The sort moves encrypted
+    // data volumes without a failure to the end, where they are cut off.
+    if entries.len() > limits::MAX_DEVICE_VOLUMES {
+        entries.sort_by_key(|volume| {
             volume.volume_kind() != v1::VolumeKind::OperatingSystem
                 && volume.encryption_state() == v1::EncryptionState::Encrypted
                 && volume.failure.is_none()
         });
-        listed.truncate(limits::MAX_DEVICE_VOLUMES);
+        entries.truncate(limits::MAX_DEVICE_VOLUMES);
     }
 
     v1::ReportComplianceRequest {
@@ -80,10 +80,21 @@ pub fn compliance(
         run_id: run_id::current().get(),
         users: profile.device.users.iter().take(limits::MAX_DEVICE_USERS).map(wire::user).collect(),
         logins: logins.iter().map(encode_login).collect(),
-        volumes: listed,
+        volumes: entries,
         has_tpm: profile.has_tpm,
         is_portable: profile.is_portable,
     }
+}
+
+/// Returns the reconciler's report on a volume, if the volume is managed.
+fn find_report<'r>(reports: &'r [VolumeReport], volume: &Volume) -> Option<&'r VolumeReport> {
+    if let Some(report) = reports.iter().find(|report| report.path == volume.path) {
+        return Some(report);
+    }
+
+    // A file that has since been unlocked appears as its loop device.
+    let id = volume.id?;
+    reports.iter().find(|report| report.volume_id == Some(id))
 }
 
 /// Numbers the volumes of a report that the boot needs. `order` has their ids in boot order.
@@ -123,31 +134,28 @@ fn compliance_of(
     let protectors = volume.protectors.iter().filter(|protector| !has_lost_its_slot(protector));
     let keys: BTreeSet<_> = protectors.clone().filter_map(recovery_key).collect();
 
-    // On a volume that the agent does not manage, a script may have escrowed a key that has no id.
-    let is_anonymous = |protector: &Protector| {
-        protector.own.is_none()
-            && matches!(protector.kind, ProtectorType::RecoveryKey | ProtectorType::Passphrase)
-    };
+    // The list of key ids is complete only if no escrowed key can be missing from it. On a volume
+    // that no agent manages, a script may have escrowed a passphrase or key that has no id.
     let has_agent_key = protectors.clone().any(|protector| protector.own.is_some());
     let is_identified = report.is_some() || has_agent_key || !protectors.clone().any(is_anonymous);
 
-    // Suspended protection changes nothing about a key that was verified.
-    let has_working_key = |report: &&VolumeReport| {
+    // A suspended volume does not count as protected, but its verified key still works.
+    let has_working_key = report.is_some_and(|report| {
         report.protected || (volume.state == VolumeState::Suspended && !report.key_lost)
-    };
+    });
     let is_luks1 = volume.state.is_luks1();
-    let is_inspected = encryption(&volume.state) != v1::EncryptionState::Unknown && !is_luks1;
+    let is_inspected = encryption_state(&volume.state) != v1::EncryptionState::Unknown && !is_luks1;
 
     Some(v1::VolumeCompliance {
         volume_id: id.to_string(),
         volume_kind: wire::volume_kind(volume.kind).into(),
         mount_point: truncate_name(&mount_point.to_string_lossy()),
         boot_order: 0,
-        encryption_state: encryption(&volume.state).into(),
+        encryption_state: encryption_state(&volume.state).into(),
         protection_on: is_luks1
             || matches!(volume.state, VolumeState::Protected | VolumeState::Locked),
         cipher: truncate_name(&cipher.unwrap_or_default()),
-        cipher_strength: strength(volume).into(),
+        cipher_strength: cipher_strength(volume).into(),
         unlock_methods: unlock_methods(volume).into_iter().map(Into::into).collect(),
         recovery_key_ids: keys.iter().take(limits::MAX_VOLUME_RECOVERY_KEYS).cloned().collect(),
         recovery_keys_complete: is_inspected
@@ -156,55 +164,71 @@ fn compliance_of(
         stale_tpm_digest: report.and(volume.stale_tpm_digest()).unwrap_or(0),
         findings: reported_findings(volume),
         volume_key_hash: volume.volume_key_hash.unwrap_or(0),
-        failure: failure(volume, report).map(|failure| v1::VolumeFailure {
+        failure: most_serious_failure(volume, report).map(|failure| v1::VolumeFailure {
             code: failure.code,
             text: failure.text.to_string(),
         }),
-        verified_key: report.filter(has_working_key).and_then(verified_key),
+        verified_key: if has_working_key { report.and_then(verified_key) } else { None },
     })
 }
 
-/// Returns what the volume's unlock methods were found to be. The admin key is not among them: it
-/// unlocks nothing at boot, and has a finding if a thief can decrypt it. Neither is a binding: the
-/// servers know it, and take any reported network method for one that they cannot revoke.
+/// Returns true for a recovery key or passphrase that has no key id.
+fn is_anonymous(protector: &Protector) -> bool {
+    protector.own.is_none()
+        && matches!(protector.kind, ProtectorType::RecoveryKey | ProtectorType::Passphrase)
+}
+
+/// Returns the volume's unlock methods as they are reported. The admin key is left out, because it
+/// unlocks nothing at boot; if a thief can decrypt it, it has a finding instead. A network binding
+/// is left out because the servers already know it: they treat every reported network method as one
+/// that they cannot revoke.
 fn unlock_methods(volume: &Volume) -> BTreeSet<v1::UnlockMethod> {
-    let is_as_declared = |protector: &&Protector| {
-        protector.kind != ProtectorType::AdminKey
+    let mut methods = BTreeSet::new();
+    for protector in &volume.protectors {
+        let is_as_declared = protector.kind != ProtectorType::AdminKey
             && protector.binding().is_none()
             && !has_lost_its_slot(protector)
-            && (protector.own.is_some() || !volume.has_finding_for(protector.slot))
-    };
+            && (protector.own.is_some() || !volume.has_finding_for(protector.slot));
+        if is_as_declared {
+            methods.insert(unlock_method(&protector.kind));
+        }
+    }
 
-    let declared = volume.protectors.iter().filter(is_as_declared);
-    let from_findings = volume.findings.iter().map(|finding| findings::method(finding.kind));
-    declared.map(|protector| unlock_method(&protector.kind)).chain(from_findings).collect()
+    methods.extend(volume.findings.iter().map(|finding| findings::method(finding.kind)));
+    methods
 }
 
 /// Returns the most serious problem of the volume.
-fn failure(volume: &Volume, report: Option<&VolumeReport>) -> Option<VolumeFailure> {
-    let problem = || volume.state.problem().map(|reason| VolumeFailure::lossy(0, &reason));
-    let waiting = report.and_then(|report| report.waiting.failure()).or_else(problem);
-    let waiting = waiting.or_else(|| Some(VolumeFailure::lossy(0, &volume.tpm_finding()?)));
+fn most_serious_failure(volume: &Volume, report: Option<&VolumeReport>) -> Option<VolumeFailure> {
+    let other_failure = report
+        .and_then(|report| report.waiting.failure())
+        .or_else(|| volume.state.problem().map(|reason| VolumeFailure::lossy(0, &reason)))
+        .or_else(|| volume.tpm_finding().map(|finding| VolumeFailure::lossy(0, &finding)));
 
+    // A current finding is preferred to a remembered one (`false` sorts first). It outranks any
+    // other failure, unless it only says that something was not examined.
     match volume.findings.iter().min_by_key(|finding| finding.is_remembered) {
-        Some(finding) if finding.kind != FindingKind::Unexamined || waiting.is_none() => {
+        Some(finding) if finding.kind != FindingKind::Unexamined || other_failure.is_none() => {
             Some(VolumeFailure::lossy(0, &finding.text))
         }
-        _ => waiting,
+        _ => other_failure,
     }
 }
 
 /// Returns true if a policy may apply to this unmanaged volume. Boot partitions are never
 /// encrypted.
 fn is_subject_to_policy(volume: &Volume) -> bool {
-    let is_boot = |path: &PathBuf| BOOT_MOUNT_POINTS.iter().any(|boot| path.starts_with(boot));
     let is_plain = matches!(volume.state, VolumeState::Plain { .. });
-    !volume.is_foreign && (!is_plain || !volume.mount_points.iter().all(is_boot))
+    let is_only_for_boot = volume
+        .mount_points
+        .iter()
+        .all(|path| BOOT_MOUNT_POINTS.iter().any(|boot| path.starts_with(boot)));
+    !volume.is_foreign && (!is_plain || !is_only_for_boot)
 }
 
-/// Returns the cipher strength. XTS uses two keys, which LUKS2 counts together and BitLocker does
-/// not.
-fn strength(volume: &Volume) -> v1::CipherStrength {
+/// Returns the cipher strength. XTS uses two keys of equal size: LUKS2 reports their combined size,
+/// while BitLocker reports the size of one.
+fn cipher_strength(volume: &Volume) -> v1::CipherStrength {
     let Some(cipher) = volume.cipher.as_deref() else { return v1::CipherStrength::Unspecified };
 
     match (cipher, volume.key_bits) {
@@ -248,14 +272,17 @@ fn verified_key(report: &VolumeReport) -> Option<v1::VerifiedKey> {
 
 /// Returns the encryption state. A LUKS2 header shows whether the volume is fully encrypted even
 /// while it is locked.
-const fn encryption(state: &VolumeState) -> v1::EncryptionState {
+const fn encryption_state(state: &VolumeState) -> v1::EncryptionState {
+    if state.is_luks1() {
+        return v1::EncryptionState::Encrypted;
+    }
+
     match state {
         VolumeState::Plain { .. } => v1::EncryptionState::NotEncrypted,
         VolumeState::Encrypting(_) => v1::EncryptionState::Encrypting,
         VolumeState::Protected | VolumeState::Locked | VolumeState::Suspended => {
             v1::EncryptionState::Encrypted
         }
-        _ if state.is_luks1() => v1::EncryptionState::Encrypted,
         VolumeState::Unsupported(Unsupported::Decrypting) => v1::EncryptionState::Decrypting,
         VolumeState::Unsupported(_) | VolumeState::Damaged | VolumeState::Unknown(_) => {
             v1::EncryptionState::Unknown
@@ -345,7 +372,7 @@ mod tests {
             has_tpm: Some(true),
             is_portable: None,
         };
-        compliance(&profile, &[], volumes, reports)
+        build_report(&profile, &[], volumes, reports)
     }
 
     #[test]
@@ -379,16 +406,17 @@ mod tests {
 
     #[test]
     fn used_or_encrypted_volumes_are_reported_except_boot_partitions() {
-        let plain = |number| volume(number, VolumeState::Plain { blocker: None });
-        let at = |mount: &str, volume| Volume { mount_points: vec![mount.into()], ..volume };
+        let plain_volume = |number| volume(number, VolumeState::Plain { blocker: None });
+        let mounted_at =
+            |mount: &str, volume| Volume { mount_points: vec![mount.into()], ..volume };
         let stick = Volume { kind: VolumeKind::RemovableData, ..volume(3, VolumeState::Locked) };
-        let unused = Volume { mount_points: Vec::new(), ..plain(4) };
+        let unused = Volume { mount_points: Vec::new(), ..plain_volume(4) };
         let volumes = [
             volume(1, VolumeState::Protected),
-            at("/boot/efi", plain(2)),
+            mounted_at("/boot/efi", plain_volume(2)),
             stick,
             unused,
-            at("/", plain(5)),
+            mounted_at("/", plain_volume(5)),
         ];
 
         let sent = report(&volumes, &[]);
@@ -396,12 +424,13 @@ mod tests {
         let [foreign, stick, root] = &sent.volumes[..] else { panic!("{sent:?}") };
         assert_eq!(stick.volume_kind(), v1::VolumeKind::RemovableData);
 
-        let shared = Volume { mount_points: vec!["/boot".into(), "/home".into()], ..plain(6) };
+        let shared =
+            Volume { mount_points: vec!["/boot".into(), "/home".into()], ..plain_volume(6) };
         assert_eq!(report(&[shared], &[]).volumes.len(), 1, "it is more than a boot partition");
         assert_eq!(foreign.volume_id, id(1).to_string());
         assert_eq!(root.mount_point, "/");
 
-        let again = report(&[at("/", plain(7))], &[]);
+        let again = report(&[mounted_at("/", plain_volume(7))], &[]);
         assert_eq!(again.volumes[0].volume_id, root.volume_id, "whatever the kernel calls it now");
     }
 
@@ -409,14 +438,14 @@ mod tests {
     fn the_ids_of_all_recovery_passwords_are_reported() {
         let [ours, theirs] = [1, 2].map(|id| ProtectorId::from_bytes([id; 16]));
         let own = KeyName { id: ours, version: KeyVersion::new(1) };
-        let protector = |kind, own| Protector { kind, own, slot: None, identity: None };
+        let new_protector = |kind, own| Protector { kind, own, slot: None, identity: None };
         let protectors = vec![
-            protector(
+            new_protector(
                 ProtectorType::RecoveryKey,
                 Some(AgentKey { name: own, status: KeyStatus::Present }),
             ),
-            protector(ProtectorType::RecoveryPassword(theirs), None),
-            protector(ProtectorType::TpmPin, None),
+            new_protector(ProtectorType::RecoveryPassword(theirs), None),
+            new_protector(ProtectorType::TpmPin, None),
         ];
         let volume = Volume { protectors, ..volume(1, VolumeState::Protected) };
 
@@ -482,12 +511,16 @@ mod tests {
 
     #[test]
     fn report_stays_within_the_server_limits() {
-        let long = |number| Volume {
+        let volume_with_long_mount_point = |number| Volume {
             mount_points: vec!["/ä\n".repeat(300).into()],
             ..volume(number, VolumeState::Protected)
         };
-        let mut volumes: Vec<_> = (0..100).map(long).collect();
-        volumes.push(Volume { id: None, state: VolumeState::Plain { blocker: None }, ..long(100) });
+        let mut volumes: Vec<_> = (0..100).map(volume_with_long_mount_point).collect();
+        volumes.push(Volume {
+            id: None,
+            state: VolumeState::Plain { blocker: None },
+            ..volume_with_long_mount_point(100)
+        });
 
         let sent = report(&volumes, &[]);
 

@@ -159,7 +159,8 @@ pub struct Fault {
 /// The agent's status, as `holdfast-agent status` shows it: the device, its certificate, the spool,
 /// faults and volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-// The JSON output of `status` names its format too.
+// The `format` tag is declared here so that the JSON output of `status` contains it too, not only
+// the saved file.
 #[serde(tag = "format", rename = "holdfast agent status v1")]
 pub struct Status {
     /// When a round last updated the status, in milliseconds since the Unix epoch; 0 if none has
@@ -215,12 +216,17 @@ impl Status {
     }
 
     /// Sets or clears the fault of a component. Returns true if the fault appeared or cleared.
-    pub fn fault(&mut self, component: Component, problem: Option<String>, now: Timestamp) -> bool {
-        let known = self.faults.iter().position(|fault| fault.of == component);
-        match (known.and_then(|index| self.faults.get_mut(index)), problem) {
+    pub fn set_fault(
+        &mut self,
+        component: Component,
+        problem: Option<String>,
+        now: Timestamp,
+    ) -> bool {
+        let existing_fault = self.faults.iter_mut().find(|fault| fault.of == component);
+        match (existing_fault, problem) {
             (Some(fault), Some(problem)) => {
-                // A different message for the same fault (because another server was tried first)
-                // is not a change.
+                // Only the message is updated. It can vary for the same fault, for example with the
+                // server that was tried first, so this does not count as a change.
                 fault.what = problem;
                 false
             }
@@ -244,46 +250,31 @@ impl Status {
         discovered: &[Volume],
         now: Timestamp,
     ) -> Vec<VolumeStatus> {
-        let before = std::mem::take(&mut self.volumes);
-        let managed = reports.iter().map(VolumeStatus::of);
-        let is_managed = |volume: &&Volume| reports.iter().any(|report| report.path == volume.path);
-        let others =
-            discovered.iter().filter(|volume| !is_managed(volume) && is_protectable(volume));
-        self.volumes = managed.chain(others.map(VolumeStatus::unmanaged)).collect();
-
-        let mut changed = Vec::new();
-        for volume in &mut self.volumes {
-            let examined = discovered.iter().filter(|other| other.path == volume.path);
-            // A text may quote a file name or a header, which must not control the terminal.
-            let texts = examined.flat_map(|other| &other.findings).map(|finding| &finding.text);
-            volume.findings.extend(texts.map(|text| text.replace(char::is_control, " ")));
-
-            // The summary of a volume that is blocked by its TPM enrolment contains that finding.
-            let is_in_summary = |report: &VolumeReport| {
-                report.path == volume.path && matches!(report.waiting, WaitReason::Tpm(_))
-            };
-            if !reports.iter().any(is_in_summary) {
-                let examined = discovered.iter().filter(|other| other.path == volume.path);
-                let finding: Vec<_> = examined.filter_map(Volume::tpm_finding).collect();
-                volume.findings.extend(finding);
+        let previous_volumes = std::mem::take(&mut self.volumes);
+        self.volumes = reports.iter().map(VolumeStatus::of).collect();
+        for volume in discovered {
+            let is_managed = reports.iter().any(|report| report.path == volume.path);
+            if !is_managed && is_protectable(volume) {
+                self.volumes.push(VolumeStatus::unmanaged(volume));
             }
+        }
 
-            let is_match = |known: &&VolumeStatus| {
-                known.volume_id.is_some() && known.volume_id == volume.volume_id
-            };
-            let at_path = || before.iter().find(|known| known.path == volume.path);
-            let known = before.iter().find(is_match).or_else(at_path);
-            match known.filter(|known| known.status == volume.status) {
-                Some(known) => volume.since_ms = known.since_ms,
-                None => {
-                    volume.since_ms = now.as_millis();
-                    changed.push(volume.clone());
-                }
+        let mut changed_volumes = Vec::new();
+        for volume in &mut self.volumes {
+            volume.add_findings(reports, discovered);
+
+            if let Some(previous) = volume.find_in(&previous_volumes)
+                && previous.status == volume.status
+            {
+                volume.since_ms = previous.since_ms;
+            } else {
+                volume.since_ms = now.as_millis();
+                changed_volumes.push(volume.clone());
             }
         }
 
         self.as_of_ms = now.as_millis();
-        changed
+        changed_volumes
     }
 
     /// Describes a volume that belongs to another system. It needs no attention if the
@@ -310,36 +301,21 @@ impl Status {
     /// Returns true if the servers' verdict needs no attention, there are no faults, and every
     /// volume that the agent should protect is protected.
     pub fn is_healthy(&self) -> bool {
-        let managed = |volume: &&VolumeStatus| {
-            volume.status != ProtectionStatus::NotManaged || !volume.finished
-        };
-        // A volume that only a recovery key unlocks is encrypted, but unusable after a reboot.
-        let is_healthy = |volume: &VolumeStatus| {
-            volume.status == ProtectionStatus::Exempt
-                || (volume.status == ProtectionStatus::Protected && !volume.opened_by.is_empty())
-        };
-
         self.faults.is_empty()
             && self.verdict.as_ref().is_some_and(|verdict| !verdict.needs_attention)
-            && self.volumes.iter().filter(managed).all(is_healthy)
+            && self.volumes.iter().all(VolumeStatus::is_healthy)
     }
 
     /// Returns the volume at a path, either as given or in its canonical form.
     pub fn volume(&self, path: &Path) -> Option<&VolumeStatus> {
         let canonical = platform::volume_path(path).unwrap_or_else(|_| path.to_owned());
-        let named =
-            self.volumes.iter().find(|volume| volume.path == canonical || volume.path == path);
+        if let Some(volume) =
+            self.volumes.iter().find(|volume| volume.path == canonical || volume.path == path)
+        {
+            return Some(volume);
+        }
 
-        // A file that is in use appears as its loop device.
-        let shown =
-            |volume: &&VolumeStatus| platform::file_of(&volume.path).as_ref() == Some(&canonical);
-        // A Windows volume appears under its drive letter, even if its GUID was given.
-        let has_persistent_name = |volume: &&VolumeStatus| {
-            platform::persistent_name(&volume.path, volume.volume_id).as_ref() == Some(&canonical)
-        };
-        named.or_else(|| {
-            self.volumes.iter().find(|volume| shown(volume) || has_persistent_name(volume))
-        })
+        self.volumes.iter().find(|volume| volume.has_alias(&canonical))
     }
 }
 
@@ -361,17 +337,20 @@ fn is_protectable(volume: &Volume) -> bool {
 impl VolumeStatus {
     fn of(report: &VolumeReport) -> Self {
         let status = match &report.waiting {
-            // This applies even if the volume is encrypted: it has no regular unlock method, or its
-            // key cannot be rotated.
+            // The next four cases take precedence over `report.protected`. Here, an encrypted
+            // volume still has no regular unlock method, or its key cannot be rotated.
             WaitReason::Person(_) | WaitReason::Pin => ProtectionStatus::WaitingForPerson,
-            // This also applies to an encrypted volume: a disclosed key still unlocks it until
-            // there is space for another key.
+            // Even an encrypted volume counts as blocked, because a disclosed key keeps unlocking
+            // it until there is space for a new key.
             WaitReason::Volume(_) | WaitReason::Tpm(_) => ProtectionStatus::Blocked,
-            // The failure may be preventing the rotation of a disclosed key.
+            // Even an encrypted volume shows the failure, because it may be preventing the rotation
+            // of a disclosed key.
             WaitReason::Retry(_) | WaitReason::Refused { .. } => ProtectionStatus::Retrying,
-            // The header shows the end of an encryption shortly before its task has ended.
+            // The header reports a complete encryption shortly before the encryption task ends. The
+            // status stays `Encrypting` until the task has ended.
             WaitReason::Encryption { .. } => ProtectionStatus::Encrypting,
-            // If a protected volume is waiting for anything else, it is for a newer key.
+            // Any other wait of a protected volume concerns a newer key, so the volume stays
+            // protected.
             _ if report.protected => ProtectionStatus::Protected,
             WaitReason::Escrow(_) | WaitReason::Report => ProtectionStatus::WaitingForEscrow,
             WaitReason::ExemptionEnd | WaitReason::Policy(_) => ProtectionStatus::Exempt,
@@ -379,6 +358,8 @@ impl VolumeStatus {
             WaitReason::Nothing | WaitReason::Inspection(_) => ProtectionStatus::Retrying,
         };
 
+        // `since_ms` is set by `Status::update_volumes`. A failure code of 0 means that there is no
+        // Windows error code.
         Self {
             path: report.path.clone(),
             volume_id: report.volume_id,
@@ -403,8 +384,8 @@ impl VolumeStatus {
 
     fn unmanaged(volume: &Volume) -> Self {
         let path = volume.path.display();
-        // An agent has protected this volume. `Status::set_other_owner` replaces the advice unless
-        // no other system relies on its keys.
+        // An agent's key shows that an agent once protected this volume. If another system still
+        // relies on that key, `Status::set_other_owner` later replaces the advice below.
         let has_key = volume.protectors.iter().any(|protector| protector.own.is_some());
         let is_lost = has_key && volume.kind != VolumeKind::RemovableData && !volume.is_foreign;
         let remark = if is_lost { ", though it has a recovery key of an agent" } else { "" };
@@ -442,6 +423,55 @@ impl VolumeStatus {
             version: 0,
             verified_at_ms: None,
         }
+    }
+
+    /// Adds the findings of the discovered volumes at this path.
+    fn add_findings(&mut self, reports: &[VolumeReport], discovered: &[Volume]) {
+        let volumes: Vec<_> = discovered.iter().filter(|volume| volume.path == self.path).collect();
+        for finding in volumes.iter().flat_map(|volume| &volume.findings) {
+            // A finding may quote a file name or a header. Control characters are replaced, so that
+            // the quoted text cannot send escape sequences to the terminal.
+            self.findings.push(finding.text.replace(char::is_control, " "));
+        }
+
+        // If the volume is blocked by its TPM enrolment, its summary already contains the TPM
+        // finding, which is then not repeated.
+        let is_in_summary = reports
+            .iter()
+            .any(|report| report.path == self.path && matches!(report.waiting, WaitReason::Tpm(_)));
+        if !is_in_summary {
+            self.findings.extend(volumes.into_iter().filter_map(Volume::tpm_finding));
+        }
+    }
+
+    /// Finds this volume in another list, by its id or else by its path.
+    fn find_in<'v>(&self, volumes: &'v [Self]) -> Option<&'v Self> {
+        volumes
+            .iter()
+            .find(|other| other.volume_id.is_some() && other.volume_id == self.volume_id)
+            .or_else(|| volumes.iter().find(|other| other.path == self.path))
+    }
+
+    /// Returns true if the volume needs no attention.
+    fn is_healthy(&self) -> bool {
+        match self.status {
+            ProtectionStatus::NotManaged => self.finished,
+            ProtectionStatus::Exempt => true,
+            // A volume that only a recovery key unlocks is encrypted, but unusable after a reboot.
+            ProtectionStatus::Protected => !self.opened_by.is_empty(),
+            _ => false,
+        }
+    }
+
+    /// Returns true if `path` is another name of the volume.
+    fn has_alias(&self, path: &Path) -> bool {
+        // A file that is in use appears as its loop device.
+        if platform::file_of(&self.path).as_deref() == Some(path) {
+            return true;
+        }
+
+        // A Windows volume appears under its drive letter, even if its GUID was given.
+        platform::persistent_name(&self.path, self.volume_id).as_deref() == Some(path)
     }
 }
 

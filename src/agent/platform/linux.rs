@@ -84,8 +84,10 @@ pub(crate) fn provider(config: &Config) -> Provider {
 /// Returns true for a regular file, and for a path on a mount that does not respond. Discovery then
 /// reports the path as a volume in an unknown state.
 fn may_be_a_file(path: &Path) -> bool {
-    access(path, Path::metadata)
-        .map_or_else(|error| error.kind() == io::ErrorKind::TimedOut, |metadata| metadata.is_file())
+    match access(path, Path::metadata) {
+        Ok(metadata) => metadata.is_file(),
+        Err(error) => error.kind() == io::ErrorKind::TimedOut,
+    }
 }
 
 pub(crate) fn unlock_provider(config: &Config) -> PlatformUnlocks {
@@ -126,8 +128,9 @@ pub(crate) fn persistent_name(path: &Path, _: Option<VolumeId>) -> Option<PathBu
     }
 
     PERSISTENT_NAME_DIRS.iter().find_map(|dir| {
-        let links = std::fs::read_dir(dir).ok()?.filter_map(Result::ok);
-        links
+        std::fs::read_dir(dir)
+            .ok()?
+            .filter_map(Result::ok)
             .map(|link| link.path())
             .find(|link| link.canonicalize().is_ok_and(|target| target == path))
     })
@@ -135,7 +138,8 @@ pub(crate) fn persistent_name(path: &Path, _: Option<VolumeId>) -> Option<PathBu
 
 pub(crate) fn path_of(name: &Path, _: &[Volume]) -> Option<PathBuf> {
     match access(name, Path::canonicalize) {
-        // A volume on a mount that does not respond has not been detached.
+        // A timeout means that the volume's mount does not respond, not that the volume was
+        // detached. The name is therefore kept.
         Err(error) if error.kind() == io::ErrorKind::TimedOut => Some(name.to_owned()),
         resolved => resolved.ok(),
     }
@@ -162,25 +166,27 @@ pub(crate) fn machine() -> io::Result<MachineInfo> {
 pub(crate) fn machine_at(root: &Path) -> MachineInfo {
     let release = std::fs::read_to_string(root.join("etc/os-release")).unwrap_or_default();
     let pretty = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
-    let firmware = |name: &str| line(root, &format!("sys/class/dmi/id/{name}"));
+    let read_firmware_field =
+        |name: &str| read_first_line(root, &format!("sys/class/dmi/id/{name}"));
 
     MachineInfo {
-        firmware_id: firmware("product_uuid"),
-        system_id: line(root, "etc/machine-id"),
-        host_name: line(root, "proc/sys/kernel/hostname"),
+        firmware_id: read_firmware_field("product_uuid"),
+        system_id: read_first_line(root, "etc/machine-id"),
+        host_name: read_first_line(root, "proc/sys/kernel/hostname"),
         operating_system: pretty.map(|name| name.trim_matches('"').to_owned()),
-        manufacturer: firmware("sys_vendor"),
-        model: firmware("product_name"),
-        serial_number: firmware("product_serial"),
+        manufacturer: read_firmware_field("sys_vendor"),
+        model: read_firmware_field("product_name"),
+        serial_number: read_firmware_field("product_serial"),
         has_tpm: Some(root.join("sys/class/tpm/tpm0").exists()),
-        is_portable: firmware("chassis_type")
+        is_portable: read_firmware_field("chassis_type")
             .map(|kind| PORTABLE_CHASSIS_TYPES.contains(&kind.as_str())),
     }
 }
 
 /// Returns the first line of a system file, unless it is empty.
-fn line(root: &Path, path: &str) -> Option<String> {
-    let text = std::fs::read(root.join(path)).ok()?;
-    let text = String::from_utf8_lossy(text.get(..MAX_FILE_BYTES).unwrap_or(&text)).into_owned();
-    text.lines().next().map(|line| line.trim().to_owned()).filter(|line| !line.is_empty())
+fn read_first_line(root: &Path, path: &str) -> Option<String> {
+    let bytes = std::fs::read(root.join(path)).ok()?;
+    let text = String::from_utf8_lossy(bytes.get(..MAX_FILE_BYTES).unwrap_or(&bytes));
+    let line = text.lines().next()?.trim();
+    (!line.is_empty()).then(|| line.to_owned())
 }

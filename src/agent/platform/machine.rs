@@ -3,8 +3,9 @@
 //! The servers assign the device id, and the agent reads it from its certificate.
 //!
 //! The firmware UUID and a hash of the machine id (on Windows, the `MachineGuid`) are saved with
-//! it. If either differs later, this is another machine with a copy of the disk, or the same
-//! machine with a new mainboard. No program can tell which, so both have to enrol as a new device.
+//! the device id. If either differs later, this is another machine with a copy of the disk, or the
+//! same machine with a new mainboard. The two cases cannot be told apart, so in both the machine
+//! has to enrol as a new device.
 
 use std::path::Path;
 
@@ -52,8 +53,8 @@ struct MachineIds {
 impl MachineIds {
     fn of(info: &MachineInfo) -> Self {
         Self {
-            firmware: info.firmware_id.as_deref().and_then(firmware_id),
-            system: info.system_id.as_deref().and_then(system_id),
+            firmware: info.firmware_id.as_deref().and_then(parse_firmware_id),
+            system: info.system_id.as_deref().and_then(hash_system_id),
         }
     }
 }
@@ -106,8 +107,8 @@ impl Machine {
     pub fn identify(config: &Config, info: &MachineInfo) -> Self {
         let ids = MachineIds::of(info);
         let file = file(&config.state_dir);
-        let mut known = match file.read() {
-            Ok(known) => known,
+        let mut record = match file.read() {
+            Ok(record) => record,
             Err(error) => {
                 tracing::warn!(
                     path = %file.path().display(),
@@ -119,11 +120,12 @@ impl Machine {
             }
         };
 
-        // A new certificate belongs to the machine on which it is first seen.
+        // If the certificate names a device that has no record yet, it was just issued. Record this
+        // machine's ids as those of the device.
         if let Some(device) = certified_device(config)
-            && known.as_ref().is_none_or(|known| known.device != device)
+            && record.as_ref().is_none_or(|record| record.device != device)
         {
-            let enrolled = known.insert(EnrolledMachine {
+            let enrolled = record.insert(EnrolledMachine {
                 device,
                 firmware: ids.firmware,
                 system: ids.system,
@@ -140,8 +142,8 @@ impl Machine {
         }
 
         Self {
-            enrolled: known.as_ref().map(|known| known.device),
-            is_copy: known.is_some_and(|known| known.is_other_than(ids)),
+            enrolled: record.as_ref().map(|record| record.device),
+            is_copy: record.is_some_and(|record| record.is_other_than(ids)),
             firmware_uuid: config.firmware_uuid.or(ids.firmware),
             ids,
         }
@@ -153,7 +155,9 @@ impl Machine {
         DeviceId::new(firmware.or(self.ids.system).unwrap_or_default())
     }
 
-    /// Returns an id that differs on a copy of the disk, whatever the configuration states.
+    /// Returns an id that changes when the disk is copied to another machine. Unlike
+    /// [`Self::local_id`], it ignores the firmware UUID in the configuration, which would be copied
+    /// too.
     pub(crate) fn hardware_id(&self) -> Uuid {
         self.ids.firmware.map(|uuid| uuid.uuid()).or(self.ids.system).unwrap_or_default()
     }
@@ -165,12 +169,15 @@ impl Machine {
 
     /// Returns a message for the user if a different machine enrolled with this state directory.
     pub fn identity_conflict(&self) -> Option<String> {
-        self.enrolled.filter(|_| self.is_copy).map(|from| {
-            format!(
-                "this disk was copied from the device {from}: this machine is another device, and \
-                 has to enrol as one (holdfast-agent enrol FILE)"
-            )
-        })
+        let from = self.enrolled?;
+        if !self.is_copy {
+            return None;
+        }
+
+        Some(format!(
+            "this disk was copied from the device {from}: this machine is another device, and has \
+             to enrol as one (holdfast-agent enrol FILE)"
+        ))
     }
 }
 
@@ -178,12 +185,16 @@ fn file(state_dir: &Path) -> StateFile<EnrolledMachine> {
     StateFile::new(StateFs, state_dir.join("device.json"))
 }
 
-fn firmware_id(uuid: &str) -> Option<FirmwareUuid> {
+fn parse_firmware_id(uuid: &str) -> Option<FirmwareUuid> {
     uuid.parse().ok().and_then(FirmwareUuid::unless_placeholder)
 }
 
-fn system_id(id: &str) -> Option<Uuid> {
-    let id = Some(id.replace('-', "")).filter(|id| id.len() == 32)?;
+fn hash_system_id(id: &str) -> Option<Uuid> {
+    let id = id.replace('-', "");
+    if id.len() != 32 {
+        return None;
+    }
+
     let hash = Sha256::new().chain_update(b"holdfast device id v1\0").chain_update(&id).finalize();
 
     let mut bytes = [0; 16];
@@ -214,15 +225,16 @@ impl DeviceProfile {
     /// Builds the profile of the device with this id. Unknown values stay empty.
     pub fn of(config: &Config, id: DeviceId, info: &MachineInfo) -> Self {
         let host_name = config.host_name.as_ref().or(info.host_name.as_ref());
-        // The servers reject other names, and an odd name must not stop an escrow.
+        // The servers reject invalid host names. The name is sanitised, so that an unusual one
+        // cannot prevent an escrow.
         let host_name = Text::host_name_lossy(host_name.map_or("", String::as_str));
         let is_real = |name: &&String| !is_firmware_placeholder(name);
 
         Self {
             device: DeviceIdentity { id, host_name, users: config.known_users() },
-            operating_system: text(info.operating_system.as_ref()),
-            manufacturer: text(info.manufacturer.as_ref().filter(is_real)),
-            model: text(info.model.as_ref().filter(is_real)),
+            operating_system: sanitise_name(info.operating_system.as_ref()),
+            manufacturer: sanitise_name(info.manufacturer.as_ref().filter(is_real)),
+            model: sanitise_name(info.model.as_ref().filter(is_real)),
             serial_number: Text::serial_number_lossy(info.serial_number.as_deref().unwrap_or("")),
             has_tpm: info.has_tpm,
             is_portable: info.is_portable,
@@ -231,17 +243,17 @@ impl DeviceProfile {
 }
 
 /// Strips control characters from a name, and truncates it to the servers' limit.
-fn text(name: Option<&String>) -> Text {
-    let mut kept = String::new();
+fn sanitise_name(name: Option<&String>) -> Text {
+    let mut clean_name = String::new();
     let name = name.map_or("", String::as_str);
     for letter in name.chars().filter(|letter| !letter.is_control()) {
-        if kept.len().saturating_add(letter.len_utf8()) > limits::MAX_NAME_BYTES {
+        if clean_name.len().saturating_add(letter.len_utf8()) > limits::MAX_NAME_BYTES {
             break;
         }
-        kept.push(letter);
+        clean_name.push(letter);
     }
 
-    Text::name("name", kept).unwrap_or_default()
+    Text::name("name", clean_name).unwrap_or_default()
 }
 
 #[cfg(test)]

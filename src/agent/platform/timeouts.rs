@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 /// Timeout for a small read or write. It allows for a disk that has to spin up.
 pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The calls that have timed out. Threads and child processes outlive a round and even an agent, so
-/// this list belongs to the process.
+/// The calls that have timed out. The list is global, because a blocked thread or child process
+/// outlives the round, and even the agent instance, that started it.
 static BLOCKED_CALLS: Mutex<Vec<BlockedCall>> = Mutex::new(Vec::new());
 
 /// A call that has timed out, and may still be blocked.
@@ -138,11 +138,11 @@ pub(crate) async fn call<T: Send + 'static>(
         call()
     });
 
-    let Ok(finished) = tokio::time::timeout(timeout, thread).await else {
+    let Ok(join_result) = tokio::time::timeout(timeout, thread).await else {
         in_progress.mark_blocked(name);
         return Err(timed_out(name, timeout));
     };
-    finished.map_err(io::Error::other)?
+    join_result.map_err(io::Error::other)?
 }
 
 /// Runs a blocking call like [`call`], for a caller that is not async. The caller's thread is
@@ -159,7 +159,8 @@ pub(crate) fn call_sync<T: Send + 'static>(
     let (sender, result) = mpsc::channel();
     std::thread::Builder::new().spawn(move || {
         let _marker = marker;
-        // The caller stops waiting after its timeout.
+        // The send fails only if the caller has stopped waiting after its timeout, so the error is
+        // ignored.
         drop(sender.send(call()));
     })?;
 

@@ -103,13 +103,14 @@ impl<W: EncryptableVolumes> BitLocker<W> {
         let name = "the BitLocker provider of WMI";
         timeouts::check(name).map_err(|_| timed_out())?;
 
-        let hung = |_| {
+        let report_timeout = |_| {
             timeouts::timed_out(name, deadline);
             timed_out()
         };
 
-        let call_lock =
-            timeout(deadline, Arc::clone(&self.call_lock).lock_owned()).await.map_err(hung)?;
+        let call_lock = timeout(deadline, Arc::clone(&self.call_lock).lock_owned())
+            .await
+            .map_err(report_timeout)?;
 
         let windows = Arc::clone(&self.windows);
         let task = tokio::task::spawn_blocking(move || {
@@ -118,7 +119,7 @@ impl<W: EncryptableVolumes> BitLocker<W> {
             answer
         });
 
-        match timeout(deadline, task).await.map_err(hung)? {
+        match timeout(deadline, task).await.map_err(report_timeout)? {
             Ok(answer) => answer,
             Err(error) => Err(VolumeError::io("query Windows", std::io::Error::other(error))),
         }
@@ -137,8 +138,9 @@ impl<W: EncryptableVolumes> BitLocker<W> {
 /// Returns true if the agent manages the volume because the policy requires its encryption.
 fn is_required(volume: &Volume, rules: &Rules) -> bool {
     let is_eligible = match (&volume.state, volume.kind) {
-        // Only its user can encrypt a removable volume. One with an agent's key belongs to the
-        // machine that added the key, which may be in another organisation.
+        // The agent never encrypts a removable volume itself, so the volume is eligible only once
+        // its user has encrypted it. If it already has an agent's key, it belongs to the machine
+        // that added the key, which may be in another organisation.
         (
             VolumeState::Encrypting(_) | VolumeState::Suspended | VolumeState::Protected,
             VolumeKind::RemovableData,
@@ -151,7 +153,8 @@ fn is_required(volume: &Volume, rules: &Rules) -> bool {
     is_eligible && rules.encryption(volume.kind) == Some(Requirement::Required)
 }
 
-/// Returns the error for the steps of an encryption that the agent performs itself, as on Linux.
+/// Returns the error for the encryption steps that the agent performs only on Linux. On Windows,
+/// the operating system encrypts the volume.
 fn encrypted_by_windows<T>(path: &Path) -> Result<T, VolumeError> {
     Err(VolumeError::WrongState { path: path.to_owned(), is: "encrypted by Windows itself" })
 }
@@ -163,7 +166,8 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
         let mut required: Vec<_> =
             volumes.iter().filter(|volume| is_required(volume, rules)).collect();
 
-        // The key that unlocks a data volume is stored on the operating system volume.
+        // The operating system volume comes first, because the key that unlocks a data volume is
+        // stored on it.
         required.sort_by_key(|volume| volume.kind != VolumeKind::OperatingSystem);
         required.into_iter().map(|volume| volume.path.clone()).collect()
     }
@@ -226,11 +230,11 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
     async fn discover(&self) -> Result<Vec<Volume>, VolumeError> {
         let all_volumes = Path::new("BitLocker");
         self.run_blocking(all_volumes, |windows| {
-            let instances = windows.instances();
-            let instances = instances
+            let instances = windows
+                .instances()
                 .map_err(|fault| volume_error(Path::new("BitLocker"), "list the volumes", fault))?;
-            let drives = instances.into_iter().map(|instance| Drive::new(windows, instance));
-            let drives: Vec<_> = drives.collect();
+            let drives: Vec<_> =
+                instances.into_iter().map(|instance| Drive::new(windows, instance)).collect();
 
             let mut volumes: Vec<_> = drives.iter().map(Drive::describe_or_unknown).collect();
             exposure::examine(&drives, &mut volumes);
@@ -273,7 +277,8 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
         key: &RecoveryKey,
         name: KeyName,
     ) -> Result<(), VolumeError> {
-        self.verify_key(path, key, name).await.map(drop)
+        self.verify_key(path, key, name).await?;
+        Ok(())
     }
 
     async fn verify_key(
@@ -299,7 +304,7 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
     ) -> Result<(), VolumeError> {
         let verification = *verification;
         let key = key.clone();
-        self.with_drive(path, move |drive| drive.remove(old, &verification, &key)).await
+        self.with_drive(path, move |drive| drive.remove_old_key(old, &verification, &key)).await
     }
 
     async fn add_unlock(

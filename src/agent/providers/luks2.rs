@@ -177,12 +177,14 @@ impl Luks2Volume {
     }
 
     fn own(&self, id: ProtectorId) -> Result<OwnKey, VolumeError> {
-        let key = self.own_keys().into_iter().find(|key| key.name.id == id);
-        key.ok_or_else(|| VolumeError::NotAgentKey { id, path: self.disk.path.clone() })
+        self.own_keys()
+            .into_iter()
+            .find(|key| key.name.id == id)
+            .ok_or_else(|| VolumeError::NotAgentKey { id, path: self.disk.path.clone() })
     }
 
     /// Fails if a re-encryption is in progress, during which the header accepts no keys or tokens.
-    fn not_converting(&self) -> Result<(), VolumeError> {
+    fn ensure_not_converting(&self) -> Result<(), VolumeError> {
         let path = self.disk.path.clone();
         match self.metadata.conversion() {
             None => Ok(()),
@@ -212,12 +214,12 @@ impl Luks2 {
 
     /// Runs blocking file or device I/O on a separate thread, with the timeout of a cryptsetup
     /// call.
-    async fn blocking<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         path: &Path,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, VolumeError> {
-        Self::blocking_within(self.options.deadline, path, work).await
+        Self::run_blocking_within(self.options.deadline, path, work).await
     }
 
     /// Runs a small read on a separate thread. Its timeout is short, because every report waits for
@@ -227,20 +229,21 @@ impl Luks2 {
         path: &Path,
         read: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, VolumeError> {
-        Self::blocking_within(self.options.deadline.min(IO_TIMEOUT), path, read).await
+        Self::run_blocking_within(self.options.deadline.min(IO_TIMEOUT), path, read).await
     }
 
-    async fn blocking_within<T: Send + 'static>(
+    async fn run_blocking_within<T: Send + 'static>(
         timeout: Duration,
         path: &Path,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, VolumeError> {
-        let outcome = timeouts::call(&path.to_string_lossy(), timeout, work).await;
-        outcome.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => {
-                VolumeError::Unreachable { path: path.to_owned() }
+        timeouts::call(&path.to_string_lossy(), timeout, work).await.map_err(|error| {
+            match error.kind() {
+                io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => {
+                    VolumeError::Unreachable { path: path.to_owned() }
+                }
+                _ => VolumeError::io(path.display().to_string(), error),
             }
-            _ => VolumeError::io(path.display().to_string(), error),
         })
     }
 
@@ -253,21 +256,25 @@ impl Luks2 {
         let kernel = self.options.kernel.clone();
         let requested = path.to_owned();
         let table = self.options.crypttab.clone();
-        let look_up = move || disks::look_up(&kernel, &crypttab::random_keys(&table), &requested);
-        let disk = self.quick_read(path, look_up).await?;
+        let disk = self
+            .quick_read(path, move || {
+                let random_keys = crypttab::random_keys(&table);
+                disks::look_up(&kernel, &random_keys, &requested)
+            })
+            .await?;
         self.probe_disk(disk).await
     }
 
     async fn probe_disk(&self, disk: Disk) -> Result<ProbedDisk, VolumeError> {
         let path = disk.path.clone();
-        let content =
+        let mut content =
             self.quick_read(&disk.path, move || header::probe(&File::open(path)?)).await?;
-        let content = match content {
-            Content::Ext(_) => content,
-            // Not every mkfs erases an earlier header, but the mount proves that it is obsolete.
-            _ if disk.role == Role::Plaintext => Content::Other,
-            _ => content,
-        };
+
+        // A disk that is mounted as plaintext is not encrypted, even if it has an encryption
+        // header. Some mkfs programs leave the header of an earlier volume in place.
+        if disk.role == Role::Plaintext && !matches!(content, Content::Ext(_)) {
+            content = Content::Other;
+        }
 
         Ok(ProbedDisk { disk, content })
     }
@@ -298,8 +305,10 @@ impl Luks2 {
             return Err(VolumeError::Unsupported { path, reason });
         }
 
-        let id = header.uuid.parse();
-        let id = id.map_err(|_| VolumeError::Unsupported { path, reason: Unsupported::Uuid })?;
+        let id = header
+            .uuid
+            .parse()
+            .map_err(|_| VolumeError::Unsupported { path, reason: Unsupported::Uuid })?;
         Ok(Luks2Volume { disk, header, metadata, id })
     }
 }
@@ -310,14 +319,16 @@ impl VolumeProvider for Luks2 {
     async fn discover(&self) -> Result<Vec<Volume>, VolumeError> {
         let mut volumes = self.list_volumes().await?;
         self.examine_unlock_methods(&mut volumes).await;
-        volumes.iter_mut().for_each(installer::advise_wipe);
+        for volume in &mut volumes {
+            installer::advise_wipe(volume);
+        }
         Ok(volumes)
     }
 
     async fn inspect(&self, path: &Path) -> Result<Volume, VolumeError> {
         self.tool.check().await?;
-        let probed = self.probe_path(path).await?;
-        self.examine(probed).await
+        let probed_disk = self.probe_path(path).await?;
+        self.examine(probed_disk).await
     }
 
     async fn recover(&self, path: &Path) -> Result<Vec<RecoveryOutcome>, VolumeError> {
@@ -338,7 +349,8 @@ impl VolumeProvider for Luks2 {
     }
 
     async fn check_key_capacity(&self, path: &Path) -> Result<(), VolumeError> {
-        self.read_volume(path).await?.find_placement(token::MAX_TOKEN_BYTES).map(drop)
+        self.read_volume(path).await?.find_placement(token::MAX_TOKEN_BYTES)?;
+        Ok(())
     }
 
     async fn add_recovery_key(
@@ -363,10 +375,12 @@ impl VolumeProvider for Luks2 {
         secret: &UnlockSecret,
     ) -> Result<(), VolumeError> {
         let volume = self.read_volume(path).await?;
-        match secret.recovery_key(ProtectorKind::Luks2RecoveryKey) {
-            Some(key) => self.reclaim_slots(&volume, &key).await.map(drop),
-            None => self.release_slots(&volume, secret).await,
-        }
+        let Some(key) = secret.parse_recovery_key(ProtectorKind::Luks2RecoveryKey) else {
+            return self.release_slots(&volume, secret).await;
+        };
+
+        self.reclaim_slots(&volume, &key).await?;
+        Ok(())
     }
 
     fn system_volumes(&self, volumes: &[Volume]) -> Vec<PathBuf> {
@@ -378,7 +392,8 @@ impl VolumeProvider for Luks2 {
     }
 
     async fn find_local_secret(&self, path: &Path) -> Result<Option<UnlockSecret>, VolumeError> {
-        self.local_secret(&self.read_volume(path).await?).await
+        let volume = self.read_volume(path).await?;
+        self.local_secret(&volume).await
     }
 
     async fn remove_installer_secret(
@@ -398,11 +413,14 @@ impl VolumeProvider for Luks2 {
     }
 
     async fn test_new_slots(&self, path: &Path, secret: &UnlockSecret) -> Result<(), VolumeError> {
-        self.record_installer_slots(&self.read_volume(path).await?, secret, false).await
+        let volume = self.read_volume(path).await?;
+        let is_new = false;
+        self.record_installer_slots(&volume, secret, is_new).await
     }
 
     async fn passphrase_slots(&self, path: &Path) -> Result<PassphraseSlots, VolumeError> {
-        self.describe_passphrases(&self.read_volume(path).await?).await
+        let volume = self.read_volume(path).await?;
+        self.describe_passphrases(&volume).await
     }
 
     async fn match_secret(
@@ -410,11 +428,13 @@ impl VolumeProvider for Luks2 {
         path: &Path,
         typed: &UnlockSecret,
     ) -> Result<Option<SecretMatch>, VolumeError> {
-        self.match_typed(&self.read_volume(path).await?, typed).await
+        let volume = self.read_volume(path).await?;
+        self.match_typed(&volume, typed).await
     }
 
     async fn check_passphrase_capacity(&self, path: &Path) -> Result<(), VolumeError> {
-        self.read_volume(path).await?.slot_for_passphrase().map(drop)
+        self.read_volume(path).await?.slot_for_passphrase()?;
+        Ok(())
     }
 
     async fn add_passphrase(
@@ -424,7 +444,8 @@ impl VolumeProvider for Luks2 {
         new: &UnlockSecret,
         old: &PassphraseSlots,
     ) -> Result<(), VolumeError> {
-        self.add_typed_passphrase(&self.read_volume(path).await?, unlock, new, &old.removable).await
+        let volume = self.read_volume(path).await?;
+        self.add_typed_passphrase(&volume, unlock, new, &old.removable).await
     }
 
     async fn remove_passphrases(
@@ -433,7 +454,8 @@ impl VolumeProvider for Luks2 {
         old: &PassphraseSlots,
         remove: &BTreeSet<u8>,
     ) -> Result<(), VolumeError> {
-        self.remove_old_passphrases(&self.read_volume(path).await?, &old.removable, remove).await
+        let volume = self.read_volume(path).await?;
+        self.remove_old_passphrases(&volume, &old.removable, remove).await
     }
 
     async fn restore_token(&self, path: &Path, name: KeyName) -> Result<bool, VolumeError> {
@@ -484,12 +506,13 @@ impl VolumeProvider for Luks2 {
     }
 
     async fn test_secret(&self, path: &Path, unlock: &UnlockSecret) -> Result<(), VolumeError> {
-        // snapd needs no secret.
+        // snapd changes its volumes without a secret, so there is nothing to test.
         if unlock.origin() == UnlockOrigin::System && self.snapd_volume(path).await?.is_some() {
             return Ok(());
         }
 
-        self.test_unlock(&self.read_volume(path).await?, unlock).await
+        let volume = self.read_volume(path).await?;
+        self.test_unlock(&volume, unlock).await
     }
 
     async fn add_tpm(&self, path: &Path, unlock: &UnlockSecret) -> Result<(), VolumeError> {
@@ -511,7 +534,8 @@ impl VolumeProvider for Luks2 {
     }
 
     async fn needs_several_factors(&self, path: &Path) -> Result<bool, VolumeError> {
-        Ok(exposure::needs_several_factors(&self.read_volume(path).await?.metadata))
+        let volume = self.read_volume(path).await?;
+        Ok(exposure::needs_several_factors(&volume.metadata))
     }
 
     async fn check_binding_capacity(
@@ -519,7 +543,8 @@ impl VolumeProvider for Luks2 {
         path: &Path,
         urls: &TokenUrls,
     ) -> Result<(), VolumeError> {
-        self.read_volume(path).await?.place_binding(urls).map(drop)
+        self.read_volume(path).await?.place_binding(urls)?;
+        Ok(())
     }
 
     async fn add_binding(
@@ -529,15 +554,18 @@ impl VolumeProvider for Luks2 {
         key: &Point,
         urls: &TokenUrls,
     ) -> Result<(), VolumeError> {
-        self.bind(&self.read_volume(path).await?, unlock, key, urls).await
+        let volume = self.read_volume(path).await?;
+        self.bind(&volume, unlock, key, urls).await
     }
 
     async fn remove_binding(&self, path: &Path, id: BindingId) -> Result<(), VolumeError> {
-        self.unbind(&self.read_volume(path).await?, id).await
+        let volume = self.read_volume(path).await?;
+        self.unbind(&volume, id).await
     }
 
     async fn test_binding(&self, path: &Path, id: BindingId) -> Result<(), VolumeError> {
-        self.test_with_clevis(&self.read_volume(path).await?, id).await
+        let volume = self.read_volume(path).await?;
+        self.test_with_clevis(&volume, id).await
     }
 
     async fn boot_blocker(&self, volume: &Volume) -> Result<Option<&'static str>, VolumeError> {
@@ -550,11 +578,11 @@ impl VolumeProvider for Luks2 {
         plan: &EncryptionPlan,
         key: &RecoveryKey,
     ) -> Result<KeyVerification, VolumeError> {
-        self.begin(path, plan, key).await
+        self.begin_in_place(path, plan, key).await
     }
 
     async fn abandon_encryption(&self, path: &Path) -> Result<(), VolumeError> {
-        self.abandon(path).await
+        self.roll_back_encryption(path).await
     }
 
     async fn resume_encryption(
@@ -563,6 +591,6 @@ impl VolumeProvider for Luks2 {
         unlock: &UnlockSecret,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<(), VolumeError> {
-        self.resume(path, unlock, progress).await
+        self.resume_in_place(path, unlock, progress).await
     }
 }

@@ -46,24 +46,27 @@ impl SimulatedVolume {
         Self { id: VolumeId::new(uuid::Uuid::new_v4()), keys: Arc::default() }
     }
 
-    fn slot(&self, id: ProtectorId) -> Result<Fingerprint, VolumeError> {
-        let keys = self.keys.lock();
-        let slot = keys.iter().find(|slot| slot.name.id == id);
-        slot.map(|slot| slot.fingerprint)
+    fn slot_fingerprint(&self, id: ProtectorId) -> Result<Fingerprint, VolumeError> {
+        self.keys
+            .lock()
+            .iter()
+            .find(|slot| slot.name.id == id)
+            .map(|slot| slot.fingerprint)
             .ok_or_else(|| VolumeError::NotAgentKey { id, path: path() })
     }
 
     fn volume(&self) -> Volume {
         let passphrase =
             Protector { kind: ProtectorType::Passphrase, own: None, slot: Some(0), identity: None };
-        let recovery_key = |slot: &KeySlot| Protector {
-            kind: ProtectorType::RecoveryKey,
-            own: Some(AgentKey { name: slot.name, status: KeyStatus::Present }),
-            slot: Some(31),
-            identity: None,
-        };
         let mut protectors = vec![passphrase];
-        protectors.extend(self.keys.lock().iter().map(recovery_key));
+        for slot in self.keys.lock().iter() {
+            protectors.push(Protector {
+                kind: ProtectorType::RecoveryKey,
+                own: Some(AgentKey { name: slot.name, status: KeyStatus::Present }),
+                slot: Some(31),
+                identity: None,
+            });
+        }
 
         Volume {
             path: path(),
@@ -127,16 +130,16 @@ impl VolumeProvider for SimulatedVolume {
         key: &RecoveryKey,
         name: KeyName,
     ) -> Result<KeyVerification, VolumeError> {
-        let slot = self.slot(name.id)?;
-        if slot == fingerprint(key) {
-            Ok(KeyVerification::new(self.id, name, slot))
+        let slot_fingerprint = self.slot_fingerprint(name.id)?;
+        if slot_fingerprint == fingerprint(key) {
+            Ok(KeyVerification::new(self.id, name, slot_fingerprint))
         } else {
             Err(VolumeError::VerificationFailed { id: name.id, path: path() })
         }
     }
 
     async fn fingerprint(&self, _: &Path, id: ProtectorId) -> Result<Fingerprint, VolumeError> {
-        self.slot(id)
+        self.slot_fingerprint(id)
     }
 
     async fn remove_protector(

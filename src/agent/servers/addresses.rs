@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of addresses that the agent learns.
 const MAX_LEARNED_ADDRESSES: usize = 16;
-/// One in this many clients starts with the configured addresses in any case. A compromised server
-/// could otherwise keep a device permanently, by naming only itself.
+/// One in this many clients tries the configured addresses first, even if the learned ones are
+/// preferred. Otherwise a compromised server could keep a device permanently by offering only its
+/// own address.
 const CONFIGURED_FIRST_ONE_IN: u32 = 10;
 
 /// The addresses that the cluster gives to devices, as of the last report.
@@ -24,12 +25,12 @@ pub(crate) struct LearnedAddresses {
     /// True if the server responded at one of the learned addresses. Otherwise the device reaches
     /// the cluster by another route, such as a load balancer, and may be unable to reach them.
     is_preferred: bool,
-    /// The earlier learned addresses at which the cluster last responded; empty once it has
-    /// responded at the current ones. A mistyped public address would otherwise cut off every
-    /// device whose configured servers have been replaced.
+    /// The previously learned addresses at which the cluster last responded; empty once it has
+    /// responded at the current ones. They are a fallback for a mistyped public address, which
+    /// would otherwise cut off every device whose configured servers no longer exist.
     last_working: Vec<String>,
-    /// The configured addresses at that time. If an administrator changes them, the learned
-    /// addresses no longer apply.
+    /// The configured addresses at the time of learning. If an administrator changes them, the
+    /// learned addresses no longer apply.
     configured: Vec<String>,
 }
 
@@ -42,29 +43,36 @@ impl LearnedAddresses {
         configured: &[String],
         previous: Option<Self>,
     ) -> Option<Self> {
-        // A client cannot be opened with an invalid host, so saving one would cut the device off.
-        let usable = parse(offered).filter(Address::has_valid_host);
-        let mut usable: Vec<Address> = usable.take(MAX_LEARNED_ADDRESSES).collect();
-        usable.sort();
-        usable.dedup();
+        // Addresses with an invalid host are dropped. A client cannot be opened with one, so saving
+        // it would cut the device off.
+        let mut usable_addresses: Vec<Address> =
+            parse(offered).filter(Address::has_valid_host).take(MAX_LEARNED_ADDRESSES).collect();
+        usable_addresses.sort();
+        usable_addresses.dedup();
+        if usable_addresses.is_empty() {
+            return None;
+        }
 
-        let is_preferred = responder.is_some_and(|responder| usable.contains(responder));
-        let last_working = previous.filter(|_| !is_preferred).map(|previous| {
-            let has_responded =
-                parse(&previous.addresses).any(|address| Some(&address) == responder);
-            if previous.is_preferred || has_responded {
-                previous.addresses
-            } else {
-                previous.last_working
-            }
-        });
+        let is_preferred = responder.is_some_and(|responder| usable_addresses.contains(responder));
+        let last_working = match previous {
+            Some(previous) if !is_preferred => previous.into_working_addresses(responder),
+            _ => Vec::new(),
+        };
 
-        (!usable.is_empty()).then(|| Self {
+        Some(Self {
             is_preferred,
-            last_working: last_working.unwrap_or_default(),
-            addresses: usable.iter().map(ToString::to_string).collect(),
+            last_working,
+            addresses: usable_addresses.iter().map(ToString::to_string).collect(),
             configured: configured.to_vec(),
         })
+    }
+
+    /// Returns the addresses that are known to work. These are the learned addresses if a server
+    /// has responded at one of them, earlier or just now as `responder`. Otherwise the fallback is
+    /// kept.
+    fn into_working_addresses(self, responder: Option<&Address>) -> Vec<String> {
+        let has_responded = parse(&self.addresses).any(|address| Some(&address) == responder);
+        if self.is_preferred || has_responded { self.addresses } else { self.last_working }
     }
 
     /// Returns true if the addresses were learned with these configured addresses.
@@ -87,17 +95,19 @@ pub(crate) fn in_call_order(
     let mut lists = vec![configured];
     if let Some(learned) = learned {
         let working = if learned.is_preferred { &learned.addresses } else { &learned.last_working };
-        lists.insert(usize::from(rng.random_ratio(1, CONFIGURED_FIRST_ONE_IN)), working);
+        let is_configured_first = rng.random_ratio(1, CONFIGURED_FIRST_ONE_IN);
+        let working_position = if is_configured_first { 1 } else { 0 };
+        lists.insert(working_position, working);
         lists.push(&learned.addresses);
     }
 
-    let mut ordered = Vec::new();
+    let mut ordered_lists = Vec::new();
     for list in lists.into_iter().filter(|list| !list.is_empty()) {
         let mut addresses: Vec<Address> = parse(list).collect();
         addresses.shuffle(rng);
-        ordered.push(addresses);
+        ordered_lists.push(addresses);
     }
-    ordered
+    ordered_lists
 }
 
 #[cfg(test)]

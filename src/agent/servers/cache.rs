@@ -25,6 +25,9 @@ use crate::volume::deferrals::Deferrals;
 use crate::volume::exemptions::Exemptions;
 use crate::volume::other_keys::OtherKeys;
 
+/// The stored end of a grace period that is over. It is in the past by any clock.
+const GRACE_ENDED_MS: u64 = 0;
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ServerState {
@@ -76,8 +79,7 @@ impl ServerCache {
                  presents are accepted"
             );
             None
-        });
-        let state = state.unwrap_or_default();
+        }).unwrap_or_default();
 
         if let Err(error) = state.policy.parse::<toml::Table>() {
             tracing::warn!(
@@ -94,8 +96,12 @@ impl ServerCache {
     /// Returns the newest epoch seen for the cluster that issued the device's certificate, or epoch
     /// 0 if there is none. Epochs of a cluster that the device has left are ignored.
     pub(crate) fn newest_epoch(&self, cluster: ClusterId) -> EscrowEpoch {
-        let seen = self.state.lock().escrow_key.filter(|seen| seen.cluster == cluster);
-        EscrowEpoch { cluster, epoch: Epoch::new(seen.map_or(0, |seen| seen.epoch)) }
+        let saved_epoch =
+            self.state.lock().escrow_key.filter(|saved_epoch| saved_epoch.cluster == cluster);
+        EscrowEpoch {
+            cluster,
+            epoch: Epoch::new(saved_epoch.map_or(0, |saved_epoch| saved_epoch.epoch)),
+        }
     }
 
     /// Saves the epoch that the servers now present, which has been checked against the previous
@@ -105,11 +111,14 @@ impl ServerCache {
         let mut state = self.state.lock();
         let cluster = newest.cluster;
         let epoch = newest.epoch.get();
-        let seen = state.escrow_key.replace(SavedEpoch { cluster, epoch, suite });
+        let previous_epoch = state.escrow_key.replace(SavedEpoch { cluster, epoch, suite });
 
-        // The epoch is signed and newer, so refusing it would only leave a volume without a key.
-        // But a restore of an older backup reverts the suite without anyone having chosen that.
-        if seen.is_some_and(|seen| seen.cluster == cluster && suite.is_downgrade_from(seen.suite)) {
+        // A weaker cipher suite is accepted: the epoch is signed and newer, and refusing it would
+        // only leave a volume without a key. The downgrade is logged, because restoring an older
+        // backup reverts the suite without anyone having chosen that.
+        if previous_epoch.is_some_and(|previous_epoch| {
+            previous_epoch.cluster == cluster && suite.is_downgrade_from(previous_epoch.suite)
+        }) {
             tracing::warn!(
                 epoch,
                 %suite,
@@ -130,16 +139,16 @@ impl ServerCache {
         }
     }
 
-    /// Returns the policy's rules. Rules from a newer cluster that this agent does not know are
-    /// left to the servers, which evaluate its reports.
+    /// Returns the policy's rules. Rules that this agent cannot parse, such as those of a newer
+    /// cluster, are skipped. The servers still evaluate them from the agent's reports.
     pub(crate) fn rules(&self) -> Rules {
-        let mut known: toml::Table = self.state.lock().policy.parse().unwrap_or_default();
-        known.retain(|name, value| {
-            let rule = toml::Table::from_iter([(name.to_owned(), value.clone())]);
-            rule.try_into::<Rules>().is_ok()
+        let mut known_rules: toml::Table = self.state.lock().policy.parse().unwrap_or_default();
+        known_rules.retain(|name, value| {
+            toml::Table::from_iter([(name.to_owned(), value.clone())]).try_into::<Rules>().is_ok()
         });
 
-        known.try_into().unwrap_or_default()
+        // The fallback is unreachable, because each remaining rule was parsed successfully above.
+        known_rules.try_into().unwrap_or_default()
     }
 
     /// Saves the policy that a server sent.
@@ -150,8 +159,9 @@ impl ServerCache {
             text.clone_into(&mut state.policy);
         }
 
-        let change = |saved: &mut ServerState| text.clone_into(&mut saved.policy);
-        if let Err(error) = self.update_file(state.escrow_key, change) {
+        let outcome =
+            self.update_file(state.escrow_key, |saved| text.clone_into(&mut saved.policy));
+        if let Err(error) = outcome {
             tracing::warn!(
                 path = %self.file.path().display(),
                 %error,
@@ -169,12 +179,15 @@ impl ServerCache {
     /// Saves the remaining grace period. The servers send a duration, because this machine's clock
     /// may differ from theirs.
     pub(crate) fn save_grace(&self, remaining_ms: u64, now: Timestamp) {
-        let ends = if remaining_ms == 0 { 0 } else { now.as_millis().saturating_add(remaining_ms) };
+        let has_ended = remaining_ms == 0;
+        let ends_ms =
+            if has_ended { GRACE_ENDED_MS } else { now.as_millis().saturating_add(remaining_ms) };
         let mut state = self.state.lock();
-        state.grace_ends_ms = Some(ends);
+        state.grace_ends_ms = Some(ends_ms);
 
-        let change = |saved: &mut ServerState| saved.grace_ends_ms = Some(ends);
-        if let Err(error) = self.update_file(state.escrow_key, change) {
+        let outcome =
+            self.update_file(state.escrow_key, |saved| saved.grace_ends_ms = Some(ends_ms));
+        if let Err(error) = outcome {
             tracing::warn!(
                 path = %self.file.path().display(),
                 %error,
@@ -194,8 +207,8 @@ impl ServerCache {
         let mut state = self.state.lock();
         state.exemptions = exemptions.clone();
 
-        let change = |saved: &mut ServerState| saved.exemptions = exemptions;
-        if let Err(error) = self.update_file(state.escrow_key, change) {
+        let outcome = self.update_file(state.escrow_key, |saved| saved.exemptions = exemptions);
+        if let Err(error) = outcome {
             tracing::warn!(
                 path = %self.file.path().display(),
                 %error,
@@ -215,8 +228,8 @@ impl ServerCache {
         let mut state = self.state.lock();
         state.deferrals = deferrals.clone();
 
-        let change = |saved: &mut ServerState| saved.deferrals = deferrals;
-        if let Err(error) = self.update_file(state.escrow_key, change) {
+        let outcome = self.update_file(state.escrow_key, |saved| saved.deferrals = deferrals);
+        if let Err(error) = outcome {
             tracing::warn!(
                 path = %self.file.path().display(),
                 %error,
@@ -236,8 +249,8 @@ impl ServerCache {
         let mut state = self.state.lock();
         state.other_keys = keys.clone();
 
-        let change = |saved: &mut ServerState| saved.other_keys = keys;
-        if let Err(error) = self.update_file(state.escrow_key, change) {
+        let outcome = self.update_file(state.escrow_key, |saved| saved.other_keys = keys);
+        if let Err(error) = outcome {
             tracing::warn!(
                 path = %self.file.path().display(),
                 %error,
@@ -262,8 +275,8 @@ impl ServerCache {
             tracing::info!(addresses, "the addresses of the servers have changed");
         }
 
-        let change = |saved: &mut ServerState| saved.addresses = Some(learned);
-        if let Err(error) = self.update_file(state.escrow_key, change) {
+        let outcome = self.update_file(state.escrow_key, |saved| saved.addresses = Some(learned));
+        if let Err(error) = outcome {
             tracing::warn!(
                 path = %self.file.path().display(),
                 %error,
@@ -275,19 +288,19 @@ impl ServerCache {
         previous != state.addresses
     }
 
-    /// Saves the epoch and one other change, and keeps the other saved values. A policy that is too
-    /// large to save therefore cannot prevent the epoch from being saved. An unreadable file is
-    /// replaced.
+    /// Writes the epoch and one other change to the file. All other values are taken from the file,
+    /// not from memory, so that a policy that is too large to save cannot prevent the epoch from
+    /// being saved. An unreadable file is replaced.
     fn update_file(
         &self,
         escrow_key: Option<SavedEpoch>,
         change: impl FnOnce(&mut ServerState),
     ) -> io::Result<()> {
-        let saved = self.file.read().map(Option::unwrap_or_default).ok();
-        let mut next = saved.clone().unwrap_or_default();
-        next.escrow_key = escrow_key.or(next.escrow_key);
-        change(&mut next);
-        if saved.as_ref() == Some(&next) { Ok(()) } else { self.file.write(&next) }
+        let saved_state = self.file.read().map(Option::unwrap_or_default).ok();
+        let mut new_state = saved_state.clone().unwrap_or_default();
+        new_state.escrow_key = escrow_key.or(new_state.escrow_key);
+        change(&mut new_state);
+        if saved_state.as_ref() == Some(&new_state) { Ok(()) } else { self.file.write(&new_state) }
     }
 }
 

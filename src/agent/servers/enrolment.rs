@@ -81,7 +81,8 @@ pub enum EnrolmentError {
         /// The reason why the servers refused the configured token; `None` if there is no token.
         token_refusal: Option<String>,
     },
-    /// The agent would enrol again, but the only key of a volume belongs to the present device.
+    /// The agent needs to enrol again but must wait, because the only key of a volume that is being
+    /// encrypted is escrowed under the present device id.
     #[error(
         "this machine enrols again once its volumes are encrypted, because their keys can't be \
          replaced before"
@@ -146,10 +147,14 @@ pub fn certificate(
     })?;
     let leaf = identity.leaf();
 
-    // A command may have enrolled the machine again since it was identified.
+    // The certificate may name another device, because a command may have enrolled the machine
+    // again since `machine` was identified.
     let is_own = leaf.uri.ends_with(&format!("/{}", Actor::Agent(device)));
-    let der = identity.chain().first().filter(|_| is_own);
-    Ok(der.map(|der| Certificate {
+    if !is_own {
+        return Ok(None);
+    }
+
+    Ok(identity.chain().first().map(|der| Certificate {
         device,
         not_after: leaf.not_after,
         renewable_from: leaf.renewable_from(),
@@ -185,8 +190,8 @@ fn certificate_subject(config: &Config) -> Option<(ClusterId, Actor)> {
 
 /// Opens a client that presents no certificate.
 fn anonymous_client(config: &Config) -> Result<Client, ClientError> {
-    let learned = ServerCache::open(&config.state_dir).addresses(&config.servers);
-    Client::open(config.client_options(learned.as_ref(), None))
+    let learned_addresses = ServerCache::open(&config.state_dir).addresses(&config.servers);
+    Client::open(config.client_options(learned_addresses.as_ref(), None))
 }
 
 /// Enrols this machine as a new device, and returns its resulting identity. An interrupted call is
@@ -197,15 +202,17 @@ pub async fn enrol(
     token: &EnrolmentToken,
 ) -> Result<(Machine, NewCertificate), EnrolmentError> {
     create_private_dir(&config.state_dir)?;
-    // An enrolled agent must be able to start and report without any free disk space.
+    // The directories are created now, so that an enrolled agent can later start and report even
+    // without free disk space.
     Spool::create(&StateFs.into(), &config.state_dir.join(spool::DIRECTORY))?;
     VolumeStateStore::create(&StateFs.into(), &config.state_dir.join(store::DIRECTORY))?;
 
-    // A key that was saved in a disk image would give all its copies one device id.
+    // The file name contains the hardware id. Otherwise all machines cloned from one disk image
+    // could share a saved key, and would get the same device id.
     let key_path = config.state_dir.join(format!("identity.{}.key", machine.hardware_id()));
-    let key = next_key(&key_path)?;
+    let key = load_or_create_key(&key_path)?;
     let client = anonymous_client(config)?;
-    let issued = client.enrol(token, machine.firmware_uuid, &key).await?;
+    let new_certificate = client.enrol(token, machine.firmware_uuid, &key).await?;
 
     // Enrolment with a token supersedes all earlier certificates, and their pending renewal.
     for path in [previous_path(&config.state_dir), next_key_path(&config.state_dir)] {
@@ -215,9 +222,10 @@ pub async fn enrol(
         }
     }
 
-    save_identity(config, &key, &key_path, &issued)?;
+    save_identity(config, &key, &key_path, &new_certificate)?;
 
-    Ok((Machine::identify(config, &platform::machine()?), issued))
+    let machine = Machine::identify(config, &platform::machine()?);
+    Ok((machine, new_certificate))
 }
 
 /// Renews the certificate, authenticating with the current one.
@@ -229,10 +237,11 @@ pub async fn renew(
     client: &Client,
     old: &Certificate,
 ) -> Result<NewCertificate, EnrolmentError> {
-    let key = next_key(&next_key_path(&config.state_dir))?;
-    let renewed = client.renew_certificate(old.device, Fingerprint::of(&old.der), &key).await?;
-    install_renewed(config, old, &key, &renewed)?;
-    Ok(renewed)
+    let key = load_or_create_key(&next_key_path(&config.state_dir))?;
+    let new_certificate =
+        client.renew_certificate(old.device, Fingerprint::of(&old.der), &key).await?;
+    install_renewed(config, old, &key, &new_certificate)?;
+    Ok(new_certificate)
 }
 
 /// Renews the certificate after it has expired. TLS rejects such a certificate, so the request is
@@ -243,12 +252,13 @@ pub(crate) async fn renew_expired(
 ) -> Result<NewCertificate, EnrolmentError> {
     let path = identity_path(&config.state_dir);
     let old_key = DeviceKey::from_pem(&read_private(&path, MAX_FILE_BYTES)?)?;
-    let key = next_key(&next_key_path(&config.state_dir))?;
+    let key = load_or_create_key(&next_key_path(&config.state_dir))?;
 
     let client = anonymous_client(config)?;
-    let renewed = client.renew_expired_certificate(old.device, &old.der, &old_key, &key).await?;
-    install_renewed(config, old, &key, &renewed)?;
-    Ok(renewed)
+    let new_certificate =
+        client.renew_expired_certificate(old.device, &old.der, &old_key, &key).await?;
+    install_renewed(config, old, &key, &new_certificate)?;
+    Ok(new_certificate)
 }
 
 /// Installs a renewed certificate, and keeps the one that it replaces as the previous certificate.
@@ -256,34 +266,37 @@ pub(crate) fn install_renewed(
     config: &Config,
     old: &Certificate,
     key: &DeviceKey,
-    renewed: &NewCertificate,
+    new_certificate: &NewCertificate,
 ) -> Result<(), EnrolmentError> {
-    // A certificate from servers whose clocks were ahead is not valid yet, and ends too late.
+    // A renewal must not shorten the validity, unless the old certificate is not valid yet. In that
+    // case it came from servers whose clocks were ahead, and it also ends too late.
     let is_premature = chain_not_before(&[&old.der]).is_ok_and(|begins| SystemClock.now() < begins);
-    if renewed.not_after_ms < old.not_after.as_millis() && !is_premature {
+    if new_certificate.not_after_ms < old.not_after.as_millis() && !is_premature {
         let problem = "the new certificate ends before the one that it is to follow".to_owned();
         return Err(ClientError::BadResponse(problem).into());
     }
 
-    let before = read_private(&identity_path(&config.state_dir), MAX_FILE_BYTES)?;
-    replace_private(&previous_path(&config.state_dir), &before)?;
-    save_identity(config, key, &next_key_path(&config.state_dir), renewed)
+    let old_identity = read_private(&identity_path(&config.state_dir), MAX_FILE_BYTES)?;
+    replace_private(&previous_path(&config.state_dir), &old_identity)?;
+    save_identity(config, key, &next_key_path(&config.state_dir), new_certificate)
 }
 
 /// Swaps the newest certificate, which the servers reject, with the previous one. Returns false if
 /// there is no unexpired previous certificate.
 pub(crate) fn fall_back(config: &Config, now: Timestamp) -> io::Result<bool> {
     let path = identity_path(&config.state_dir);
-    let previous = previous_path(&config.state_dir);
-    if !Identity::load(&previous, &previous).is_ok_and(|identity| now < identity.leaf().not_after) {
+    let previous_file = previous_path(&config.state_dir);
+    if !Identity::load(&previous_file, &previous_file)
+        .is_ok_and(|identity| now < identity.leaf().not_after)
+    {
         return Ok(false);
     }
 
-    let newest = read_private(&path, MAX_FILE_BYTES)?;
-    let before = read_private(&previous, MAX_FILE_BYTES)?;
+    let newest_identity = read_private(&path, MAX_FILE_BYTES)?;
+    let previous_identity = read_private(&previous_file, MAX_FILE_BYTES)?;
 
-    replace_private(&path, &before)?;
-    replace_private(&previous, &newest)?;
+    replace_private(&path, &previous_identity)?;
+    replace_private(&previous_file, &newest_identity)?;
     Ok(true)
 }
 
@@ -308,10 +321,11 @@ pub(crate) fn stored_token(config: &Config) -> Result<Option<EnrolmentToken>, En
     let Some(path) = paths.into_iter().flatten().find(|path| path.exists()) else {
         return Ok(None);
     };
-    Ok(Some(SetupFile::read_private(&path).map_err(EnrolmentError::SetupFile)?.token))
+    let setup_file = SetupFile::read_private(&path).map_err(EnrolmentError::SetupFile)?;
+    Ok(Some(setup_file.token))
 }
 
-fn next_key(path: &Path) -> Result<DeviceKey, EnrolmentError> {
+fn load_or_create_key(path: &Path) -> Result<DeviceKey, EnrolmentError> {
     if path.try_exists()? {
         let pem = read_private(path, MAX_FILE_BYTES)?;
         match DeviceKey::from_pem(&pem) {
@@ -336,15 +350,15 @@ fn save_identity(
     config: &Config,
     key: &DeviceKey,
     key_path: &Path,
-    issued: &NewCertificate,
+    new_certificate: &NewCertificate,
 ) -> Result<(), EnrolmentError> {
-    let Some(first) = issued.chain.first() else {
+    let Some(leaf) = new_certificate.chain.first() else {
         return Err(ClientError::BadResponse("there is no certificate in it".to_owned()).into());
     };
 
     let mut pem = key.expose_pem();
     // Allocate the full size up front, so that no reallocation leaves part of the key in memory.
-    let certificate = certificate_pem(first);
+    let certificate = certificate_pem(leaf);
     let mut identity =
         zeroize::Zeroizing::new(String::with_capacity(pem.len() + certificate.len()));
     identity.push_str(&pem);

@@ -38,6 +38,14 @@ const PERMANENT_REASONS: [ErrorReason; 4] = [
 const CLUSTER_WIDE_REASONS: [ErrorReason; 2] =
     [ErrorReason::ClusterNotInitialised, ErrorReason::NotBootstrapped];
 
+/// The policy that the servers have stated for this device.
+#[derive(Debug, Default)]
+pub struct StatedPolicy {
+    pub rules: Rules,
+    /// The end of the device's grace period.
+    pub grace_ends: Timestamp,
+}
+
 /// The server operations that the uploader needs.
 pub trait Servers {
     /// Encrypts a recovery key, and the BitLocker key package if there is one, to the cluster's
@@ -74,8 +82,8 @@ pub trait Servers {
 
     /// Returns the device's rules and the end of its grace period, as the response to the last
     /// report stated them; `None` if there has never been one.
-    fn policy(&self) -> Option<(Rules, Timestamp)> {
-        Some(Default::default())
+    fn policy(&self) -> Option<StatedPolicy> {
+        Some(StatedPolicy::default())
     }
 
     /// Returns the exemptions in the response to the last report.
@@ -222,8 +230,10 @@ impl UploadRound {
     /// some entries.
     fn record_error(&mut self, error: DeliveryError) {
         match &mut self.delivery_error {
-            Some(known) if known.partial && error.partial => known.join(error),
-            known => *known = Some(error),
+            Some(earlier_error) if earlier_error.partial && error.partial => {
+                earlier_error.join(error)
+            }
+            earlier_error => *earlier_error = Some(error),
         }
     }
 }
@@ -233,22 +243,24 @@ impl UploadRound {
 /// nor the report. A key also fails if the spool cannot save its outcome, and is then sent again.
 pub async fn deliver(spool: &mut Spool, servers: &(impl Servers + Sync)) -> UploadRound {
     let mut round = UploadRound::default();
-    let mut skipped = Vec::new();
-    while let Some(entry) = next(spool, &skipped) {
+    let mut skipped_volumes = Vec::new();
+    while let Some(entry) = next_entry(spool, &skipped_volumes) {
         let number = entry.number;
         let version = entry.sealed.version();
         let volume = entry.sealed.volume();
         let key = format!("version {version} of the key of volume {volume}");
-        let unsaved = |error| DeliveryError::for_unsaved_response(&key, &error);
+        let unsaved_response_error =
+            |error: SpoolError| DeliveryError::for_unsaved_response(&key, &error);
 
         let outcome = match servers.escrow(&entry.sealed).await {
-            Ok(receipt) => spool
-                .delivered(number, &receipt)
-                .map(|()| UploadEvent::Escrowed { number, receipt: Box::new(receipt) })
-                .map_err(unsaved),
-            Err(error) if is_permanent(&error) => {
-                spool.set_aside(number).map(|()| refused(&entry, &error)).map_err(unsaved)
-            }
+            Ok(receipt) => match spool.delivered(number, &receipt) {
+                Ok(()) => Ok(UploadEvent::Escrowed { number, receipt: Box::new(receipt) }),
+                Err(error) => Err(unsaved_response_error(error)),
+            },
+            Err(refusal) if is_permanent(&refusal) => match spool.set_aside(number) {
+                Ok(()) => Ok(log_refusal(&entry, &refusal)),
+                Err(error) => Err(unsaved_response_error(error)),
+            },
             Err(error) if is_entry_specific(&error) => Err(DeliveryError::for_entry(&key, &error)),
             Err(error) => {
                 round.record_error(DeliveryError::for_all_entries(&error));
@@ -260,83 +272,91 @@ pub async fn deliver(spool: &mut Spool, servers: &(impl Servers + Sync)) -> Uplo
             Ok(event) => round.events.push(event),
             Err(error) => {
                 round.record_error(error);
-                skipped.push(volume);
+                skipped_volumes.push(volume);
             }
         }
     }
 
-    report(spool, servers, &mut round).await;
+    deliver_report(spool, servers, &mut round).await;
     round
 }
 
-fn next(spool: &Spool, skipped: &[VolumeId]) -> Option<SpooledEscrow> {
-    spool.next_escrows().find(|entry| !skipped.contains(&entry.sealed.volume())).cloned()
+fn next_entry(spool: &Spool, skipped_volumes: &[VolumeId]) -> Option<SpooledEscrow> {
+    spool.next_escrows().find(|entry| !skipped_volumes.contains(&entry.sealed.volume())).cloned()
 }
 
-async fn report(spool: &mut Spool, servers: &(impl Servers + Sync), round: &mut UploadRound) {
-    let Some(waiting) = spool.report().cloned() else { return };
+async fn deliver_report(
+    spool: &mut Spool,
+    servers: &(impl Servers + Sync),
+    round: &mut UploadRound,
+) {
+    let Some(report) = spool.report().cloned() else { return };
 
-    match servers.report(&waiting.request).await {
+    match servers.report(&report.request).await {
         Ok(response) => {
-            spool.report_delivered(waiting.number);
+            spool.report_delivered(report.number);
 
-            let due = response.rotation_due_volume_ids.iter().filter_map(|id| match id.parse() {
-                Ok(volume) => Some(volume),
-                Err(error) => {
-                    tracing::warn!(
-                        %error,
-                        event = "agent.invalid_rotation_volume_id",
-                        "a server requested a key rotation for an invalid volume id"
-                    );
-                    None
-                }
-            });
-            let rotation_due = due.collect();
-
-            let newest =
-                response.newest_keys.iter().filter_map(|newest| match newest_key(newest) {
-                    Ok(newest) => Some(newest),
-                    Err(error) => {
-                        tracing::warn!(
-                            %error,
-                            event = "agent.invalid_newest_key_id",
-                            "a server returned an invalid key id"
-                        );
-                        None
-                    }
-                });
-            let newest = newest.collect();
-
-            let exposed = response.exposed_key_ids.iter().filter_map(|id| match id.parse() {
-                Ok(key) => Some(key),
-                Err(error) => {
-                    tracing::warn!(
-                        %error,
-                        event = "agent.invalid_disclosed_key_id",
-                        "a server returned an invalid id of a disclosed recovery password"
-                    );
-                    None
-                }
-            });
-            let exposed = exposed.collect();
-
-            round.events.push(UploadEvent::Reported { rotation_due, newest, exposed });
+            round.events.push(parse_key_states(&response));
             if !response.tpm_orders.is_empty() {
                 round.events.push(UploadEvent::TpmOrders(response.tpm_orders));
             }
         }
-        // Drop the report: the next one contains the complete state again.
+        // An invalid report is dropped. Nothing is lost, because the next report contains the
+        // complete state.
         Err(error) if error.kind() == ErrorKind::Invalid => {
-            spool.report_delivered(waiting.number);
+            spool.report_delivered(report.number);
             round.events.push(UploadEvent::ReportRefused(with_causes(&error)));
         }
         Err(error) => round.record_error(DeliveryError::of("the compliance report", &error)),
     }
 }
 
-fn newest_key(newest: &v1::NewestKey) -> Result<NewestKey, FieldError> {
+/// Returns the state of the device's keys in the response to a report. Invalid ids are logged and
+/// left out.
+fn parse_key_states(response: &v1::ReportComplianceResponse) -> UploadEvent {
+    let mut rotation_due = Vec::new();
+    for id in &response.rotation_due_volume_ids {
+        match id.parse::<VolumeId>() {
+            Ok(volume) => rotation_due.push(volume),
+            Err(error) => tracing::warn!(
+                %error,
+                event = "agent.invalid_rotation_volume_id",
+                "a server requested a key rotation for an invalid volume id"
+            ),
+        }
+    }
+
+    let mut newest = Vec::new();
+    for message in &response.newest_keys {
+        match parse_newest_key(message) {
+            Ok(key) => newest.push(key),
+            Err(error) => tracing::warn!(
+                %error,
+                event = "agent.invalid_newest_key_id",
+                "a server returned an invalid key id"
+            ),
+        }
+    }
+
+    let mut exposed = Vec::new();
+    for id in &response.exposed_key_ids {
+        match id.parse::<ProtectorId>() {
+            Ok(key) => exposed.push(key),
+            Err(error) => tracing::warn!(
+                %error,
+                event = "agent.invalid_disclosed_key_id",
+                "a server returned an invalid id of a disclosed recovery password"
+            ),
+        }
+    }
+
+    UploadEvent::Reported { rotation_due, newest, exposed }
+}
+
+fn parse_newest_key(newest: &v1::NewestKey) -> Result<NewestKey, FieldError> {
     let volume = newest.volume_id.parse()?;
-    if newest.version == 0 {
+    let has_no_key = newest.version == 0;
+    if has_no_key {
         return Ok(NewestKey { volume, key: None });
     }
 
@@ -346,8 +366,8 @@ fn newest_key(newest: &v1::NewestKey) -> Result<NewestKey, FieldError> {
 }
 
 fn is_permanent(error: &ClientError) -> bool {
-    // A malformed field stays malformed. Only a rejection by a server counts, not a validation
-    // error in this client.
+    // `Invalid` is permanent, because resending the same bytes cannot fix a malformed field. Only a
+    // rejection by a server counts, not a validation error in this client.
     let is_from_server = matches!(error, ClientError::Refused(_));
     is_from_server
         && (error.kind() == ErrorKind::Invalid
@@ -382,7 +402,8 @@ fn is_entry_specific(error: &ClientError) -> bool {
     }
 }
 
-fn refused(entry: &SpooledEscrow, error: &ClientError) -> UploadEvent {
+/// Logs the permanent rejection of a key, and returns its event.
+fn log_refusal(entry: &SpooledEscrow, error: &ClientError) -> UploadEvent {
     let volume = entry.sealed.volume();
     tracing::warn!(
         %volume,

@@ -55,9 +55,9 @@ pub(crate) async fn serve(
     status: SharedStatus,
     tasks: mpsc::Sender<ControlTask>,
 ) {
-    let callers = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let connection_permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        let Ok(caller) = Arc::clone(&callers).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&connection_permits).acquire_owned().await else { return };
         let stream = match listener.accept().await {
             Ok(stream) => stream,
             Err(error) => {
@@ -66,7 +66,8 @@ pub(crate) async fn serve(
                     event = "agent.control_accept_failed",
                     "failed to accept a connection on the control socket"
                 );
-                // Usually caused by too many open files, which an immediate retry does not fix.
+                // Pause before the next attempt. The usual cause is too many open files, which an
+                // immediate retry does not fix.
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 continue;
             }
@@ -75,15 +76,15 @@ pub(crate) async fn serve(
         let status = Arc::clone(&status);
         let tasks = tasks.clone();
         tokio::spawn(async move {
-            if let Err(error) = answer(stream, &status, &tasks).await {
+            if let Err(error) = handle_connection(stream, &status, &tasks).await {
                 tracing::debug!(%error, "a command closed its connection early");
             }
-            drop(caller);
+            drop(permit);
         });
     }
 }
 
-async fn answer(
+async fn handle_connection(
     mut stream: Stream,
     status: &SharedStatus,
     tasks: &mpsc::Sender<ControlTask>,
@@ -92,12 +93,13 @@ async fn answer(
         return Ok(());
     }
 
-    let reading = timeout(REQUEST_READ_TIMEOUT, async {
+    let (request, secret) = timeout(REQUEST_READ_TIMEOUT, async {
         let request = read_frame(&mut stream, MAX_REQUEST_BYTES).await?;
         let secret = read_frame(&mut stream, MAX_UNLOCK_SECRET_BYTES).await?;
         Ok::<_, io::Error>((request, secret))
-    });
-    let (request, secret) = reading.await.map_err(|_| io::ErrorKind::TimedOut)??;
+    })
+    .await
+    .map_err(|_| io::ErrorKind::TimedOut)??;
 
     let outcome = match serde_json::from_slice(&request) {
         Ok(ControlRequest::Status) => Ok(()),
@@ -125,8 +127,8 @@ async fn forward_request(
     let tpm2 = matches!(request, ControlRequest::Protect { tpm2: true, .. });
     let input = UnlockInput { secret, tpm2 };
 
-    // Waiting for the queue would let commands occupy all connections while a round is blocked, and
-    // leave none for the status.
+    // If the queue is full, the request is refused at once. While a round is blocked, waiting
+    // commands would otherwise occupy all connections and leave none for status requests.
     match tasks.try_send(ControlTask { request, input, reply }) {
         Ok(()) => {}
         Err(mpsc::error::TrySendError::Closed(_)) => return Err(shutting_down()),
@@ -187,16 +189,19 @@ pub(crate) async fn send_request(
         CliError::new(Exit::Unavailable, message)
     })?;
 
-    let refusal =
-        answer.refusal.map(|(exit, message)| CliError::new(Exit::from_code(exit), message));
-    Ok(Some((refusal.map_or(Ok(()), Err), answer.status)))
+    let outcome = match answer.refusal {
+        Some((exit, message)) => Err(CliError::new(Exit::from_code(exit), message)),
+        None => Ok(()),
+    };
+    Ok(Some((outcome, answer.status)))
 }
 
 pub(crate) async fn read_frame(
     stream: &mut (impl AsyncReadExt + Unpin),
     max_bytes: usize,
 ) -> io::Result<Zeroizing<Vec<u8>>> {
-    let length = usize::try_from(stream.read_u32().await?).unwrap_or(usize::MAX);
+    let declared_length = stream.read_u32().await?;
+    let length = usize::try_from(declared_length).unwrap_or(usize::MAX);
     if length > max_bytes {
         let message = format!("a frame of {length} bytes, at most {max_bytes} are allowed");
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));

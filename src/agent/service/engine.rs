@@ -54,20 +54,25 @@ pub(crate) type SharedStatus = Arc<Mutex<Status>>;
 
 /// Records or clears a fault of one component, and logs when the fault appears or clears.
 pub(crate) fn set_fault(status: &SharedStatus, component: Component, problem: Option<String>) {
-    let changed = status.lock().fault(component, problem.clone(), SystemClock.now());
-    match (changed, problem) {
-        (true, Some(problem)) => {
+    let has_changed = status.lock().set_fault(component, problem.clone(), SystemClock.now());
+    if !has_changed {
+        return;
+    }
+
+    match problem {
+        Some(problem) => {
             tracing::warn!(of = component.as_str(), what = problem, event = "agent.fault", "fault")
         }
-        (true, None) => tracing::info!(of = component.as_str(), "recovered"),
-        (false, _) => {}
+        None => tracing::info!(of = component.as_str(), "recovered"),
     }
 }
 
 /// Runs `work` as one round of [`timeouts`], and shows each failure in the status at once.
 fn watch_dependencies<F: Future>(status: SharedStatus, work: F) -> impl Future<Output = F::Output> {
-    let show = move |failures| set_fault(&status, Component::Dependencies, Some(failures));
-    timeouts::in_round(show, work)
+    timeouts::in_round(
+        move |failures| set_fault(&status, Component::Dependencies, Some(failures)),
+        work,
+    )
 }
 
 /// An error that prevents the agent from starting.
@@ -138,11 +143,13 @@ pub(crate) struct RoundOutcome {
 
 fn reconciler_options(config: &Config) -> ReconcilerOptions {
     let day = Duration::from_secs(24 * 3600);
-    let days = |days| day.saturating_mul(u32::try_from(days).unwrap_or(u32::MAX));
     ReconcilerOptions {
         key_kind: platform::KEY_KIND,
         verify_interval: Duration::from_secs(config.keys.verify_interval_s),
-        rotate_after: config.keys.rotate_after_days.map(days),
+        rotate_after: config
+            .keys
+            .rotate_after_days
+            .map(|days| day.saturating_mul(u32::try_from(days).unwrap_or(u32::MAX))),
         has_secure_boot: platform::has_secure_boot(),
     }
 }
@@ -152,10 +159,11 @@ impl Agent {
     pub(crate) fn open(config: &Config, status: SharedStatus) -> Result<Self, EngineError> {
         // Load the saved status first, so that it is available while the machine is slow to
         // identify itself, and when the disk is not writable.
-        if let Some(mut saved) = Status::read(&config.state_dir) {
-            // Detect the notice again, so that it is logged even if a command found it first.
-            saved.notice = None;
-            *status.lock() = saved;
+        if let Some(mut saved_status) = Status::read(&config.state_dir) {
+            // Clear the saved notice, so that the service detects and logs it even if a command
+            // found it first.
+            saved_status.notice = None;
+            *status.lock() = saved_status;
         }
 
         let machine_info = platform::machine().map_err(EngineError::Machine)?;
@@ -163,14 +171,14 @@ impl Agent {
         let profile = DeviceProfile::of(config, machine.device(), &machine_info);
 
         let state_error = |error: std::io::Error| EngineError::State(error.to_string());
-        let created = state::fs::change(&config.state_dir, create_private_dir);
-        state::fs::unless_unwritable(created).map_err(state_error)?;
+        let creation = state::fs::change(&config.state_dir, create_private_dir);
+        state::fs::unless_unwritable(creation).map_err(state_error)?;
         let spool =
-            Spool::open(StateFs, &config.state_dir.join(spool::DIRECTORY), machine.device());
-        let spool = spool.map_err(|error| match error {
-            SpoolError::InUse { .. } => EngineError::InUse(error),
-            other => EngineError::State(other.to_string()),
-        })?;
+            Spool::open(StateFs, &config.state_dir.join(spool::DIRECTORY), machine.device())
+                .map_err(|error| match error {
+                    SpoolError::InUse { .. } => EngineError::InUse(error),
+                    other => EngineError::State(other.to_string()),
+                })?;
         let volume_store =
             VolumeStateStore::open(StateFs, &config.state_dir.join(store::DIRECTORY))
                 .map_err(state_error)?;
@@ -219,24 +227,25 @@ impl Agent {
 
     /// Discovers all volumes, including the one that a user named, and the paths of the managed
     /// volumes.
-    async fn discover(&self, named: Option<&Volume>) -> DiscoveredVolumes {
-        let discovered = self.finder.discover().await;
-        self.fault(Component::Volumes, discovered.as_ref().err().map(ToString::to_string));
-        let mut volumes = discovered.unwrap_or_default();
-        if let Some(named) = named
-            && volumes.iter().all(|volume| volume.path != named.path)
+    async fn discover(&self, named_volume: Option<&Volume>) -> DiscoveredVolumes {
+        let discovery = self.finder.discover().await;
+        self.set_fault(Component::Volumes, discovery.as_ref().err().map(ToString::to_string));
+        let mut volumes = discovery.unwrap_or_default();
+        if let Some(named_volume) = named_volume
+            && volumes.iter().all(|volume| volume.path != named_volume.path)
         {
-            volumes.push(named.clone());
+            volumes.push(named_volume.clone());
         }
 
-        self.fault(Component::ManagedVolumes, self.managed.fault());
+        self.set_fault(Component::ManagedVolumes, self.managed.fault());
         let paths = self.managed.paths(
             &self.wanted_volumes(&volumes),
             &volumes,
             self.reconciler.volume_store(),
         );
         for path in &paths {
-            // Discovery does not find volumes in files.
+            // Discovery does not find volumes in files, so a managed path that it missed is
+            // inspected directly.
             if !volumes.iter().any(|volume| volume.path == *path)
                 && let Ok(volume) = self.finder.inspect(path).await
             {
@@ -246,13 +255,20 @@ impl Agent {
 
         let record_of = |id| self.reconciler.volume_store().get(id);
         for volume in &mut volumes {
-            let history = volume.id.and_then(record_of).map(|record| record.tpm.clone());
-            history.unwrap_or_default().examine(volume);
+            volume
+                .id
+                .and_then(record_of)
+                .map(|record| record.tpm.clone())
+                .unwrap_or_default()
+                .examine(volume);
         }
 
         let duplicate_volumes =
             duplicates::remove_duplicates(&mut volumes, record_of, platform::file_of);
-        self.fault(Component::DuplicateVolumes, duplicates::fault(&duplicate_volumes));
+        self.set_fault(
+            Component::DuplicateVolumes,
+            duplicates::describe_copies(&duplicate_volumes),
+        );
 
         DiscoveredVolumes {
             volumes,
@@ -261,7 +277,7 @@ impl Agent {
         }
     }
 
-    fn fault(&self, component: Component, problem: Option<String>) {
+    fn set_fault(&self, component: Component, problem: Option<String>) {
         set_fault(&self.status, component, problem);
     }
 
@@ -278,8 +294,8 @@ impl Agent {
             }
         };
 
-        let previous = std::mem::replace(&mut self.status.lock().notice, notice.clone());
-        if let Some(notice) = notice.filter(|notice| previous.as_ref() != Some(notice)) {
+        let previous_notice = std::mem::replace(&mut self.status.lock().notice, notice.clone());
+        if let Some(notice) = notice.filter(|notice| previous_notice.as_ref() != Some(notice)) {
             tracing::warn!(event = "agent.mbam_policy_present", "{notice}");
         }
     }
@@ -291,38 +307,46 @@ impl Agent {
 
     async fn run_round(&mut self, report: bool) -> Result<RoundOutcome, ReconcileError> {
         let report = report || self.bindings.needs_report();
-        let (mut certificate, mut unanswered) = self.ensure_certificate().await;
+        let (mut certificate, mut certificate_error) = self.ensure_certificate().await;
         self.publish_certificate(certificate.as_ref());
 
-        let requested = self.link.needs_new_certificate();
-        let mut reconciled = self.reconcile(report).await;
-        // The response to the report requested a new certificate.
-        if !requested
+        let was_certificate_needed = self.link.needs_new_certificate();
+        let mut reconciliation = self.reconcile(report).await;
+        // If the response to this round's report requested a new certificate, get it now, unless a
+        // volume is being encrypted. If that changes the device id, reconcile again under the new
+        // id.
+        if !was_certificate_needed
             && self.link.needs_new_certificate()
-            && reconciled.as_ref().is_ok_and(|(reports, _)| !is_encrypting(reports))
+            && reconciliation.as_ref().is_ok_and(|reconciled| !is_encrypting(&reconciled.reports))
         {
-            let before = self.machine.device();
-            (certificate, unanswered) = self.ensure_certificate().await;
+            let old_device = self.machine.device();
+            (certificate, certificate_error) = self.ensure_certificate().await;
             self.publish_certificate(certificate.as_ref());
-            if self.machine.device() != before {
-                reconciled = self.reconcile(report).await;
+            if self.machine.device() != old_device {
+                reconciliation = self.reconcile(report).await;
             }
         }
 
-        if Box::pin(self.reconcile_bindings(reconciled.as_ref().ok())).await {
-            // The status lists a binding among the volume's unlock methods.
-            reconciled = Box::pin(self.reconcile(false)).await;
+        let has_header_changed =
+            Box::pin(self.reconcile_bindings(reconciliation.as_ref().ok())).await;
+        if has_header_changed {
+            // Reconcile again, so that the status shows the changed binding among the volume's
+            // unlock methods.
+            let is_report_due = false;
+            reconciliation = Box::pin(self.reconcile(is_report_due)).await;
         }
 
-        let unsent = self.send_unlock_changes().await.err();
+        let unlock_change_error = self.send_unlock_changes().await.err();
         let pause = self.link.requested_delay();
         let outage = self.link.outage();
         self.link.disconnect();
 
-        self.fault(Component::State, reconciled.as_ref().err().map(ToString::to_string));
-        let (reports, volumes) = reconciled?;
+        self.set_fault(Component::State, reconciliation.as_ref().err().map(ToString::to_string));
+        let reporting::Reconciled { reports, volumes } = reconciliation?;
 
-        self.update_delivery_fault(self.reconciler.delivery_error().or(unsent.as_ref()));
+        self.update_delivery_fault(
+            self.reconciler.delivery_error().or(unlock_change_error.as_ref()),
+        );
         self.update_report_fault(self.reconciler.last_report_outcome());
         self.update_spool_fault();
         if report {
@@ -331,27 +355,24 @@ impl Agent {
 
         self.update_prompts(&reports, &volumes).await;
         self.update_status(&reports, &volumes);
-        self.fault(Component::Dependencies, timeouts::failures());
+        self.set_fault(Component::Dependencies, timeouts::failures());
         let is_saved = self.save_status();
         let events = self.events.observe(&self.status.lock(), report, outage.as_deref());
-        events.iter().for_each(platform::record_event);
+        for event in &events {
+            platform::record_event(event);
+        }
 
-        Ok(RoundOutcome {
-            delivery_error: match (unanswered, certificate) {
-                (None, Some(_)) => self.delivery_error(&reports, pause).or(unsent),
-                // This applies even if there is nothing to deliver, because the certificate must be
-                // renewed.
-                (unanswered, _) => unanswered,
-            },
-            encrypting: is_encrypting(&reports),
-            failed: !is_saved
-                || self.bindings.has_failed()
-                || timeouts::failures().is_some()
-                || reports.iter().any(|report| {
-                    use WaitReason::{Inspection, Refused, Retry};
-                    matches!(report.waiting, Retry(_) | Refused { .. } | Inspection(_))
-                }),
-        })
+        let delivery_error = match (certificate_error, certificate) {
+            (None, Some(_)) => self.delivery_error(&reports, pause).or(unlock_change_error),
+            // A certificate error counts as a delivery error even if there is nothing to deliver,
+            // so that the renewal is retried.
+            (certificate_error, _) => certificate_error,
+        };
+        let failed = !is_saved
+            || self.bindings.has_failed()
+            || timeouts::failures().is_some()
+            || has_failed_volume(&reports);
+        Ok(RoundOutcome { delivery_error, encrypting: is_encrypting(&reports), failed })
     }
 
     /// Returns the record of console logins, which the service keeps up to date between rounds.
@@ -370,37 +391,45 @@ impl Agent {
     }
 
     fn update_status(&self, reports: &[VolumeReport], volumes: &[Volume]) {
-        // The control socket needs the status, so no file is accessed while the status is locked.
+        // Everything that accesses files is done before the status is locked, because the control
+        // socket needs the lock to answer status requests.
         let now = SystemClock.now();
         let spool = spool_status(self.reconciler.spool());
-        let owner_of = |volume| Some((volume, self.reconciler.other_owner(volume)?));
-        let other_owners: Vec<_> = volumes.iter().filter_map(owner_of).collect();
+        let other_owners: Vec<_> = volumes
+            .iter()
+            .filter_map(|volume| Some((volume, self.reconciler.other_owner(volume)?)))
+            .collect();
 
         let mut status = self.status.lock();
-        if let Some(at) = self.link.answered_at() {
-            status.served_at_ms = Some(at.as_millis());
+        if let Some(answered_at) = self.link.answered_at() {
+            status.served_at_ms = Some(answered_at.as_millis());
         }
         status.server_addresses = self.link.learned_addresses();
         if let Some(verdict) = self.link.verdict() {
-            let named = (!self.config.manage_system_volumes).then_some(reports);
-            status.verdict = Some(ServerVerdict::of(&verdict, named));
+            let named_reports = (!self.config.manage_system_volumes).then_some(reports);
+            status.verdict = Some(ServerVerdict::of(&verdict, named_reports));
         }
         status.spool = spool;
         status.logins_note = self.logins.note();
 
-        let changed = status.update_volumes(reports, volumes, now);
-        other_owners.into_iter().for_each(|(volume, owner)| status.set_other_owner(volume, owner));
+        let changed_volumes = status.update_volumes(reports, volumes, now);
+        for (volume, owner) in other_owners {
+            status.set_other_owner(volume, owner);
+        }
         status.add_prompts(&self.prompts);
         drop(status);
 
-        changed.iter().for_each(log_change);
+        for volume in &changed_volumes {
+            log_change(volume);
+        }
     }
 
     /// Saves the status, which also tests in every round that the state directory is writable.
     /// Returns true if it is.
     fn save_status(&self) -> bool {
         let mut status = self.status.lock().clone();
-        // A status that has been saved disproves both faults.
+        // The saved copy omits these two faults, because a successful write shows that neither
+        // applies.
         status
             .faults
             .retain(|fault| !matches!(fault.of, Component::StateDirectory | Component::Watchdog));
@@ -412,7 +441,7 @@ impl Agent {
             )
         });
         let is_saved = fault.is_none();
-        self.fault(Component::StateDirectory, fault);
+        self.set_fault(Component::StateDirectory, fault);
         is_saved
     }
 
@@ -425,17 +454,17 @@ impl Agent {
     /// Returns the report interval: the configured value, capped by the cluster's policy.
     pub(crate) fn report_interval(&self) -> Duration {
         let configured = Duration::from_secs(self.config.report.every_s);
-        let requested = self.link.rules().report_minutes;
-        requested.map_or(configured, |minutes| {
-            configured.min(Duration::from_secs(60 * u64::from(minutes)))
-        })
+        match self.link.rules().report_minutes {
+            Some(minutes) => configured.min(Duration::from_secs(60 * u64::from(minutes))),
+            None => configured,
+        }
     }
 
     /// Records the time of the next round in the status.
     pub(crate) fn set_next_round(&self, pause: Duration) {
         let pause = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
-        let next = SystemClock.now().as_millis().saturating_add(pause);
-        self.status.lock().next_round_ms = Some(next);
+        let next_round_ms = SystemClock.now().as_millis().saturating_add(pause);
+        self.status.lock().next_round_ms = Some(next_round_ms);
     }
 }
 
@@ -444,23 +473,40 @@ fn is_encrypting(reports: &[VolumeReport]) -> bool {
     reports.iter().any(|report| matches!(report.waiting, WaitReason::Encryption { .. }))
 }
 
+/// Returns true if an operation on a volume has failed, and a retry may succeed.
+fn has_failed_volume(reports: &[VolumeReport]) -> bool {
+    use WaitReason::{Inspection, Refused, Retry};
+
+    reports.iter().any(|report| matches!(report.waiting, Retry(_) | Refused { .. } | Inspection(_)))
+}
+
 fn spool_status(spool: &Spool) -> SpoolStatus {
     // Skip damaged files that have been removed since.
-    let damaged = spool.damaged().iter().filter(|file| file.path.exists());
-    let damaged = damaged.map(|file| format!("{}: {}", file.path.display(), file.damage));
+    let damaged = spool
+        .damaged()
+        .iter()
+        .filter(|file| file.path.exists())
+        .map(|file| format!("{}: {}", file.path.display(), file.damage))
+        .collect();
 
-    let key = |entry: &SpooledEscrow, refused| SpooledKey {
+    let refused_keys =
+        spool.refused().map(|entry| SpooledKey { refused: true, ..spooled_key(entry) });
+    let waiting_keys = spool.waiting().map(spooled_key);
+
+    SpoolStatus {
+        keys: refused_keys.chain(waiting_keys).collect(),
+        report: spool.report().is_some(),
+        damaged,
+    }
+}
+
+/// Describes a spooled key that the servers have not refused.
+fn spooled_key(entry: &SpooledEscrow) -> SpooledKey {
+    SpooledKey {
         volume_id: entry.sealed.volume(),
         version: entry.sealed.version().get(),
         created_at_ms: entry.created_at.as_millis(),
-        refused,
-    };
-    let refused = spool.refused().map(|entry| key(entry, true));
-
-    SpoolStatus {
-        keys: refused.chain(spool.waiting().map(|entry| key(entry, false))).collect(),
-        report: spool.report().is_some(),
-        damaged: damaged.collect(),
+        refused: false,
     }
 }
 

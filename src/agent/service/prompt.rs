@@ -97,15 +97,17 @@ pub(crate) struct Prompt {
     /// The name by which the user knows the volume.
     #[serde(default)]
     pub(crate) name: String,
-    /// When the chance to answer ends, in milliseconds since the Unix epoch; `None` if never. For a
-    /// missing PIN, when the chance to postpone ends; `None` if it has ended.
+    /// The deadline for answering, in milliseconds since the Unix epoch; `None` if there is none.
+    /// For a missing PIN, it is the deadline for postponing instead, and `None` means that it has
+    /// passed.
     pub(crate) until_ms: Option<u64>,
     /// The minimum length of the answer if that is a PIN, in digits.
     #[serde(default = "default_min_pin_digits")]
     pub(crate) min_pin_digits: u32,
 }
 
-/// Returns the minimum for the prompt of an older service, which runs until it is restarted.
+/// Returns the default for prompts from an older service, which does not send this field. That
+/// service keeps running after an update until it is restarted.
 const fn default_min_pin_digits() -> u32 {
     crate::volume::MIN_PIN_DIGITS
 }
@@ -113,21 +115,21 @@ const fn default_min_pin_digits() -> u32 {
 impl Prompt {
     /// Returns the clause that `holdfast-agent status` adds to the volume's description.
     pub(crate) fn status_note(&self) -> String {
-        match self.until_ms.filter(|_| self.kind == PromptKind::NewPassphrase) {
-            Some(until) => format!(
+        match (self.kind, self.until_ms) {
+            (PromptKind::NewPassphrase, Some(until)) => format!(
                 "the key was disclosed, and stays until a new passphrase is set (holdfast-agent \
                  set-passphrase) or until {}",
                 time(until)
             ),
-            None if self.kind == PromptKind::ForgottenPin => format!(
+            (PromptKind::ForgottenPin, _) => format!(
                 "a key was disclosed, and stays until a new PIN is set (holdfast-agent prompt) or \
                  until {}",
                 time(self.until_ms.unwrap_or_default())
             ),
-            None if self.kind == PromptKind::InstallerPassphrase => {
+            (PromptKind::InstallerPassphrase, _) => {
                 "the user at this computer is asked for a new passphrase".to_owned()
             }
-            None => {
+            _ => {
                 "a logged-in user is asked while the servers are reachable (holdfast-agent prompt)"
                     .to_owned()
             }
@@ -162,7 +164,8 @@ impl UserRequest {
     pub(crate) const fn needs_seat(&self) -> bool {
         match self {
             Self::List | Self::Refresh => false,
-            // This answer only lets the agent add its own keys, also on a server without a seat.
+            // The current passphrase needs no seat. It only lets the agent add its own keys, and
+            // must also work on a server, which has no seat.
             Self::Answer { kind, .. } => !matches!(kind, PromptKind::CurrentPassphrase),
             Self::CheckSeat | Self::PlanPassphrase | Self::SetPassphrase { .. } => true,
         }
@@ -212,8 +215,9 @@ pub(crate) trait Interface {
     /// Asks for a new PIN and its repetition; `None` if the user declines. A desktop offers to
     /// postpone only if `may_postpone`.
     fn ask_pin(&mut self, text: &str, _may_postpone: bool) -> Result<Option<TypedPin>, CliError> {
-        let Some(pin) = self.ask(text, false)? else { return Ok(None) };
-        Ok(self.ask("Repeat the PIN.", false)?.map(|repeated| TypedPin { pin, repeated }))
+        let is_long = false;
+        let Some(pin) = self.ask(text, is_long)? else { return Ok(None) };
+        Ok(self.ask("Repeat the PIN.", is_long)?.map(|repeated| TypedPin { pin, repeated }))
     }
 
     /// Asks a question whose default answer is no.
@@ -240,7 +244,8 @@ pub(crate) fn check_new_passphrase(typed: &[u8]) -> Result<(), CliError> {
             format!("must have at least {MIN_PASSPHRASE_CHARS} characters")
         }
         Ok(text) if text.len() > MAX_TYPED_BYTES => format!("must fit {MAX_TYPED_BYTES} bytes"),
-        // The disclosed key would otherwise unlock the volume forever.
+        // A recovery key is refused, because as a passphrase the disclosed key would unlock the
+        // volume forever.
         Ok(text) if RecoveryKey::parse_lenient(ProtectorKind::Luks2RecoveryKey, text).is_ok() => {
             "must not be a recovery key".to_owned()
         }
@@ -259,7 +264,10 @@ pub(crate) fn wrap(text: &str) -> String {
             if !line.is_empty() && line.len() + word.len() >= LINE_CHARS {
                 lines.push(std::mem::take(&mut line));
             }
-            line.extend([if line.is_empty() { "" } else { " " }, word]);
+            if !line.is_empty() {
+                line.push(' ');
+            }
+            line.push_str(word);
         }
         lines.push(line);
     }

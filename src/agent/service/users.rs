@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::Schedule;
 use crate::service::engine::Agent;
 use crate::service::prompt::server::{SharedPrompts, UserTask};
-use crate::service::prompt::{AttemptLimiter, Peer, Prompt, Reply, UserRequest};
+use crate::service::prompt::{AttemptLimiter, Peer, Reply, UserRequest};
 use crate::state::unlock_changes::Author;
 
 /// Minimum interval between two reports that users cause by asking for the prompts.
@@ -20,7 +20,8 @@ pub(super) struct UserChannel {
     pub(super) inbox: mpsc::Receiver<UserTask>,
     prompts: SharedPrompts,
     seat_attempts: AttemptLimiter,
-    /// The limit for clients without a seat, which must not lock out the user at the computer.
+    /// The limit for clients without a seat. It is separate, so that they cannot lock out the user
+    /// at the computer.
     other_attempts: AttemptLimiter,
     /// When a user last caused a report; `None` if none has.
     refreshed_at: Option<Instant>,
@@ -46,10 +47,12 @@ impl UserChannel {
             self.is_offline = !agent.has_reached_servers();
         }
 
-        let is_shown = |prompt: &&Prompt| !(self.is_offline && prompt.kind.needs_servers());
-        let shown = agent.prompts().iter().filter(is_shown).cloned();
-        let (passphrases, mut prompts): (Vec<_>, Vec<_>) =
-            shown.partition(|prompt| prompt.kind.sets_passphrase());
+        let (passphrases, mut prompts): (Vec<_>, Vec<_>) = agent
+            .prompts()
+            .iter()
+            .filter(|prompt| !(self.is_offline && prompt.kind.needs_servers()))
+            .cloned()
+            .partition(|prompt| prompt.kind.sets_passphrase());
 
         // One new passphrase covers all volumes that the boot needs, so the user is asked once.
         prompts.extend(passphrases.into_iter().min_by_key(|prompt| prompt.kind));
@@ -72,7 +75,8 @@ impl UserChannel {
         let UserTask { request, answer, peer, author, reply } = task;
         let has_secret =
             !matches!(request, UserRequest::List | UserRequest::Refresh | UserRequest::CheckSeat);
-        // A new PIN is not a guess at a secret, and a recovery password cannot be guessed.
+        // PIN answers are not limited: a new PIN is not a guess at a secret, and the recovery
+        // password that may accompany it is too long to guess.
         let is_pin = matches!(request, UserRequest::Answer { kind, .. } if kind.is_pin());
         let is_limited = has_secret && !is_pin && peer == Peer::User;
         let is_at_seat = author.is_some();
@@ -93,8 +97,9 @@ impl UserChannel {
             }
         };
 
-        // Every failure of the test counts: cryptsetup also fails if it is short of memory, which a
-        // user can arrange. An answer to no pending prompt is not tested.
+        // Any failed test counts as a wrong attempt, not only a wrong secret, because a user can
+        // make cryptsetup fail by leaving it short of memory. `NotFound` does not count, because an
+        // answer without a pending prompt is never tested.
         if is_limited
             && let Err(error) = &outcome
             && !matches!(error.exit(), Exit::Unavailable | Exit::NotFound)
@@ -107,19 +112,23 @@ impl UserChannel {
             );
         }
 
-        // The servers also learn at once why Windows has refused a PIN.
-        let is_done = matches!(outcome, Ok(Reply::Done | Reply::PassphraseSet(_)))
-            || is_pin && outcome.as_ref().is_err_and(|error| error.exit() == Exit::Failed);
+        // A PIN that Windows has refused also causes a report, so that the servers learn the reason
+        // at once.
+        let is_pin_refused =
+            is_pin && outcome.as_ref().is_err_and(|error| error.exit() == Exit::Failed);
+        let is_done =
+            matches!(outcome, Ok(Reply::Done | Reply::PassphraseSet(_))) || is_pin_refused;
         if is_done {
             self.withdraw();
-            // The rate limit is against repeated requests, not against the check for a next prompt.
+            // Reset the refresh limit. It is meant for repeated requests, and must not delay the
+            // check for the user's next prompt.
             self.refreshed_at = None;
         }
 
         // The client may have stopped waiting for the response.
         drop(reply.send(outcome));
         if is_done {
-            self.report(agent, schedule).await;
+            self.send_report(agent, schedule).await;
         }
     }
 
@@ -133,17 +142,19 @@ impl UserChannel {
     async fn refresh(&mut self, agent: &mut Agent, schedule: &mut Schedule) -> Reply {
         let needs_servers = self.prompts.lock().iter().any(|prompt| prompt.kind.needs_servers());
         if needs_servers && self.refreshed_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
-            self.report(agent, schedule).await;
+            self.send_report(agent, schedule).await;
             self.refreshed_at = Some(Instant::now());
         }
 
         Reply::Prompts(self.prompts.lock().clone())
     }
 
-    async fn report(&mut self, agent: &mut Agent, schedule: &mut Schedule) {
-        schedule.begin(true);
+    async fn send_report(&mut self, agent: &mut Agent, schedule: &mut Schedule) {
+        let is_requested = true;
+        let is_report_due = true;
+        schedule.begin_round(is_requested);
         agent.defer_calls(schedule.deferral_reason());
-        let outcome = agent.round(true).await;
+        let outcome = agent.round(is_report_due).await;
         schedule.finish_round(outcome.is_ok(), &outcome);
         self.publish(agent, schedule);
     }

@@ -22,8 +22,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 const STALL_TIMEOUT: Duration = Duration::from_secs(45);
 /// Time that the thread gets to stop its child processes before the service exits without it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time that a pending blocking call gets after the rounds have stopped. Only the Windows service
-/// starts the agent again in the same process, which a pending call to WMI could disturb.
+/// Time that a pending blocking call gets to finish after the rounds have stopped. Only Windows
+/// needs it: its service starts the agent again in the same process, and a pending call to WMI
+/// could disturb the new agent.
 const PENDING_CALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(windows) { 15 } else { 0 });
 
 /// A thread with a runtime of its own. Dropping the worker cancels its work.
@@ -44,14 +45,14 @@ impl Worker {
 
         let thread = tokio::task::spawn_blocking(move || {
             let work = Box::pin(work());
-            let ended = runtime.block_on(async {
+            let outcome = runtime.block_on(async {
                 tokio::select! {
-                    ended = work => ended,
+                    outcome = work => outcome,
                     _ = cancelled => Ok(Exit::Ok),
                 }
             });
             runtime.shutdown_timeout(PENDING_CALL_TIMEOUT);
-            ended
+            outcome
         });
 
         Ok(Self { runtime: handle, thread, cancel })
@@ -59,13 +60,12 @@ impl Worker {
 
     /// Shows a fault in the status whenever the thread is blocked, until the work has ended.
     pub(super) async fn supervise(&mut self, status: &SharedStatus) -> CommandResult {
-        let watchdog = watchdog(&self.runtime, status, PROBE_INTERVAL, STALL_TIMEOUT);
-        tokio::select! {
-            ended = &mut self.thread => {
-                ended.map_err(|error| CliError::failed(format!("the agent has failed: {error}")))?
-            }
+        let watchdog = run_watchdog(&self.runtime, status, PROBE_INTERVAL, STALL_TIMEOUT);
+        let outcome = tokio::select! {
+            outcome = &mut self.thread => outcome,
             never = watchdog => match never {},
-        }
+        };
+        outcome.map_err(|error| CliError::failed(format!("the agent has failed: {error}")))?
     }
 
     /// Cancels the work, and waits briefly for the thread to end.
@@ -77,19 +77,22 @@ impl Worker {
     }
 }
 
-async fn watchdog(
+async fn run_watchdog(
     runtime: &Handle,
     status: &SharedStatus,
     interval: Duration,
     stall_timeout: Duration,
 ) -> Infallible {
     loop {
+        // The probe is an empty task, which completes as soon as the worker's thread is not
+        // blocked.
         let mut probe = runtime.spawn(async {});
         if timeout(stall_timeout, &mut probe).await.is_err() {
             let problem = "a file operation does not return, so no key is escrowed and no report \
                  is sent: check the disk of the state directory, and the kernel log";
             set_fault(status, Component::Watchdog, Some(problem.to_owned()));
-            // The probe fails only if the work has ended, which the caller handles.
+            // Wait until the thread responds again. An error is ignored: it means that the work has
+            // ended, which the caller handles.
             drop(probe.await);
         }
 
@@ -131,7 +134,7 @@ mod tests {
         };
         tokio::select! {
             done = timeout(STALL_TIMEOUT, steps) => done.unwrap(),
-            never = watchdog(&worker.runtime, &status, short, short * 10) => match never {},
+            never = run_watchdog(&worker.runtime, &status, short, short * 10) => match never {},
         }
 
         timeout(STALL_TIMEOUT, worker.stop()).await.unwrap();

@@ -66,7 +66,7 @@ impl<T: State> StateFile<T> {
         fields.insert(FORMAT_FIELD.to_owned(), Value::from(T::FORMAT));
         let bytes = serde_json::to_vec_pretty(&fields)?;
 
-        // A file that `read` would reject must not replace a readable one.
+        // `read` rejects an oversized file, so such a file must not replace a readable one.
         check_length(u64::try_from(bytes.len()).unwrap_or(u64::MAX))?;
         self.fs.write_atomically(&self.path, &bytes)
     }

@@ -28,10 +28,13 @@ pub(crate) fn is_unwritable(error: &io::Error) -> bool {
     matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem | TimedOut)
 }
 
-/// Accepts that housekeeping at startup has failed because the disk is not writable. The agent must
+/// Ignores a failure of housekeeping at startup if the cause is an unwritable disk. The agent must
 /// start anyway in order to report, and each round detects and shows that fault.
 pub(crate) fn unless_unwritable(housekeeping: io::Result<()>) -> io::Result<()> {
-    housekeeping.or_else(|error| if is_unwritable(&error) { Ok(()) } else { Err(error) })
+    match housekeeping {
+        Err(error) if is_unwritable(&error) => Ok(()),
+        outcome => outcome,
+    }
 }
 
 impl FileSystem for StateFs {

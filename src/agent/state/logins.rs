@@ -71,6 +71,27 @@ struct UserHistory {
     last_active_day: Option<u64>,
 }
 
+impl UserHistory {
+    /// Converts an entry of the file, and fails if its user is invalid.
+    fn from_saved(saved: SavedLogin) -> io::Result<Self> {
+        let user = User::new(saved.domain, saved.name).map_err(io::Error::other)?;
+        let last_login = Timestamp::from_millis(saved.last_login_ms);
+        let login = Login { user, last_login, active_days: saved.active_days };
+        Ok(Self { login, last_active_day: saved.last_active_day })
+    }
+
+    /// Returns the entry of the file for this user.
+    fn to_saved(&self) -> SavedLogin {
+        SavedLogin {
+            domain: self.login.user.domain().to_owned(),
+            name: self.login.user.name().to_owned(),
+            last_login_ms: self.login.last_login.as_millis(),
+            active_days: self.login.active_days,
+            last_active_day: self.last_active_day,
+        }
+    }
+}
+
 impl State for LoginsFile {
     const FORMAT: &'static str = "holdfast agent logins v1";
 }
@@ -173,7 +194,8 @@ impl LoginHistory {
     }
 
     async fn watch_until_failure(&self) -> io::Result<Infallible> {
-        // The monitor exists before the first observation, so that no change falls between them.
+        // The monitor is created before the first observation, so that no change in between is
+        // missed.
         let mut monitor = platform::SessionMonitor::new()?;
         self.state.lock().watch_error = None;
 
@@ -195,7 +217,8 @@ impl LoginHistory {
             state.merge(sessions, now);
         }
         if state.observe_error.is_some() {
-            // The time since the last observation must not count for sessions that may have ended.
+            // Skip the time since the last observation, because the sessions may have ended during
+            // it.
             state.observed_at = now;
         }
 
@@ -203,14 +226,7 @@ impl LoginHistory {
             return;
         }
 
-        let saved = |UserHistory { login, last_active_day }: &UserHistory| SavedLogin {
-            domain: login.user.domain().to_owned(),
-            name: login.user.name().to_owned(),
-            last_login_ms: login.last_login.as_millis(),
-            active_days: login.active_days,
-            last_active_day: *last_active_day,
-        };
-        let logins = state.logins.iter().map(saved).collect();
+        let logins = state.logins.iter().map(UserHistory::to_saved).collect();
         match self.file.write(&LoginsFile { device: state.device, logins }) {
             Ok(()) => state.is_unsaved = false,
             Err(error) => {
@@ -223,14 +239,23 @@ impl LoginHistory {
 
 impl History {
     fn merge(&mut self, sessions: Vec<ConsoleSession>, now: Timestamp) {
-        let before = self.logins.clone();
+        let previous_logins = self.logins.clone();
         for ConsoleSession { user, started, .. } in &sessions {
             let is_new = !self.present.iter().any(|present| present.user.is_same(user));
-            let Some(started) = started.or(is_new.then_some(now)) else { continue };
+            let started = match *started {
+                Some(started) => started,
+                None if is_new => now,
+                None => continue,
+            };
 
-            let mut known = self.logins.iter_mut().map(|known| &mut known.login);
-            match known.find(|login| login.user.is_same(user)) {
-                // A login in the future was recorded while the clock was wrong.
+            let saved_login = self
+                .logins
+                .iter_mut()
+                .map(|history| &mut history.login)
+                .find(|login| login.user.is_same(user));
+            match saved_login {
+                // A saved login in the future was recorded while the clock was wrong, so it is
+                // replaced.
                 Some(login) if login.last_login > now => login.last_login = started,
                 Some(login) => login.last_login = login.last_login.max(started),
                 None => {
@@ -241,12 +266,15 @@ impl History {
         }
 
         self.count_activity(&sessions, now);
-        // A user whose session has been open for long must not make room for later logins.
-        let is_present = |user: &User| sessions.iter().any(|session| session.user.is_same(user));
-        // Sorting by presence would also reorder equal times, which counts as a change.
+        // Sort by presence only if users must be dropped. Otherwise that sort would reorder logins
+        // with equal times, which would count as a change and cause a write.
         if self.logins.len() > limits::MAX_DEVICE_USERS {
+            // Users with an open session sort first, so that they are kept even if they logged in
+            // long ago.
             self.logins.sort_by_key(|history| {
-                Reverse((is_present(&history.login.user), history.login.last_login))
+                let is_present =
+                    sessions.iter().any(|session| session.user.is_same(&history.login.user));
+                Reverse((is_present, history.login.last_login))
             });
             self.logins.truncate(limits::MAX_DEVICE_USERS);
         }
@@ -254,46 +282,55 @@ impl History {
 
         self.present = sessions;
         self.observed_at = now;
-        self.is_unsaved |= self.logins != before;
+        if self.logins != previous_logins {
+            self.is_unsaved = true;
+        }
     }
 
     /// Returns true if a person has done something in a session since the last observation. A
     /// session that merely stays unlocked proves nothing, because many desktops never report
     /// idleness.
     fn has_input(&self, session: &ConsoleSession) -> bool {
-        let is_same = |earlier: &&ConsoleSession| {
-            earlier.user == session.user && earlier.started == session.started
-        };
-        match self.present.iter().find(is_same) {
-            None => session.started.is_none_or(|at| at.as_millis() / DAY_MS == self.day),
+        let earlier_session = self
+            .present
+            .iter()
+            .find(|earlier| earlier.user == session.user && earlier.started == session.started);
+
+        // A session seen for the first time counts as input, unless it started before today. For a
+        // known session, input is a change from inactive to active, or a changed input marker.
+        match earlier_session {
+            None => session.started.is_none_or(|start| start.as_millis() / DAY_MS == self.day),
             Some(earlier) if earlier.lock_error.is_some() || session.lock_error.is_some() => false,
             Some(earlier) => !earlier.is_active || earlier.input_marker != session.input_marker,
         }
     }
 
-    /// Adds the time since the last observation to the users with input today who were active then
-    /// and are now. A day is counted once that time reaches [`limits::MIN_ACTIVE_MS_PER_DAY`].
+    /// Adds the time since the last observation to each user who has had input today, and who was
+    /// active at both observations. A day is counted once that time reaches
+    /// [`limits::MIN_ACTIVE_MS_PER_DAY`].
     fn count_activity(&mut self, sessions: &[ConsoleSession], now: Timestamp) {
         let today = now.as_millis() / DAY_MS;
-        if std::mem::replace(&mut self.day, today) != today {
+        if self.day != today {
+            self.day = today;
             self.activity.clear();
         }
 
-        let passed_ms = now.as_millis().saturating_sub(self.observed_at.as_millis());
+        let elapsed_ms = now.as_millis().saturating_sub(self.observed_at.as_millis());
         for Activity { user, total_ms } in &mut self.activity {
             let is_active = |observed: &[ConsoleSession]| {
                 observed.iter().any(|session| session.is_active && session.user.is_same(user))
             };
             if is_active(&self.present) && is_active(sessions) {
-                *total_ms = total_ms.saturating_add(passed_ms);
+                *total_ms = total_ms.saturating_add(elapsed_ms);
             }
 
             if *total_ms >= limits::MIN_ACTIVE_MS_PER_DAY
-                && let Some(known) =
+                && let Some(history) =
                     self.logins.iter_mut().find(|history| history.login.user.is_same(user))
-                && known.last_active_day.replace(today) != Some(today)
+                && history.last_active_day != Some(today)
             {
-                known.login.active_days = known.login.active_days.saturating_add(1);
+                history.last_active_day = Some(today);
+                history.login.active_days = history.login.active_days.saturating_add(1);
             }
         }
 
@@ -308,16 +345,10 @@ impl History {
 }
 
 fn read(file: &StateFile<LoginsFile>, device: DeviceId) -> io::Result<Vec<UserHistory>> {
-    let saved = file.read()?.filter(|saved| saved.device == device);
-    let history = |saved: SavedLogin| -> io::Result<UserHistory> {
-        let user = User::new(saved.domain, saved.name).map_err(io::Error::other)?;
-        let last_login = Timestamp::from_millis(saved.last_login_ms);
-        let login = Login { user, last_login, active_days: saved.active_days };
-        Ok(UserHistory { login, last_active_day: saved.last_active_day })
+    let Some(content) = file.read()?.filter(|content| content.device == device) else {
+        return Ok(Vec::new());
     };
-
-    let logins = saved.into_iter().flat_map(|saved| saved.logins);
-    logins.take(limits::MAX_DEVICE_USERS).map(history).collect()
+    content.logins.into_iter().take(limits::MAX_DEVICE_USERS).map(UserHistory::from_saved).collect()
 }
 
 /// Returns true for an account that Windows itself logs in with: a service or computer account, or
@@ -330,12 +361,13 @@ pub(crate) fn is_windows_system_account(user: &User) -> bool {
     const NUMBERED_NAMES: [&str; 3] = ["defaultuser", "dwm-", "umfd-"];
 
     let name = user.name().to_ascii_lowercase();
-    let is_numbered = |prefix: &str| {
-        name.strip_prefix(prefix).is_some_and(|number| number.parse::<u32>().is_ok())
-    };
+    let is_numbered = NUMBERED_NAMES
+        .into_iter()
+        .filter_map(|prefix| name.strip_prefix(prefix))
+        .any(|number| number.parse::<u32>().is_ok());
 
     DOMAINS.contains(&user.domain().to_ascii_lowercase().as_str())
         || NAMES.contains(&name.as_str())
-        || NUMBERED_NAMES.into_iter().any(is_numbered)
+        || is_numbered
         || name.ends_with('$')
 }

@@ -118,7 +118,7 @@ impl Spool {
     pub fn open(fs: impl Into<Fs>, dir: &Path, device: DeviceId) -> Result<Self, SpoolError> {
         let fs = fs.into();
         Self::create(&fs, dir)?;
-        let lock = lock(&fs, dir)?;
+        let lock = acquire_lock(&fs, dir)?;
 
         let mut spool = Self {
             fs,
@@ -138,16 +138,21 @@ impl Spool {
         spool.waiting = spool.read_escrows(ESCROW_DIR)?;
         spool.refused = spool.read_escrows(REFUSED_DIR)?;
 
-        // These entries were set aside, and the power failed before the pending file was removed.
-        let duplicates = spool.refused.keys().filter(|number| spool.waiting.contains_key(number));
-        let duplicates: Vec<u64> = duplicates.copied().collect();
-        spool.remove(ESCROW_DIR, &duplicates);
+        // An entry is in both directories if the power failed while it was being set aside, before
+        // its pending file was removed. That removal is completed now.
+        let duplicates: Vec<u64> = spool
+            .refused
+            .keys()
+            .filter(|number| spool.waiting.contains_key(number))
+            .copied()
+            .collect();
+        spool.remove_entries(ESCROW_DIR, &duplicates);
 
         spool.read_report()?;
 
-        spool.sweep(dir)?;
-        spool.sweep(&dir.join(KEPT_DIR))?;
-        spool.sweep(&dir.join(RECEIPT_DIR))?;
+        spool.remove_temporary_files(dir)?;
+        spool.remove_temporary_files(&dir.join(KEPT_DIR))?;
+        spool.remove_temporary_files(&dir.join(RECEIPT_DIR))?;
         Ok(spool)
     }
 
@@ -156,18 +161,18 @@ impl Spool {
         self.device
     }
 
-    /// Switches the spool to this machine's new device id. Pending entries are encrypted for the
-    /// previous id, so no server would accept them, and they are discarded. A new key is not used
-    /// before its receipt, and a key that was being sent again stays on its volume until that has
-    /// a key under the new id.
+    /// Switches the spool to this machine's new device id. Pending entries are discarded, because
+    /// they are encrypted for the previous id and no server would accept them. This loses nothing.
+    /// A new key is not used before its receipt arrives. A key that was being sent again stays on
+    /// its volume until the volume has a key under the new id.
     pub fn set_device_id(&mut self, device: DeviceId) {
         self.device = device;
-        let [waiting, refused] = [&self.waiting, &self.refused]
-            .map(|entries| entries.keys().copied().collect::<Vec<_>>());
-        self.remove(ESCROW_DIR, &waiting);
-        self.remove(REFUSED_DIR, &refused);
+        let waiting_numbers: Vec<u64> = self.waiting.keys().copied().collect();
+        let refused_numbers: Vec<u64> = self.refused.keys().copied().collect();
+        self.remove_entries(ESCROW_DIR, &waiting_numbers);
+        self.remove_entries(REFUSED_DIR, &refused_numbers);
 
-        // An entry whose file could not be removed must not be sent either.
+        // Also forget the entries whose files could not be removed, so that they are not sent.
         self.waiting.clear();
         if let Some(number) = self.report.as_ref().map(|report| report.number) {
             self.report_delivered(number);
@@ -187,8 +192,8 @@ impl Spool {
 
     /// Returns the keys that may be sent now: the oldest of each volume.
     pub fn next_escrows(&self) -> impl Iterator<Item = &SpooledEscrow> {
-        let mut seen = BTreeSet::new();
-        self.waiting.values().filter(move |entry| seen.insert(entry.sealed.volume()))
+        let mut seen_volumes = BTreeSet::new();
+        self.waiting.values().filter(move |entry| seen_volumes.insert(entry.sealed.volume()))
     }
 
     /// Returns the keys that the servers rejected permanently.
@@ -272,27 +277,30 @@ impl Spool {
         let volume = entry.sealed.volume();
         let version = entry.sealed.version();
         let text = receipt.to_file().map_err(io::Error::other)?;
-        self.keep(&entry.clone())?;
+        self.store_kept_copy(&entry.clone())?;
         self.write(&self.receipt_path(volume, version), text.as_bytes())?;
 
         let superseded = self.refused_of(volume);
-        self.remove(ESCROW_DIR, &[number]);
-        // A file that cannot be removed is sent once more after a restart, but not repeatedly until
-        // then.
+        self.remove_entries(ESCROW_DIR, &[number]);
+        // Forget the entry even if its file could not be removed. It is then sent once more after a
+        // restart, instead of in every round.
         self.waiting.remove(&number);
-        self.remove(REFUSED_DIR, &superseded);
+        self.remove_entries(REFUSED_DIR, &superseded);
         Ok(())
     }
 
     fn refused_of(&self, volume: VolumeId) -> Vec<u64> {
-        let refused = self.refused.values().filter(|entry| entry.sealed.volume() == volume);
-        refused.map(|entry| entry.number).collect()
+        self.refused
+            .values()
+            .filter(|entry| entry.sealed.volume() == volume)
+            .map(|entry| entry.number)
+            .collect()
     }
 
-    /// Sets aside an entry that the servers rejected permanently. No volume depends on it: nothing
-    /// is encrypted without a receipt, and a key that was escrowed before is escrowed again. The
-    /// volume's previously rejected entry is removed, so that servers that reject everything for a
-    /// while cannot fill the spool.
+    /// Sets aside an entry that the servers rejected permanently. No volume depends on the entry:
+    /// nothing is encrypted without a receipt, and a key that was escrowed before is escrowed
+    /// again. The volume's previously rejected entry is removed, so that the spool does not fill up
+    /// while the servers reject everything.
     ///
     /// # Errors
     /// Fails if there is no such entry or the write fails. The entry then stays pending.
@@ -307,10 +315,10 @@ impl Spool {
         self.refused.insert(number, entry);
         self.bytes = self.bytes.saturating_add(length(&bytes));
 
-        self.remove(ESCROW_DIR, &[number]);
+        self.remove_entries(ESCROW_DIR, &[number]);
         // The entry must not be sent again, whether or not its file could be removed.
         self.waiting.remove(&number);
-        self.remove(REFUSED_DIR, &superseded);
+        self.remove_entries(REFUSED_DIR, &superseded);
         Ok(())
     }
 
@@ -382,19 +390,9 @@ impl Spool {
             return;
         }
 
-        let path = self.dir.join(REPORT_FILE);
-        let remove = || -> io::Result<()> {
-            // There is no file if the report was only in memory.
-            if self.fs.exists(&path)? {
-                self.fs.remove_file(&path)?;
-                self.fs.sync_dir(&self.dir)?;
-            }
-            Ok(())
-        };
-
-        if let Err(error) = remove() {
-            // The report would be delivered again after a restart, which only repeats the same
-            // device state.
+        if let Err(error) = self.remove_report_file() {
+            // This is only logged. The report would be sent again after a restart, which is
+            // harmless because it repeats the same device state.
             tracing::warn!(
                 %error,
                 event = "agent.spool_report_remove_failed",
@@ -403,6 +401,16 @@ impl Spool {
         }
 
         self.report = None;
+    }
+
+    /// Durably removes the report's file. There is none if the report was only in memory.
+    fn remove_report_file(&self) -> io::Result<()> {
+        let path = self.dir.join(REPORT_FILE);
+        if self.fs.exists(&path)? {
+            self.fs.remove_file(&path)?;
+            self.fs.sync_dir(&self.dir)?;
+        }
+        Ok(())
     }
 
     fn escrow_path(&self, dir: &str, number: u64) -> PathBuf {
@@ -422,14 +430,13 @@ impl Spool {
 
     fn write(&mut self, path: &Path, bytes: &[u8]) -> Result<(), SpoolError> {
         self.check_not_broken()?;
-        let written = self.fs.write_atomically(path, bytes);
-        written.map_err(|error| self.failed(error))
+        self.fs.write_atomically(path, bytes).map_err(|error| self.record_write_error(error))
     }
 
     /// Classifies a write error. A full or read-only disk has written nothing, and may recover. A
     /// write that completes after its timeout leaves the same state as a crash after that write.
     /// After any other error the state on disk is unknown, so the spool is marked as broken.
-    fn failed(&mut self, error: io::Error) -> SpoolError {
+    fn record_write_error(&mut self, error: io::Error) -> SpoolError {
         if !is_unwritable(&error) && error.kind() != io::ErrorKind::PermissionDenied {
             self.broken = Some(error.to_string());
         }
@@ -438,14 +445,10 @@ impl Spool {
 
     /// Removes entries that are no longer needed. An entry whose file cannot be removed stays in
     /// the spool.
-    fn remove(&mut self, dir: &str, numbers: &[u64]) {
+    fn remove_entries(&mut self, dir: &str, numbers: &[u64]) {
         for number in numbers {
             let path = self.escrow_path(dir, *number);
-            let removed = self
-                .fs
-                .file_len(&path)
-                .and_then(|length| self.fs.remove_file(&path).map(|()| length));
-            match removed {
+            match self.remove_entry_file(&path) {
                 Ok(length) => {
                     let entries =
                         if dir == ESCROW_DIR { &mut self.waiting } else { &mut self.refused };
@@ -465,7 +468,8 @@ impl Spool {
         if numbers.is_empty() {
             return;
         }
-        // If the files reappear after a power cut, the entries are delivered again.
+        // A failed sync is only logged. If the files reappear after a power cut, the entries are
+        // merely delivered again.
         if let Err(error) = self.fs.sync_dir(&self.dir.join(dir)) {
             tracing::warn!(
                 %error,
@@ -474,18 +478,26 @@ impl Spool {
             );
         }
     }
+
+    /// Removes the file of an entry, and returns its length in bytes.
+    fn remove_entry_file(&self, path: &Path) -> io::Result<u64> {
+        let length = self.fs.file_len(path)?;
+        self.fs.remove_file(path)?;
+        Ok(length)
+    }
 }
 
 fn length(bytes: &[u8]) -> u64 {
     u64::try_from(bytes.len()).unwrap_or(u64::MAX)
 }
 
-fn lock(fs: &Fs, dir: &Path) -> Result<File, SpoolError> {
+fn acquire_lock(fs: &Fs, dir: &Path) -> Result<File, SpoolError> {
     let path = dir.join(LOCK_FILE);
     let file = match fs.open(&path, OpenMode::ReadWrite) {
-        // A local file system also locks a file that is open only for reading.
+        // If the disk is unwritable, open the file for reading. A local file system can still lock
+        // it.
         Err(error) if is_unwritable(&error) => fs.open(&path, OpenMode::Read)?,
-        opened => opened?,
+        outcome => outcome?,
     };
 
     if file.try_lock_exclusive()? {

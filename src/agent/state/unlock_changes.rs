@@ -61,7 +61,8 @@ struct Slot {
 impl Slot {
     fn of(protector: &Protector) -> Self {
         let (kind, own) = match protector.own {
-            // Another program has stored a secret of its choice in the agent's slot.
+            // Another program has stored a secret of its choice in the agent's slot, so the slot
+            // counts as a foreign passphrase.
             Some(AgentKey { status: KeyStatus::Changed, .. }) => (&ProtectorType::Passphrase, None),
             own => (&protector.kind, own.map(|key| key.name.id)),
         };
@@ -103,8 +104,8 @@ impl UnlockHistory {
         Self { seen: self.seen.clone(), ..Self::default() }
     }
 
-    /// Makes the next observation report every unlock method as added, if there has been none. The
-    /// loss of a volume's record must not hide a change.
+    /// If there has been no observation yet, makes the next one report every unlock method as
+    /// added. This prevents the loss of a volume's record from hiding a change.
     pub(crate) fn assume_none_seen(&mut self) {
         self.seen.get_or_insert_default();
     }
@@ -121,23 +122,27 @@ impl UnlockHistory {
     /// Makes the next observation report the protectors with a PIN as replaced. Windows keeps a
     /// protector's id when its PIN is changed.
     pub(crate) fn note_changed_pin(&mut self) {
-        let with_pin =
+        let Some(last_slots) = self.seen.take() else { return };
+        let pin_methods =
             [v1::UnlockMethod::TpmPin, v1::UnlockMethod::TpmPinStartupKey].map(i32::from);
-        let outdate = |(identity, slot): (String, Slot)| {
-            if with_pin.contains(&slot.method) {
-                (format!("{identity}00"), slot)
-            } else {
-                (identity, slot)
-            }
-        };
 
-        self.seen = self.seen.take().map(|seen| seen.into_iter().map(outdate).collect());
+        let mut marked_slots = BTreeMap::new();
+        for (mut identity, slot) in last_slots {
+            if pin_methods.contains(&slot.method) {
+                // The stored identity is altered, so that it no longer matches the protector's real
+                // one.
+                identity.push_str("00");
+            }
+            marked_slots.insert(identity, slot);
+        }
+        self.seen = Some(marked_slots);
     }
 
     /// Queues the difference between the volume and its last observation as a change by `author`.
     ///
-    /// The agent's own keys come and go with each rotation, which the escrow audits. Only the loss
-    /// of the `verified` recovery key without a successor is a change, which the agent never makes.
+    /// Changes to the agent's own keys are ignored, because each rotation causes them and the
+    /// escrow already audits it. The exception is the loss of the `verified` recovery key without a
+    /// successor, which the agent never causes.
     pub(crate) fn observe(
         &mut self,
         volume: &Volume,
@@ -145,22 +150,23 @@ impl UnlockHistory {
         verified: Option<ProtectorId>,
         now: Timestamp,
     ) {
-        let Some(current) = slots(volume).filter(|_| self.pending.len() < MAX_PENDING_CHANGES)
-        else {
+        let Some(current_slots) = slots(volume) else { return };
+        if self.pending.len() >= MAX_PENDING_CHANGES {
             return;
-        };
+        }
 
         let author = self.requested_by.take().unwrap_or(author);
-        let Some(seen) = self.seen.replace(current.clone()) else { return };
+        let Some(last_slots) = self.seen.replace(current_slots.clone()) else { return };
 
-        let mut added = missing_from(&seen, &current);
-        let mut removed = missing_from(&current, &seen);
+        let mut added = missing_from(&last_slots, &current_slots);
+        let mut removed = missing_from(&current_slots, &last_slots);
         let has_successor = added.iter().any(|slot| slot.own.is_some());
         added.retain(|slot| slot.own.is_none());
-        removed.retain(|slot| slot.own.is_none() || slot.own == verified && !has_successor);
+        removed.retain(|slot| slot.own.is_none() || (slot.own == verified && !has_successor));
 
         if !(added.is_empty() && removed.is_empty()) {
-            // Only BitLocker can have more protectors, and the servers would reject the change.
+            // The servers reject a change with more slots than the limit. Only a BitLocker volume
+            // can have that many protectors.
             added.truncate(limits::MAX_CHANGED_KEY_SLOTS);
             removed.truncate(limits::MAX_CHANGED_KEY_SLOTS);
 
@@ -205,16 +211,22 @@ fn slots(volume: &Volume) -> Option<BTreeMap<String, Slot>> {
         return None;
     }
 
-    let entry = |protector: &Protector| {
-        Some((hex::encode(protector.identity?.as_bytes()), Slot::of(protector)))
-    };
-    Some(volume.protectors.iter().filter_map(entry).collect())
+    let mut slots = BTreeMap::new();
+    for protector in &volume.protectors {
+        if let Some(identity) = protector.identity {
+            slots.insert(hex::encode(identity.as_bytes()), Slot::of(protector));
+        }
+    }
+    Some(slots)
 }
 
 /// Returns the slots of `all` that `others` lacks, ordered by number.
 fn missing_from(others: &BTreeMap<String, Slot>, all: &BTreeMap<String, Slot>) -> Vec<Slot> {
-    let missing = all.iter().filter(|(identity, _)| !others.contains_key(*identity));
-    let mut missing: Vec<Slot> = missing.map(|(_, slot)| *slot).collect();
+    let mut missing: Vec<Slot> = all
+        .iter()
+        .filter(|(identity, _)| !others.contains_key(*identity))
+        .map(|(_, slot)| *slot)
+        .collect();
     missing.sort_by_key(|slot| (slot.number, slot.method));
     missing
 }

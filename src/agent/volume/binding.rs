@@ -1,7 +1,7 @@
 //! Bindings for network unlock, and the planner that selects the next step for those of a volume.
 //!
-//! All state is in the volume's header and on the servers, so any step may be the last before a
-//! crash.
+//! All state is kept in the volume's header and on the servers. The planner can therefore continue
+//! after a crash between any two steps.
 
 #[cfg(test)]
 mod tests;
@@ -38,7 +38,26 @@ pub(crate) struct ListedBinding {
     pub(crate) replace: bool,
 }
 
-/// The servers' response to a report, with the effects of the agent's later calls.
+impl ListedBinding {
+    /// Reads the order for one binding; `None` if an id is malformed.
+    fn parse(order: &v1::BindingOrder) -> Option<Self> {
+        Some(Self {
+            id: order.binding_id.parse().ok()?,
+            volume: order.volume_id.parse().ok()?,
+            status: match order.status() {
+                v1::BindingStatus::Ready => BindingStatus::Ready,
+                v1::BindingStatus::Tested => BindingStatus::Tested,
+                v1::BindingStatus::NotAtBoot => BindingStatus::NotAtBoot,
+                _ => BindingStatus::Untested,
+            },
+            cause: order.cause.clone(),
+            replace: order.replace,
+        })
+    }
+}
+
+/// The network unlock orders in the servers' response to a report, updated with the effects of the
+/// calls that the agent has made since.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UnlockOrders {
     pub(crate) device: DeviceId,
@@ -49,29 +68,14 @@ pub(crate) struct UnlockOrders {
 }
 
 impl UnlockOrders {
-    /// Reads the orders for a device. Returns `None` if any id is malformed, because a binding that
-    /// is missing from the list would be removed.
-    pub(crate) fn of(device: &str, orders: &v1::NetworkUnlockOrders) -> Option<Self> {
-        let read = |order: &v1::BindingOrder| {
-            Some(ListedBinding {
-                id: order.binding_id.parse().ok()?,
-                volume: order.volume_id.parse().ok()?,
-                status: match order.status() {
-                    v1::BindingStatus::Ready => BindingStatus::Ready,
-                    v1::BindingStatus::Tested => BindingStatus::Tested,
-                    v1::BindingStatus::NotAtBoot => BindingStatus::NotAtBoot,
-                    _ => BindingStatus::Untested,
-                },
-                cause: order.cause.clone(),
-                replace: order.replace,
-            })
-        };
-
+    /// Parses the orders for a device. Returns `None` if any id is malformed. Skipping only the
+    /// malformed entry would be unsafe, because the agent removes a binding that is not listed.
+    pub(crate) fn parse(device: &str, orders: &v1::NetworkUnlockOrders) -> Option<Self> {
         Some(Self {
             device: device.parse().ok()?,
             allowed: orders.allowed,
             addresses: orders.server_addresses.iter().take(MAX_URLS).cloned().collect(),
-            bindings: orders.bindings.iter().map(read).collect::<Option<_>>()?,
+            bindings: orders.bindings.iter().map(ListedBinding::parse).collect::<Option<_>>()?,
         })
     }
 
@@ -85,16 +89,20 @@ impl UnlockOrders {
         self.bindings.push(ListedBinding { id, volume, status, cause, replace: false });
     }
 
-    /// Records a status that the servers have accepted, and the revocations that it has caused: a
-    /// removal revokes the binding itself, and a passed test the volume's older bindings.
+    /// Records a status that the servers have accepted, and drops the bindings that the status
+    /// revokes. `Removed` revokes the binding itself. A passed test revokes the older bindings of
+    /// the same volume.
     pub(crate) fn record_status(&mut self, id: BindingId, status: BindingStatus, cause: &str) {
-        let mut tested = None;
+        let mut tested_volume = None;
+
+        // The loop goes from the newest binding to the oldest, so every binding that it visits
+        // after `id` is older than `id`.
         for binding in self.bindings.iter_mut().rev() {
             if binding.id == id {
                 binding.status = status;
                 cause.clone_into(&mut binding.cause);
-                tested = status.is_tested().then_some(binding.volume);
-            } else if tested == Some(binding.volume) {
+                tested_volume = status.is_tested().then_some(binding.volume);
+            } else if tested_volume == Some(binding.volume) {
                 binding.status = BindingStatus::Removed;
             }
         }
@@ -129,13 +137,17 @@ impl BindingBlocker {
         let has_key_file =
             volume.protectors.iter().any(|protector| protector.kind == ProtectorType::ExternalKey);
 
+        let forbids_auto_unlock = rules.auto_unlock == Some(Requirement::Forbidden);
+
         match volume.kind {
             VolumeKind::RemovableData => Some(Self::Removable),
-            _ if needs_several_factors => Some(Self::SeveralFactors),
-            VolumeKind::OperatingSystem => rules.tpm.map(|_| Self::PolicyRequiresTpm),
+            VolumeKind::OperatingSystem | VolumeKind::FixedData if needs_several_factors => {
+                Some(Self::SeveralFactors)
+            }
+            VolumeKind::OperatingSystem if rules.tpm.is_some() => Some(Self::PolicyRequiresTpm),
             VolumeKind::FixedData if has_key_file => Some(Self::KeyFile),
-            VolumeKind::FixedData => (rules.auto_unlock == Some(Requirement::Forbidden))
-                .then_some(Self::PolicyForbidsAutoUnlock),
+            VolumeKind::FixedData if forbids_auto_unlock => Some(Self::PolicyForbidsAutoUnlock),
+            VolumeKind::OperatingSystem | VolumeKind::FixedData => None,
         }
     }
 }
@@ -170,6 +182,8 @@ pub(crate) fn next_step(
     orders: &UnlockOrders,
     goal: BindingGoal<'_>,
 ) -> Option<BindingStep> {
+    // Collect the listed bindings that are wanted and complete in the header, oldest first. Any
+    // other listed binding has to be revoked.
     let mut live = Vec::new();
     for listed in orders.of_volume(volume) {
         let urls = present
@@ -188,17 +202,21 @@ pub(crate) fn next_step(
         return present.first().map(|binding| BindingStep::Remove(binding.id));
     };
 
-    // The orders do not cover the machine's earlier device ids, whose bindings may still boot it.
+    // A binding from an earlier device id of this machine is never listed in the orders, but may
+    // still be needed to boot. Remove it only after a binding of the current id has passed a test.
     let has_successor = live.iter().any(|(listed, _)| listed.status.is_tested());
-    let is_obsolete = |binding: &&&Binding| match &binding.urls {
-        Some(urls) if urls.device != orders.device => has_successor,
-        _ => live.iter().all(|(listed, _)| listed.id != binding.id),
-    };
-    if let Some(obsolete) = present.iter().find(is_obsolete) {
-        return Some(BindingStep::Remove(obsolete.id));
+    for binding in present {
+        let is_obsolete = match &binding.urls {
+            Some(urls) if urls.device != orders.device => has_successor,
+            _ => live.iter().all(|(listed, _)| listed.id != binding.id),
+        };
+        if is_obsolete {
+            return Some(BindingStep::Remove(binding.id));
+        }
     }
 
-    // A test would fail because of the servers' refusal, and its result would outlast the refusal.
+    // Do not test a binding while the servers refuse network unlock. The test would fail, and the
+    // failure would stay on record after the refusal has ended.
     if !orders.allowed {
         return None;
     }
@@ -212,28 +230,36 @@ pub(crate) fn next_step(
     Some(if wanted.is_empty() || (!newest.replace && wanted == *current) {
         BindingStep::Assess(newest.clone())
     } else if present.len() > 1 {
-        // A header has space for two tokens, and the newest has never passed a test.
+        // The newest binding has to be replaced, but the header has space for only two tokens.
+        // Revoke the newest binding to make space: it has never passed a test, or the older binding
+        // would have been revoked.
         BindingStep::Revoke(newest.id)
     } else {
         BindingStep::Create(wanted)
     })
 }
 
-/// Returns one address per server: the one in the `current` token, or else preferably an IPv4
-/// address, because an initramfs configures only IPv4 by default. If a lookup has failed, the
-/// token's addresses stay until another server moves, because any of them may belong to that
-/// server.
+/// Returns one address per server. Prefers the address in the `current` token, and then an IPv4
+/// address, because an initramfs configures only IPv4 by default.
 fn choose_addresses(
     servers: &[Vec<SocketAddr>],
     current: &BTreeSet<SocketAddr>,
 ) -> BTreeSet<SocketAddr> {
-    let has_moved = |addresses: &Vec<_>| {
+    // If the lookup of a server has failed, any address in the token may belong to that server. So
+    // keep all of the token's addresses, unless another server has moved to a new address.
+    let has_failed_lookup = servers.iter().any(Vec::is_empty);
+    let has_moved_server = servers.iter().any(|addresses| {
         !addresses.is_empty() && addresses.iter().all(|address| !current.contains(address))
-    };
-    if servers.iter().any(Vec::is_empty) && !servers.iter().any(has_moved) {
+    });
+    if has_failed_lookup && !has_moved_server {
         return current.clone();
     }
 
-    let rank = |address: &SocketAddr| (!current.contains(address), *address);
-    servers.iter().filter_map(|addresses| addresses.iter().copied().min_by_key(rank)).collect()
+    // `false` sorts before `true`, and an IPv4 address sorts before an IPv6 address.
+    servers
+        .iter()
+        .filter_map(|addresses| {
+            addresses.iter().copied().min_by_key(|address| (!current.contains(address), *address))
+        })
+        .collect()
 }

@@ -7,17 +7,21 @@ use super::{ProtectorType, Volume};
 /// Returns the operating system volume, followed by the fixed data volumes that it unlocks
 /// automatically, by drive letter. Windows does not need a volume that only a user unlocks.
 pub(super) fn system_then_automatic(volumes: &[Volume]) -> Vec<VolumeId> {
-    let is_needed = |volume: &&Volume| match volume.kind {
+    let mut boot_volumes: Vec<_> =
+        volumes.iter().filter(|volume| is_needed_at_boot(volume)).collect();
+    boot_volumes.sort_by_key(|volume| (volume.kind != VolumeKind::OperatingSystem, &volume.path));
+    boot_volumes.iter().filter_map(|volume| volume.id).collect()
+}
+
+/// Returns true if Windows unlocks the volume when it starts.
+fn is_needed_at_boot(volume: &Volume) -> bool {
+    match volume.kind {
         VolumeKind::OperatingSystem => !volume.protectors.is_empty(),
         VolumeKind::FixedData => {
             volume.protectors.iter().any(|protector| protector.kind == ProtectorType::ExternalKey)
         }
         VolumeKind::RemovableData => false,
-    };
-
-    let mut needed: Vec<_> = volumes.iter().filter(is_needed).collect();
-    needed.sort_by_key(|volume| (volume.kind != VolumeKind::OperatingSystem, &volume.path));
-    needed.iter().filter_map(|volume| volume.id).collect()
+    }
 }
 
 #[cfg(test)]

@@ -38,8 +38,8 @@ impl fmt::Display for Duplicate {
     }
 }
 
-/// The claim of a volume to be the managed one among those with its id. The fields are compared
-/// in this order.
+/// Ranks the volumes that share an id: the volume with the highest rank is managed. The fields are
+/// compared in the order of their declaration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     in_use: bool,
@@ -55,12 +55,12 @@ pub(crate) fn remove_duplicates<'a>(
     record_of: impl Fn(VolumeId) -> Option<&'a VolumeRecord>,
     file_of: impl Fn(&Path) -> Option<PathBuf>,
 ) -> Vec<Duplicate> {
-    let mut chosen = BTreeMap::new();
+    let mut originals = BTreeMap::new();
     for volume in volumes.iter() {
         let Some(id) = volume.id else { continue };
 
-        // Being attached does not count as in use: while cryptsetup encrypts a file, it attaches a
-        // loop device of its own.
+        // A volume does not count as in use merely because it is attached to a loop device:
+        // cryptsetup attaches a loop device itself while it encrypts a file.
         let in_use = volume.state == VolumeState::Protected || !volume.mount_points.is_empty();
         let record = record_of(id);
         let verification = record.and_then(|record| record.verification.as_ref());
@@ -70,7 +70,7 @@ pub(crate) fn remove_duplicates<'a>(
         let is_at_known_path = record.is_some_and(|record| record.path == volume.path);
         let rank = Rank { in_use, has_key, is_at_known_path };
 
-        let (best, path) = chosen.entry(id).or_insert_with(|| (rank, volume.path.clone()));
+        let (best, path) = originals.entry(id).or_insert_with(|| (rank, volume.path.clone()));
         if rank > *best {
             *best = rank;
             path.clone_from(&volume.path);
@@ -81,28 +81,28 @@ pub(crate) fn remove_duplicates<'a>(
     let mut duplicates = Vec::new();
     let mut findings = Vec::new();
     volumes.retain(|volume| {
-        let original_path = volume.id.and_then(|id| chosen.get(&id)).map(|(_, path)| path);
-        let Some(original_path) =
-            original_path.filter(|original_path| **original_path != volume.path)
-        else {
+        let Some((_, original_path)) = volume.id.and_then(|id| originals.get(&id)) else {
             return true;
         };
-        let path = volume.path.clone();
-        let is_same = bytes_of(&volume.path) == bytes_of(original_path);
-
-        // A copy has the same volume key, so whatever opens the copy also decrypts the original.
-        let opening =
-            volume.findings.iter().filter(|finding| finding.kind != FindingKind::Unexamined);
-        for finding in opening.filter(|_| !is_same) {
-            let text = format!("on its copy {}, {}", path.display(), finding.text);
-            findings.push((original_path.clone(), Finding::new(finding.kind, None, text)));
+        if *original_path == volume.path {
+            return true;
         }
 
-        duplicates.push(Duplicate {
-            path,
-            original: original_path.clone(),
-            is_same_storage: is_same,
-        });
+        let path = volume.path.clone();
+        let is_same_storage = bytes_of(&volume.path) == bytes_of(original_path);
+
+        // A copy has the same volume key, so whatever unlocks the copy also decrypts the original.
+        // The copy's findings are therefore reported for the original.
+        if !is_same_storage {
+            for finding in
+                volume.findings.iter().filter(|finding| finding.kind != FindingKind::Unexamined)
+            {
+                let text = format!("on its copy {}, {}", path.display(), finding.text);
+                findings.push((original_path.clone(), Finding::new(finding.kind, None, text)));
+            }
+        }
+
+        duplicates.push(Duplicate { path, original: original_path.clone(), is_same_storage });
         false
     });
 
@@ -110,7 +110,9 @@ pub(crate) fn remove_duplicates<'a>(
         let Some(original) = volumes.iter_mut().find(|volume| volume.path == original_path) else {
             continue;
         };
-        // The original's own finding comes first, because the user is asked to repair that one.
+        // If the original has the installer's passphrase too, skip the copy's finding. As an
+        // exposed key it would sort before the original's finding, which the user is asked to
+        // repair.
         if finding.kind != FindingKind::InstallerPassphrase || !original.has_installer_passphrase()
         {
             original.add_finding(Finding::exposed(None, finding.text));
@@ -122,24 +124,27 @@ pub(crate) fn remove_duplicates<'a>(
 
 /// Returns the paths of the volumes to manage, without duplicates.
 pub(crate) fn without_duplicates(paths: Vec<PathBuf>, duplicates: &[Duplicate]) -> Vec<PathBuf> {
-    let mut kept = Vec::with_capacity(paths.len());
+    let mut unique_paths = Vec::with_capacity(paths.len());
     for path in paths {
         let path = match duplicates.iter().find(|duplicate| duplicate.path == path) {
             Some(duplicate) if duplicate.is_same_storage => duplicate.original.clone(),
             Some(_) => continue,
             None => path,
         };
-        if !kept.contains(&path) {
-            kept.push(path);
+        if !unique_paths.contains(&path) {
+            unique_paths.push(path);
         }
     }
-    kept
+    unique_paths
 }
 
 /// Returns a message for the user if any volume is a copy of another.
-pub(crate) fn fault(duplicates: &[Duplicate]) -> Option<String> {
-    let copies = duplicates.iter().filter(|duplicate| !duplicate.is_same_storage);
-    let copies: Vec<String> = copies.map(ToString::to_string).collect();
+pub(crate) fn describe_copies(duplicates: &[Duplicate]) -> Option<String> {
+    let copies: Vec<String> = duplicates
+        .iter()
+        .filter(|duplicate| !duplicate.is_same_storage)
+        .map(ToString::to_string)
+        .collect();
     (!copies.is_empty()).then(|| copies.join("; "))
 }
 
@@ -227,7 +232,9 @@ mod tests {
                 std::slice::from_ref(&duplicate),
             );
             assert_eq!(paths, [path]);
-            assert!(fault(&[duplicate]).unwrap().contains("another disk has the same id"));
+            assert!(
+                describe_copies(&[duplicate]).unwrap().contains("another disk has the same id")
+            );
         }
     }
 
@@ -261,6 +268,6 @@ mod tests {
             without_duplicates(vec!["/srv/disk.img".into()], std::slice::from_ref(&duplicate)),
             [path]
         );
-        assert_eq!(fault(&[duplicate]), None);
+        assert_eq!(describe_copies(&[duplicate]), None);
     }
 }

@@ -71,7 +71,8 @@ pub struct ProtectionHistory {
     was_on: Option<bool>,
     /// True if the volume had a PIN or password when it was last protected, or has had one since.
     had_secret: bool,
-    /// The same for a startup key, a smart card or another factor that the agent cannot restore.
+    /// Like `had_secret`, but for a startup key, a smart card or another factor that the agent
+    /// cannot restore.
     #[serde(default)]
     had_token: bool,
     /// True if the volume has been seen protected with a regular unlock method.
@@ -95,12 +96,13 @@ impl Volume {
     /// Returns true if the TPM unlocks the volume only with a PIN.
     pub(crate) fn asks_for_pin(&self) -> bool {
         use ProtectorType::{Tpm, TpmPin, TpmPinStartupKey, TpmStartupKey};
-        let kinds = || self.protectors.iter().map(|protector| &protector.kind);
-        kinds().any(|kind| matches!(kind, TpmPin | TpmPinStartupKey))
-            && !kinds().any(|kind| matches!(kind, Tpm | TpmStartupKey))
+        let protector_kinds = || self.protectors.iter().map(|protector| &protector.kind);
+        protector_kinds().any(|kind| matches!(kind, TpmPin | TpmPinStartupKey))
+            && !protector_kinds().any(|kind| matches!(kind, Tpm | TpmStartupKey))
     }
 }
 
+/// Returns the time since `since_ms`; zero if it is `None` or in the future.
 fn elapsed(since_ms: Option<u64>, now: Timestamp) -> Duration {
     Duration::from_millis(now.as_millis().saturating_sub(since_ms.unwrap_or(u64::MAX)))
 }
@@ -111,30 +113,36 @@ impl ProtectionHistory {
         use ProtectorType as Type;
 
         let is_system = volume.kind == VolumeKind::OperatingSystem;
-        let others = || {
+        let other_protector_kinds = || {
             volume
                 .protectors
                 .iter()
                 .filter(|protector| protector.own.is_none())
                 .map(|protector| &protector.kind)
         };
-        let had_secret = others()
+        let had_secret = other_protector_kinds()
             .any(|kind| matches!(kind, Type::TpmPin | Type::TpmPinStartupKey | Type::Passphrase));
-        let had_token = others().any(|kind| match kind {
+        let had_token = other_protector_kinds().any(|kind| match kind {
             Type::TpmStartupKey | Type::TpmPinStartupKey => true,
-            // Beside the TPM, a key file only serves for recovery.
+            // If the volume also has a TPM protector, a key file serves only for recovery and is
+            // not a factor of the regular unlock.
             Type::ExternalKey => {
-                is_system && !others().any(|kind| matches!(kind, Type::Tpm | Type::TpmPin))
+                is_system
+                    && !other_protector_kinds().any(|kind| matches!(kind, Type::Tpm | Type::TpmPin))
             }
             Type::SmartCard | Type::Other(_) => volume.depends_on_unlock_methods(),
             _ => false,
         });
 
+        // Remember a factor even after its protector has disappeared. The flags are reset only
+        // below, when the volume is unencrypted or has a regular unlock method while protected.
         self.had_secret |= had_secret;
         self.had_token |= had_token;
 
-        // A clock that was set back must not prolong a wait.
-        let earliest = |since: Option<u64>| Some(since.unwrap_or(u64::MAX).min(now.as_millis()));
+        // Keeps an existing start time, but never one in the future, so that setting the clock back
+        // does not prolong a wait.
+        let start_time_or_now =
+            |since: Option<u64>| Some(since.unwrap_or(u64::MAX).min(now.as_millis()));
         match volume.state {
             VolumeState::Plain { .. } => self.end_suspension(),
             VolumeState::Encrypting(_) => {
@@ -144,7 +152,7 @@ impl ProtectionHistory {
             VolumeState::Protected | VolumeState::Locked if volume.lacks_regular_unlock() => {
                 self.was_on = Some(true);
                 self.off_since_ms = None;
-                self.recovery_only_since_ms = earliest(self.recovery_only_since_ms);
+                self.recovery_only_since_ms = start_time_or_now(self.recovery_only_since_ms);
             }
             VolumeState::Protected | VolumeState::Locked => {
                 *self = Self {
@@ -156,12 +164,14 @@ impl ProtectionHistory {
                 };
             }
             VolumeState::Suspended => {
-                // No machine is delivered with a recovery password.
+                // If the volume is suspended at the first observation, a recovery password shows
+                // that it has been protected before, because no new machine is delivered with one.
                 let has_password =
                     volume.protectors.iter().any(|protector| protector.own.is_some())
-                        || others().any(|kind| matches!(kind, Type::RecoveryPassword(_)));
+                        || other_protector_kinds()
+                            .any(|kind| matches!(kind, Type::RecoveryPassword(_)));
                 self.was_on.get_or_insert(has_password);
-                self.off_since_ms = earliest(self.off_since_ms);
+                self.off_since_ms = start_time_or_now(self.off_since_ms);
             }
             _ => {}
         }

@@ -69,7 +69,7 @@ pub enum VolumeError {
         reason: String,
     },
     /// cryptsetup failed with an exit code that does not identify the cause.
-    #[error("cryptsetup could not {operation} (exit code {code}){}", colon(stderr))]
+    #[error("cryptsetup could not {operation} (exit code {code}){}", format_stderr_suffix(stderr))]
     ToolFailed {
         /// The operation that failed, worded to follow "cryptsetup could not".
         operation: &'static str,
@@ -253,6 +253,6 @@ impl VolumeError {
     }
 }
 
-fn colon(stderr: &str) -> String {
+fn format_stderr_suffix(stderr: &str) -> String {
     if stderr.is_empty() { String::new() } else { format!(": {stderr}") }
 }

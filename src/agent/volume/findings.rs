@@ -46,8 +46,8 @@ impl Finding {
         Self::new(FindingKind::Unexamined, slot, text)
     }
 
-    /// Creates the finding for an unexamined method that the policy can accept by `name`. The
-    /// remedy never is a removal, because the machine may have no other way to boot.
+    /// Creates the finding for an unexamined method that the policy can accept by `name`. The text
+    /// never suggests removing the method, because the machine may have no other way to boot.
     pub(crate) fn acceptable(slot: Option<u8>, problem: &str, name: String) -> Self {
         let text =
             format!("{problem}: if you trust it, add {name:?} to accept_unexamined in the policy");
@@ -69,7 +69,7 @@ impl Volume {
             let ProtectorType::Other(name) = protector.kind else { continue };
             if !self.has_finding_for(protector.slot) {
                 let problem = format!("the agent cannot examine the unlock method {name:?}");
-                self.add_finding(match protector.slot {
+                let finding = match protector.slot {
                     Some(slot) => {
                         let problem = format!("{problem} in key slot {slot}");
                         Finding::acceptable(Some(slot), &problem, format!("token:{name}"))
@@ -78,7 +78,8 @@ impl Volume {
                         None,
                         format!("{problem}: replace it with a supported method"),
                     ),
-                });
+                };
+                self.add_finding(finding);
             }
         }
     }
@@ -98,9 +99,12 @@ impl Volume {
                 | VolumeState::Unsupported(Unsupported::NullCipher | Unsupported::Decrypting)
         );
 
-        // The keys on a volume with the installer's passphrase need no remedy of their own.
-        let needs_no_secret = |finding: &Finding| finding.kind <= FindingKind::EmptyPassphrase;
-        is_unprotected || self.findings.iter().any(needs_no_secret)
+        // The kinds are ordered by seriousness, so this matches `ExposedKey` and `EmptyPassphrase`.
+        // `InstallerPassphrase` is left out, because the keys on a volume with that finding need no
+        // remedy of their own.
+        let has_open_slot =
+            self.findings.iter().any(|finding| finding.kind <= FindingKind::EmptyPassphrase);
+        is_unprotected || has_open_slot
     }
 
     /// Returns true if the volume is completely encrypted with its protection on, so that its

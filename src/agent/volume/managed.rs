@@ -75,9 +75,12 @@ impl ManagedVolumes {
             self.transient.push(path.to_owned());
         }
 
-        let new = name.filter(|name| !self.persistent.contains(name));
-        if new.is_some() || self.read_error.is_some() {
-            let paths: Vec<PathBuf> = self.persistent.iter().cloned().chain(new).collect();
+        let new_name = name.filter(|name| !self.persistent.contains(name));
+        if new_name.is_some() || self.read_error.is_some() {
+            let mut paths = self.persistent.clone();
+            if let Some(new_name) = new_name {
+                paths.push(new_name);
+            }
             self.write(&paths, &self.seen.lock())?;
             self.persistent = paths;
             self.read_error = None;
@@ -94,7 +97,7 @@ impl ManagedVolumes {
     /// later.
     fn record_seen(&self, discovered: &[Volume]) {
         let mut seen = self.seen.lock();
-        let before = seen.clone();
+        let previous_ids = seen.clone();
         for name in &self.persistent {
             let path = platform::path_of(name, discovered);
             let volume = discovered.iter().find(|volume| Some(&volume.path) == path.as_ref());
@@ -103,7 +106,7 @@ impl ManagedVolumes {
             }
         }
 
-        if *seen != before
+        if *seen != previous_ids
             && let Err(error) = self.write(&self.persistent, &seen)
         {
             tracing::warn!(
@@ -115,18 +118,23 @@ impl ManagedVolumes {
         }
     }
 
-    /// Returns the paths of those of the `discovered` volumes that no administrator has named.
+    /// Returns the paths of the `discovered` volumes that an administrator has neither configured
+    /// nor added.
     pub(crate) fn unrequested(
         &self,
         configured: &[PathBuf],
         discovered: &[Volume],
     ) -> Vec<PathBuf> {
-        let names = configured.iter().chain(&self.persistent).chain(&self.transient);
-        let named: Vec<_> = names.filter_map(|name| platform::path_of(name, discovered)).collect();
+        let named_paths: Vec<_> = configured
+            .iter()
+            .chain(&self.persistent)
+            .chain(&self.transient)
+            .filter_map(|name| platform::path_of(name, discovered))
+            .collect();
         discovered
             .iter()
             .map(|volume| volume.path.clone())
-            .filter(|path| !named.contains(path))
+            .filter(|path| !named_paths.contains(path))
             .collect()
     }
 
@@ -138,35 +146,47 @@ impl ManagedVolumes {
         discovered: &[Volume],
         volume_store: &VolumeStateStore,
     ) -> Vec<PathBuf> {
-        let is_ours = |volume: &&Volume| {
-            // While the earlier id is present too, the volume is a copy.
-            let earlier = volume_store.under_earlier_id(volume).map(|record| record.volume);
-            volume.id.is_some_and(|id| volume_store.get(id).is_some())
-                || (earlier.is_some() && discovered.iter().all(|other| other.id != earlier))
-        };
-        let ours = discovered.iter().filter(is_ours).map(|volume| volume.path.clone());
-
         self.record_seen(discovered);
-        let seen = self.seen.lock();
-        // A protected disk may be detached. It is found again wherever it is reattached.
-        let is_detached = |name: &&PathBuf| {
-            let known = seen.get(*name).and_then(|id| volume_store.get(*id));
-            platform::path_of(name, discovered).is_none()
-                && known.is_some_and(|record| record.encrypted)
-        };
-        let attached = self.persistent.iter().filter(|name| !is_detached(name));
-        let named = configured.iter().chain(attached).chain(&self.transient);
-        let named =
-            named.map(|name| platform::path_of(name, discovered).unwrap_or_else(|| name.clone()));
+        let seen_ids = self.seen.lock();
+
+        // Skip the name of an encrypted disk that is detached, so that the disk does not count as
+        // missing. Its record identifies it again wherever it is reattached.
+        let attached_names = self.persistent.iter().filter(|name| {
+            let record = seen_ids.get(*name).and_then(|id| volume_store.get(*id));
+            let is_detached = platform::path_of(name, discovered).is_none()
+                && record.is_some_and(|record| record.encrypted);
+            !is_detached
+        });
+        let named_paths = configured
+            .iter()
+            .chain(attached_names)
+            .chain(&self.transient)
+            .map(|name| platform::path_of(name, discovered).unwrap_or_else(|| name.clone()));
+        let recorded_paths = discovered
+            .iter()
+            .filter(|volume| has_record(volume, discovered, volume_store))
+            .map(|volume| volume.path.clone());
 
         let mut paths: Vec<PathBuf> = Vec::new();
-        for path in named.chain(ours) {
+        for path in named_paths.chain(recorded_paths) {
             if !paths.contains(&path) && paths.len() < limits::MAX_DEVICE_VOLUMES {
                 paths.push(path);
             }
         }
         paths
     }
+}
+
+/// Returns true if the store has a record of the volume, under its present or its earlier id.
+fn has_record(volume: &Volume, discovered: &[Volume], volume_store: &VolumeStateStore) -> bool {
+    if volume.id.is_some_and(|id| volume_store.get(id).is_some()) {
+        return true;
+    }
+
+    // The record under an earlier id belongs to this volume only if no attached volume still has
+    // that id. Otherwise this volume is a copy of that volume.
+    let earlier_id = volume_store.find_under_earlier_id(volume).map(|record| record.volume);
+    earlier_id.is_some() && discovered.iter().all(|other| other.id != earlier_id)
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! Recognises volumes whose keys belong to the agent of another system: the second system of
 //! a computer, or the owner of an attached disk.
 //!
-//! One system manages a volume. Any other leaves the whole volume unchanged, so that no step,
-//! prompt or command needs a rule of its own to spare the other's recovery key and admin key.
+//! Only one system manages a volume, and every other system leaves the whole volume unchanged. As a
+//! result, no single step, prompt or command needs its own rule to preserve the recovery key and
+//! admin key of the managing system.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,7 +16,8 @@ use serde::{Deserialize, Serialize};
 /// omitted key counts as unknown.
 const MAX_IDS: usize = 2 * limits::MAX_DEVICE_VOLUMES;
 
-/// The servers' classification of the keys that the last report listed without verifying one.
+/// The servers' classification of the keys on those volumes for which the last report listed keys
+/// but no verified key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OtherKeys {
     /// The keys on which another system relies.
@@ -25,13 +27,14 @@ pub struct OtherKeys {
 }
 
 impl OtherKeys {
-    /// Reads the lists in the response to a report. A malformed id permits no removal.
-    pub(crate) fn of(response: &v1::ReportComplianceResponse) -> Self {
-        let read =
+    /// Reads the lists in the response to a report. A malformed id is skipped, so its key counts as
+    /// unknown and is not removed.
+    pub(crate) fn from_response(response: &v1::ReportComplianceResponse) -> Self {
+        let parse_ids =
             |ids: &[String]| ids.iter().take(MAX_IDS).filter_map(|id| id.parse().ok()).collect();
         Self {
-            in_use: read(&response.in_use_key_ids),
-            replaceable: read(&response.replaceable_key_ids),
+            in_use: parse_ids(&response.in_use_key_ids),
+            replaceable: parse_ids(&response.replaceable_key_ids),
         }
     }
 }

@@ -24,8 +24,9 @@ pub struct PassphraseSlots {
 /// The meaning of a typed secret for a volume that it unlocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SecretMatch {
-    /// The secret is the recovery key with this id, in a key slot with this fingerprint. The id
-    /// comes from the header, so only the fingerprint shows that the slot is a known one.
+    /// The secret is the recovery key with this id, in a key slot with this fingerprint. The id is
+    /// merely read from the header, so the caller needs the fingerprint to confirm that it knows
+    /// the slot.
     RecoveryKey(ProtectorId, super::Fingerprint),
     /// The secret is the passphrase in these slots.
     Passphrase(BTreeSet<u8>),

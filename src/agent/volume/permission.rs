@@ -117,9 +117,9 @@ pub enum Refusal {
 
 impl Change {
     /// Returns the conditions that the change needs.
-    ///
-    /// Naming a volume does not permit what would stop a system from starting, because one Group
-    /// Policy names the same letters on all machines. Nor does it permit the removal of a password
+    /// `NamedOrWithout` lets an administrator override a hazard by naming the volume. A hazard that
+    /// would stop a system from starting cannot be overridden, because one Group Policy names the
+    /// same drive letters on all machines. Naming a volume also never permits removing a password
     /// that the owner of a disk may depend on.
     const fn conditions(self) -> &'static [Condition] {
         use Condition::{Enforced, NamedOrWithout, NotExempt, NotRemovable, Owned, Without};
@@ -138,7 +138,8 @@ impl Change {
                 NamedOrWithout(Server),
                 NamedOrWithout(Detachable),
             ],
-            // An exemption keeps a volume from being encrypted, and takes no protection away.
+            // `NotExempt` is omitted: an exemption only prevents encrypting a volume, and must not
+            // reduce the protection of an encrypted volume.
             Self::RestoreProtection => &[
                 Owned,
                 Enforced,
@@ -147,11 +148,13 @@ impl Change {
                 NamedOrWithout(Server),
                 NamedOrWithout(Detachable),
             ],
-            // The user has typed a secret of the volume, and needs one passphrase for every volume
-            // of the boot, including a home directory that another system manages.
+            // Not even `Owned` is required. The user has typed a secret of the volume, and needs
+            // the same passphrase on every volume that the boot unlocks, including a home directory
+            // that another system manages.
             Self::UserPassphrase => &[],
-            // The conditions that no administrator can remedy are first, so that the agent gives no
-            // advice in vain.
+            // Only the first unmet condition is reported. The conditions that an administrator
+            // cannot remedy come first, so that the agent does not suggest a remedy that would not
+            // help.
             Self::RemoveForeignKey => &[
                 Owned,
                 NotExempt,

@@ -115,10 +115,11 @@ pub trait VolumeProvider: Send + Sync {
     ) -> impl Future<Output = Result<Vec<RecoveryOutcome>, VolumeError>> + Send;
 
     /// Generates the volume's next recovery key, to be escrowed under the returned name. With
-    /// LUKS2, the volume is not modified. BitLocker assigns a key's id when it is added, so there
-    /// this call adds the key; earlier keys stay, and nothing is encrypted. A key generated earlier
-    /// for the same version may be returned again if it is still on the volume, unless its id is
-    /// among those that the servers have refused as `taken`.
+    /// LUKS2, the volume is not modified. With BitLocker, this call also adds the key, because
+    /// BitLocker assigns a key's id only then; earlier keys stay, and nothing is encrypted. If a
+    /// key that was generated earlier for the same version is still on the volume, that key may be
+    /// returned again. It is not returned if its id is in `taken`, the ids that the servers have
+    /// refused.
     fn new_key(
         &self,
         _: &Path,
@@ -236,8 +237,8 @@ pub trait VolumeProvider: Send + Sync {
     }
 
     /// Removes the secret that an installer left for the agent, unless it unlocks one of the
-    /// `waiting` volumes. The `protected` volumes have a verified, escrowed key, and record the
-    /// slots that the secret unlocks. No key slot is removed.
+    /// `waiting` volumes. `protected` lists the volumes that have a verified, escrowed key; on each
+    /// of them, the slots that the secret unlocks are recorded. No key slot is removed.
     fn remove_installer_secret(
         &self,
         _protected: &[&Path],
@@ -374,7 +375,8 @@ pub trait VolumeProvider: Send + Sync {
         async { Err(VolumeError::WrongKind) }
     }
 
-    /// Removes what the header has of a binding, unless that is the volume's last key slot.
+    /// Removes the parts of a binding that are in the header, unless the binding has the volume's
+    /// last key slot.
     fn remove_binding(
         &self,
         _path: &Path,

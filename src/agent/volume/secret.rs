@@ -42,8 +42,9 @@ struct SlotTest {
 pub struct UnlockSecret {
     origin: UnlockOrigin,
     bytes: Secret,
-    /// Whether the secret opens each key slot on which it or a copy was tested. A test can take
-    /// seconds and a gibibyte, and a cache elsewhere would need a hash of the secret.
+    /// Cached results of testing the secret on key slots, shared with its copies. A test can take
+    /// seconds and a gibibyte of memory. The cache is kept here because a separate cache would need
+    /// a hash of the secret as its key.
     tests: Arc<Mutex<Vec<SlotTest>>>,
 }
 
@@ -78,7 +79,7 @@ impl UnlockSecret {
     }
 
     /// Parses the secret as a recovery key that a user typed, normalising its dashes and case.
-    pub(crate) fn recovery_key(&self, kind: ProtectorKind) -> Option<RecoveryKey> {
+    pub(crate) fn parse_recovery_key(&self, kind: ProtectorKind) -> Option<RecoveryKey> {
         let text = std::str::from_utf8(self.expose_secret()).ok()?;
         RecoveryKey::parse_lenient(kind, text).ok()
     }
@@ -114,16 +115,18 @@ impl UnlockSecret {
         }
 
         let bytes = self.expose_secret();
-        let toggled =
-            without_line_end(bytes).map_or_else(|| [bytes, b"\n"].concat(), <[u8]>::to_vec);
-        Self::new(self.origin, Secret::new(toggled)).ok()
+        let toggled_bytes = match without_line_end(bytes) {
+            Some(line) => line.to_vec(),
+            None => [bytes, b"\n"].concat(),
+        };
+        Self::new(self.origin, Secret::new(toggled_bytes)).ok()
     }
 
     /// Returns true if the secret is one line of text including its line ending, which a user
     /// cannot type at a prompt.
     pub(crate) fn is_terminated_line(&self) -> bool {
-        let line = without_line_end(self.expose_secret()).map(std::str::from_utf8);
-        line.is_some_and(|line| line.is_ok_and(|line| !line.contains(char::is_control)))
+        let Some(line) = without_line_end(self.expose_secret()) else { return false };
+        std::str::from_utf8(line).is_ok_and(|text| !text.contains(char::is_control))
     }
 
     pub(crate) fn expose_secret(&self) -> &[u8] {
@@ -143,7 +146,7 @@ mod tests {
 
     #[test]
     fn user_secret_has_a_variant_with_the_line_ending_toggled() {
-        let toggled = |origin, bytes: &[u8]| {
+        let toggle_line_end = |origin, bytes: &[u8]| {
             let secret = UnlockSecret::new(origin, Secret::new(bytes.to_vec())).unwrap();
             secret.with_line_end_toggled().map(|toggled| toggled.expose_secret().to_vec())
         };
@@ -155,16 +158,17 @@ mod tests {
             (b"two\nlines\n\n", Some(b"two\nlines\n")),
             (b"\n", None),
         ] {
-            assert_eq!(toggled(UnlockOrigin::Passphrase, given).as_deref(), expected);
+            assert_eq!(toggle_line_end(UnlockOrigin::Passphrase, given).as_deref(), expected);
         }
-        assert_eq!(toggled(UnlockOrigin::AdminKey, b"correct horse"), None);
+        assert_eq!(toggle_line_end(UnlockOrigin::AdminKey, b"correct horse"), None);
     }
 
     #[test]
     fn passphrase_with_line_ending_is_distinguished_from_binary_key_file() {
         let is_terminated_line = |bytes: &[u8]| {
-            let secret = UnlockSecret::new(UnlockOrigin::Passphrase, Secret::new(bytes.to_vec()));
-            secret.unwrap().is_terminated_line()
+            UnlockSecret::new(UnlockOrigin::Passphrase, Secret::new(bytes.to_vec()))
+                .unwrap()
+                .is_terminated_line()
         };
 
         assert!(

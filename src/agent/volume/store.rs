@@ -1,8 +1,9 @@
 //! The volume state store: one small JSON file per volume, with what the agent knows beyond the
 //! volume's own header.
 //!
-//! Nothing here is secret, and the volume and the servers take precedence over it: a lost or
-//! damaged record costs one new key, and the volume's unlock methods are reported as added.
+//! Nothing here is secret, and the volume and the servers take precedence over it. If a record is
+//! lost or damaged, the agent generates one new key, and reports the volume's unlock methods as
+//! newly added.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,6 +23,8 @@ use crate::state::unlock_changes::{Author, UnlockHistory};
 pub(crate) const DIRECTORY: &str = "volumes";
 const SUFFIX: &str = ".json";
 const TEMPORARY: &str = ".tmp";
+/// The receipt time of a foreign recovery password that the servers may have lost.
+const RECEIPT_TIME_UNKNOWN: u64 = 0;
 
 /// The record of a key that was verified to unlock its volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,13 +169,15 @@ impl VolumeRecord {
     }
 
     /// Records that the servers have one of this agent's keys, whose receipt is on disk.
-    pub fn escrowed(&mut self, version: KeyVersion, protector: ProtectorId, at: Timestamp) {
+    pub fn record_escrow(&mut self, version: KeyVersion, protector: ProtectorId, at: Timestamp) {
         self.known = version.get();
         self.receipt = Some(protector);
         self.escrowed_at_ms = Some(at.as_millis());
 
-        // The lost key may have been escrowed again.
-        self.lost = self.lost.filter(|lost| *lost != protector);
+        // If this is the key that the servers had lost, they now have it again.
+        if self.lost == Some(protector) {
+            self.lost = None;
+        }
     }
 
     /// Records the newest key version that the servers report for the volume. If it differs from
@@ -180,11 +185,12 @@ impl VolumeRecord {
     pub fn set_server_version(&mut self, version: KeyVersion) {
         if self.known != version.get() {
             self.known = version.get();
-            let newest = self
+            let newest_key = self
                 .verification
                 .as_ref()
-                .filter(|verification| verification.version == self.known);
-            self.lose_receipt(newest.map(|verification| verification.protector));
+                .filter(|verification| verification.version == self.known)
+                .map(|verification| verification.protector);
+            self.lose_receipt(newest_key);
 
             // The rotation request referred to an obsolete version, and a new key is generated in
             // any case.
@@ -195,9 +201,14 @@ impl VolumeRecord {
     /// Records that the servers' newest key is not the one that this agent escrowed last. `newest`
     /// is the servers' key, if known.
     pub fn lose_receipt(&mut self, newest: Option<ProtectorId>) {
-        self.foreign_receipts.values_mut().for_each(|at| *at = 0);
+        for receipt_time in self.foreign_receipts.values_mut() {
+            *receipt_time = RECEIPT_TIME_UNKNOWN;
+        }
 
         let receipt = self.receipt.take();
+
+        // Find the key that unlocks the volume, from the best evidence available. That key counts
+        // as lost unless it is the servers' newest key.
         let unlocking_key = self
             .verification
             .as_ref()
@@ -222,8 +233,10 @@ impl VolumeRecord {
         author: Author,
         now: Timestamp,
     ) {
-        // The first observation precedes the first escrow, unless the record was lost.
-        if self.known > 0 {
+        // The agent observes the unlock methods before it escrows the first key. So if a key is
+        // escrowed and no observation is recorded, the record was lost.
+        let has_escrowed_key = self.known > 0;
+        if has_escrowed_key {
             self.unlock_methods.assume_none_seen();
         }
 
@@ -281,8 +294,11 @@ impl VolumeStateStore {
                 continue;
             };
 
-            match read(&fs, &path, volume) {
-                Ok(record) => records.extend(record.map(|record| (volume, record))),
+            match read_record(&fs, &path, volume) {
+                Ok(Some(record)) => {
+                    records.insert(volume, record);
+                }
+                Ok(None) => {}
                 Err(error) => {
                     let path = path.display();
                     tracing::error!(
@@ -303,16 +319,14 @@ impl VolumeStateStore {
         self.records.get(&volume)
     }
 
-    /// Returns the record, under another id than a volume has now, whose verified key the volume's
-    /// header names.
-    pub(crate) fn under_earlier_id(&self, volume: &Volume) -> Option<&VolumeRecord> {
-        let has_other_id = |record: &&VolumeRecord| volume.id.is_some_and(|id| id != record.volume);
-        let has_key_on_volume = |record: &&VolumeRecord| {
+    /// Finds the record of a volume whose id has changed: a record under a different id whose
+    /// verified key is present in the volume's header.
+    pub(crate) fn find_under_earlier_id(&self, volume: &Volume) -> Option<&VolumeRecord> {
+        let present_id = volume.id?;
+        self.records().filter(|record| record.volume != present_id).find(|record| {
             let key = record.verification.as_ref().map(|verification| verification.protector);
             key.and_then(|key| volume.key_status(key)) == Some(KeyStatus::Present)
-        };
-
-        self.records().filter(has_other_id).find(has_key_on_volume)
+        })
     }
 
     /// Returns all records.
@@ -336,7 +350,7 @@ impl VolumeStateStore {
     }
 }
 
-fn read(fs: &Fs, path: &Path, volume: VolumeId) -> io::Result<Option<VolumeRecord>> {
+fn read_record(fs: &Fs, path: &Path, volume: VolumeId) -> io::Result<Option<VolumeRecord>> {
     match StateFile::<VolumeRecord>::new(fs.clone(), path.to_owned()).read()? {
         Some(record) if record.volume != volume => {
             let problem = format!("it is of the volume {}", record.volume);
@@ -355,7 +369,7 @@ mod tests {
 
     fn record() -> VolumeRecord {
         let mut record = VolumeRecord::new(volume(1), Path::new("/dev/vdb"));
-        record.escrowed(KeyVersion::new(2), ProtectorId::from_bytes([7; 16]), NOW);
+        record.record_escrow(KeyVersion::new(2), ProtectorId::from_bytes([7; 16]), NOW);
         record
     }
 
@@ -393,7 +407,7 @@ mod tests {
         record.request_rotation(RotationCause::Person, NOW);
         assert!(record.is_rotation_due());
 
-        record.escrowed(KeyVersion::new(3), ProtectorId::from_bytes([8; 16]), NOW);
+        record.record_escrow(KeyVersion::new(3), ProtectorId::from_bytes([8; 16]), NOW);
         assert!(!record.is_rotation_due());
 
         record.request_rotation(RotationCause::Person, NOW);

@@ -16,6 +16,13 @@ pub struct StaleTpm {
     pub repair: TpmRepair,
 }
 
+/// A stale TPM enrolment that the agent can replace. The fields are those of [`TpmRepair::Agent`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AgentRepair {
+    pub(crate) state: [u8; 32],
+    pub(crate) needs_pin: bool,
+}
+
 /// The way in which a stale TPM enrolment can be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TpmRepair {
@@ -30,6 +37,21 @@ pub enum TpmRepair {
     Snapd,
     /// An administrator has to replace the enrolment as described.
     Manual(&'static str),
+}
+
+impl StaleTpm {
+    /// Returns the cause and the remedy, for the user.
+    fn description(&self) -> String {
+        let cause = self.cause;
+        let remedy = match self.repair {
+            TpmRepair::Agent { .. } => {
+                "enrol the TPM again (holdfast device enrol-tpm, or holdfast-agent protect --tpm2)"
+            }
+            TpmRepair::Snapd => "restart, or repair the encryption in the Security Center",
+            TpmRepair::Manual(remedy) => remedy,
+        };
+        format!("the TPM no longer unlocks it: {cause}. If that is expected, {remedy}")
+    }
 }
 
 impl ProtectorType {
@@ -64,12 +86,11 @@ impl ProtectorType {
         )
     }
 
-    /// Returns the state of a stale enrolment that the agent can replace, and whether that needs a
-    /// PIN.
-    pub(crate) const fn tpm_repair(&self) -> Option<([u8; 32], bool)> {
+    /// Returns the repair of a stale enrolment; `None` unless the agent can replace it.
+    pub(crate) const fn tpm_repair(&self) -> Option<AgentRepair> {
         match self {
             Self::StaleTpm(StaleTpm { repair: TpmRepair::Agent { state, needs_pin }, .. }) => {
-                Some((*state, *needs_pin))
+                Some(AgentRepair { state: *state, needs_pin: *needs_pin })
             }
             _ => None,
         }
@@ -81,34 +102,28 @@ impl Volume {
     /// replace no enrolment. It changes with the stale key slots, the TPM and the values of the
     /// PCRs.
     pub fn stale_tpm_digest(&self) -> Option<u64> {
-        let repairs = self.protectors.iter().filter_map(|protector| protector.kind.tpm_repair());
-        stale_digest(repairs.map(|(state, _)| state))
+        let states = self
+            .protectors
+            .iter()
+            .filter_map(|protector| protector.kind.tpm_repair())
+            .map(|repair| repair.state);
+        stale_digest(states)
     }
 
     /// Returns the description and the remedy of a stale TPM enrolment, or else of an untested one.
     pub(crate) fn tpm_finding(&self) -> Option<String> {
-        let kinds = || self.protectors.iter().map(|protector| &protector.kind);
-        let stale = kinds().find_map(|kind| {
-            let ProtectorType::StaleTpm(StaleTpm { cause, repair, .. }) = kind else { return None };
-            let remedy = match repair {
-                TpmRepair::Agent { .. } => {
-                    "enrol the TPM again (holdfast device enrol-tpm, or holdfast-agent protect \
-                     --tpm2)"
-                }
-                TpmRepair::Snapd => "restart, or repair the encryption in the Security Center",
-                TpmRepair::Manual(remedy) => remedy,
-            };
-            Some(format!("the TPM no longer unlocks it: {cause}. If that is expected, {remedy}"))
-        });
+        for protector in &self.protectors {
+            if let ProtectorType::StaleTpm(enrolment) = &protector.kind {
+                return Some(enrolment.description());
+            }
+        }
 
-        stale.or_else(|| {
-            kinds().find_map(|kind| match kind {
-                ProtectorType::UntestedTpm { reason, name, .. } => Some(format!(
-                    "its TPM enrolment can't be tested: {reason}, or add {name:?} to \
-                     accept_unexamined in the policy"
-                )),
-                _ => None,
-            })
+        self.protectors.iter().find_map(|protector| match &protector.kind {
+            ProtectorType::UntestedTpm { reason, name, .. } => Some(format!(
+                "its TPM enrolment can't be tested: {reason}, or add {name:?} to \
+                 accept_unexamined in the policy"
+            )),
+            _ => None,
         })
     }
 }

@@ -24,79 +24,92 @@ struct KnownEnrolment {
 pub(crate) struct TpmHistory(Option<BTreeMap<String, KnownEnrolment>>);
 
 fn enrolments(volume: &Volume) -> impl Iterator<Item = (String, &Protector)> {
-    let protectors = volume.protectors.iter().filter(|protector| protector.kind.is_tpm());
-    protectors
+    volume
+        .protectors
+        .iter()
+        .filter(|protector| protector.kind.is_tpm())
         .filter_map(|protector| Some((hex::encode(protector.identity?.as_bytes()), protector)))
 }
 
 impl TpmHistory {
-    /// Records the volume's working enrolments. Nothing is forgotten while another does not work.
+    /// Records the volume's working enrolments. Earlier entries are dropped only if all of the
+    /// volume's present enrolments work.
     pub(crate) fn observe(&mut self, volume: &Volume, has_secure_boot: bool) {
         if !matches!(volume.state, VolumeState::Protected | VolumeState::Locked) {
             return;
         }
 
-        let works = |protector: &Protector| {
+        let is_working = |protector: &Protector| {
             matches!(protector.kind, ProtectorType::Tpm | ProtectorType::TpmPin)
         };
         let is_first = self.0.is_none();
-        let known = self.0.get_or_insert_default();
-        if enrolments(volume).all(|(_, protector)| works(protector)) {
-            known.clear();
+        let history = self.0.get_or_insert_default();
+        if enrolments(volume).all(|(_, protector)| is_working(protector)) {
+            history.clear();
         }
 
         for (identity, protector) in
-            enrolments(volume).filter(|(_, protector)| is_first || works(protector))
+            enrolments(volume).filter(|(_, protector)| is_first || is_working(protector))
         {
             let has_pin = protector.kind.is_tpm_with_pin();
-            let has_worked = works(protector);
+            let has_worked = is_working(protector);
             let had_secure_boot = has_secure_boot;
-            known.insert(identity, KnownEnrolment { has_pin, had_secure_boot, has_worked });
+            history.insert(identity, KnownEnrolment { has_pin, had_secure_boot, has_worked });
         }
     }
 
-    /// Records a finding for each stale enrolment that a thief may be able to use after turning
-    /// Secure Boot off, because it is not known to have been made while Secure Boot was on.
+    /// Records a finding for each stale enrolment that relies on Secure Boot, unless the enrolment
+    /// is known to have worked with Secure Boot on. If it was made with Secure Boot off, a thief
+    /// can use it by turning Secure Boot off.
     pub(crate) fn examine(&self, volume: &mut Volume) {
-        let stale = enrolments(volume).filter(|(_, protector)| {
-            matches!(&protector.kind, ProtectorType::StaleTpm(stale) if stale.relies_on_secure_boot)
-        });
+        let findings: Vec<_> = enrolments(volume)
+            .filter(|(_, protector)| match &protector.kind {
+                ProtectorType::StaleTpm(enrolment) => enrolment.relies_on_secure_boot,
+                _ => false,
+            })
+            .filter_map(|(identity, _)| self.secure_boot_finding(&identity))
+            .collect();
 
+        for finding in findings {
+            volume.add_finding(finding);
+        }
+    }
+
+    /// Returns the finding for a stale enrolment, unless it has worked with Secure Boot on.
+    fn secure_boot_finding(&self, identity: &str) -> Option<Finding> {
         let remedy = "enrol the TPM again with Secure Boot on (holdfast-agent protect --tpm2)";
-        let finding = |(identity, _): (String, &Protector)| {
-            let known = self.0.as_ref().and_then(|history| history.get(&identity));
-            match known.filter(|known| known.has_worked).map(|known| known.had_secure_boot) {
-                Some(true) => None,
-                Some(false) => Some(Finding::exposed(
-                    None,
-                    format!(
-                        "its stale TPM enrolment opens for anyone who turns Secure Boot off \
-                         again: {remedy}"
-                    ),
-                )),
-                None => Some(Finding::unexamined(
-                    None,
-                    format!(
-                        "its stale TPM enrolment may have been made while Secure Boot was off: \
-                         {remedy}"
-                    ),
-                )),
-            }
-        };
+        match self.enrolment(identity).filter(|enrolment| enrolment.has_worked) {
+            Some(enrolment) if enrolment.had_secure_boot => None,
+            Some(_) => Some(Finding::exposed(
+                None,
+                format!(
+                    "its stale TPM enrolment opens for anyone who turns Secure Boot off again: \
+                     {remedy}"
+                ),
+            )),
+            None => Some(Finding::unexamined(
+                None,
+                format!(
+                    "its stale TPM enrolment may have been made while Secure Boot was off: {remedy}"
+                ),
+            )),
+        }
+    }
 
-        let findings: Vec<_> = stale.filter_map(finding).collect();
-        findings.into_iter().for_each(|finding| volume.add_finding(finding));
+    /// Returns what is recorded about the enrolment with this identity.
+    fn enrolment(&self, identity: &str) -> Option<&KnownEnrolment> {
+        self.0.as_ref()?.get(identity)
     }
 
     /// Returns why the volume's stale enrolments must not be replaced, if there is a reason.
     /// `is_local` is true for a request by an administrator of the machine, who can inspect it.
-    pub(crate) fn objection(
+    pub(crate) fn find_objection(
         &self,
         volume: &Volume,
         has_secure_boot: bool,
         is_local: bool,
     ) -> Option<&'static str> {
-        let had_pin = self.0.iter().flat_map(BTreeMap::values).any(|known| known.has_pin);
+        let had_pin = self.0.iter().flat_map(BTreeMap::values).any(|enrolment| enrolment.has_pin);
         if had_pin && !volume.protectors.iter().any(|protector| protector.kind.is_tpm_with_pin()) {
             return Some(
                 "the TPM is not enrolled again, because the PIN was removed from its enrolment: \
@@ -104,23 +117,24 @@ impl TpmHistory {
             );
         }
 
-        let mut stale =
-            enrolments(volume).filter(|(_, protector)| protector.kind.tpm_repair().is_some());
-        stale.find_map(|(identity, _)| {
-            match self.0.as_ref().and_then(|history| history.get(&identity)) {
-                _ if is_local => None,
+        if is_local {
+            return None;
+        }
+
+        enrolments(volume).filter(|(_, protector)| protector.kind.tpm_repair().is_some()).find_map(
+            |(identity, _)| match self.enrolment(&identity) {
                 None => Some(
                     "the order to enrol the TPM is refused, because its stale enrolment was never \
                      seen to work: check its token (cryptsetup luksDump), and run holdfast-agent \
                      protect --tpm2",
                 ),
-                Some(known) if known.had_secure_boot && !has_secure_boot => Some(
+                Some(enrolment) if enrolment.had_secure_boot && !has_secure_boot => Some(
                     "the order to enrol the TPM is refused, because Secure Boot was turned off: \
                      turn it on again",
                 ),
                 Some(_) => None,
-            }
-        })
+            },
+        )
     }
 }
 
@@ -171,7 +185,8 @@ mod tests {
             let mut history = TpmHistory::default();
             history.observe(&before, true);
             history.observe(&now, has_secure_boot);
-            [false, true].map(|local| history.objection(&now, has_secure_boot, local).is_none())
+            [false, true]
+                .map(|local| history.find_objection(&now, has_secure_boot, local).is_none())
         };
 
         assert_eq!(accepted(volume(ProtectorType::Tpm, 1), stale(1), true), [true, true]);

@@ -17,7 +17,10 @@ use crate::volume::{Progress, UnlockSecret, VolumeProvider};
 const RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
 
 /// The outcome of an encryption task.
-type EncryptionOutcome = (VolumeId, Result<(), VolumeError>);
+struct EncryptionOutcome {
+    volume: VolumeId,
+    result: Result<(), VolumeError>,
+}
 
 struct Encryption {
     task: AbortHandle,
@@ -50,17 +53,20 @@ impl Encryptions {
         from: Progress,
     ) {
         let progress = Arc::new(Mutex::new(from));
-        let shared = Arc::clone(&progress);
+        let task_progress = Arc::clone(&progress);
         let path = path.to_owned();
 
         let task = self.tasks.spawn(async move {
-            let note_progress = move |progress| *shared.lock() = progress;
-            let mut outcome = provider.resume_encryption(&path, &unlock, &note_progress).await;
-            if outcome.is_ok() {
-                // Write the tokens now, which the new header could not hold during the encryption.
-                outcome = provider.recover(&path).await.map(drop);
+            let note_progress = move |progress| *task_progress.lock() = progress;
+            let mut result = provider.resume_encryption(&path, &unlock, &note_progress).await;
+            // The new header could not hold the tokens during the encryption, so `recover` writes
+            // them now.
+            if result.is_ok()
+                && let Err(error) = provider.recover(&path).await
+            {
+                result = Err(error);
             }
-            (id, outcome)
+            EncryptionOutcome { volume: id, result }
         });
 
         self.running.insert(id, Encryption { task, progress });
@@ -91,27 +97,27 @@ impl Encryptions {
     /// Waits until an encryption finishes. Never completes if none is running.
     pub(super) async fn next_finished(&mut self) {
         match self.tasks.join_next().await {
-            Some(finished) => self.record_outcome(finished.ok()),
+            Some(join_result) => self.record_outcome(join_result.ok()),
             None => std::future::pending().await,
         }
     }
 
     /// Collects the outcomes of finished tasks without waiting.
     pub(super) fn reap_finished(&mut self) {
-        while let Some(finished) = self.tasks.try_join_next() {
-            self.record_outcome(finished.ok());
+        while let Some(join_result) = self.tasks.try_join_next() {
+            self.record_outcome(join_result.ok());
         }
     }
 
-    fn record_outcome(&mut self, finished: Option<EncryptionOutcome>) {
-        match finished {
-            Some((id, outcome)) => {
-                self.running.remove(&id);
-                if let Err(error) = outcome {
-                    self.failed.insert(id, Failure { error, noticed_at: None });
+    fn record_outcome(&mut self, outcome: Option<EncryptionOutcome>) {
+        match outcome {
+            Some(EncryptionOutcome { volume, result }) => {
+                self.running.remove(&volume);
+                if let Err(error) = result {
+                    self.failed.insert(volume, Failure { error, noticed_at: None });
                 }
             }
-            // The task panicked, so its volume is unknown.
+            // A task that panicked does not return its volume, so every finished task is removed.
             None => self.running.retain(|_, encryption| !encryption.task.is_finished()),
         }
     }
@@ -120,6 +126,6 @@ impl Encryptions {
 /// Returns true if `time` has elapsed since `since_ms`. If the clock was set back, the elapsed time
 /// is unknown and the result is true.
 pub(super) fn has_elapsed(since_ms: u64, time: Duration, now: Timestamp) -> bool {
-    let passed = now.as_millis().checked_sub(since_ms);
-    passed.is_none_or(|passed| u128::from(passed) >= time.as_millis())
+    let elapsed_ms = now.as_millis().checked_sub(since_ms);
+    elapsed_ms.is_none_or(|elapsed_ms| u128::from(elapsed_ms) >= time.as_millis())
 }

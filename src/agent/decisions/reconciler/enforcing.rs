@@ -31,8 +31,8 @@ pub(super) struct PinRefusal {
 pub(super) struct EnforcementState {
     /// The volumes that no administrator of the machine has named.
     unrequested: Vec<PathBuf>,
-    /// The last refusal by Windows for each volume. A report is made before the next attempt, and
-    /// must still contain it.
+    /// The last refusal by Windows for each volume. It is kept because a report is sent before the
+    /// next attempt, and that report must still contain the refusal.
     refusals: BTreeMap<VolumeId, WaitReason>,
     /// Windows' refusals to add a PIN, with their time.
     pub(super) pin_refusals: BTreeMap<VolumeId, PinRefusal>,
@@ -55,14 +55,16 @@ where
 
     /// Returns the end of the device's grace period by the local clock; `None` if it has ended.
     pub fn grace_ends(&self) -> Option<Timestamp> {
-        let (_, ends) = self.parts.servers.policy()?;
-        Some(ends).filter(|ends| *ends > self.parts.clock.now())
+        let ends = self.parts.servers.policy()?.grace_ends;
+        (ends > self.parts.clock.now()).then_some(ends)
     }
 
     pub(super) fn demands(&self, volume: &Volume, id: VolumeId) -> Demands {
         let record = self.record(id, None);
-        let rules = self.parts.servers.policy().map(|(rules, _)| rules);
+        let rules = self.parts.servers.policy().map(|policy| policy.rules);
         let is_reporting = self.postpones_encryption || self.parts.spool.report().is_some();
+        let is_exempt =
+            self.parts.servers.exemptions().exempt_id(self.device.id, volume, id).is_some();
 
         Demands {
             is_current: rules.is_some() && !is_reporting,
@@ -73,20 +75,15 @@ where
                 || !self.enforcement.unrequested.contains(&volume.path),
             other_owner: self.other_owner(volume),
             is_removable: volume.kind == VolumeKind::RemovableData,
-            is_exempt: self
-                .parts
-                .servers
-                .exemptions()
-                .exempt_id(self.device.id, volume, id)
-                .is_some(),
+            is_exempt,
             is_key_disclosed: self.deferred_until(&record).is_some(),
             history: record.protection,
             now: self.parts.clock.now(),
         }
     }
 
-    /// Returns true if the volume's key is from before the encryption, so that only a new key
-    /// brings a key package.
+    /// Returns true if the volume needs a new key in order to escrow a key package. The current key
+    /// was escrowed before the encryption, when no key package existed.
     pub(super) fn needs_key_package(&self, volume: &Volume, record: &VolumeRecord) -> bool {
         if !matches!(volume.state, VolumeState::Protected | VolumeState::Suspended)
             || record.version_without_package != Some(record.known)
@@ -113,21 +110,32 @@ where
             _ => return None,
         };
 
-        let policy = |reason: &str| Some(WaitReason::Policy(reason.to_owned()));
-        match demands.rules.encryption(volume.kind) {
-            _ if demands.is_exempt => Some(WaitReason::ExemptionEnd),
-            Some(Requirement::Forbidden) => policy("the policy forbids its encryption"),
-            None if !demands.is_requested => policy("the policy does not require its encryption"),
-            _ if is_blocked && demands.may_postpone() => Some(self.grace_period()),
-            _ => None,
+        if demands.is_exempt {
+            return Some(WaitReason::ExemptionEnd);
         }
+
+        let policy_wait_reason = |reason: &str| Some(WaitReason::Policy(reason.to_owned()));
+        match demands.rules.encryption(volume.kind) {
+            Some(Requirement::Forbidden) => {
+                return policy_wait_reason("the policy forbids its encryption");
+            }
+            None if !demands.is_requested => {
+                return policy_wait_reason("the policy does not require its encryption");
+            }
+            _ => {}
+        }
+
+        if is_blocked && demands.may_postpone() {
+            return Some(self.grace_period());
+        }
+        None
     }
 
     /// Returns the volume's key if it is verified, is the servers' newest, and has a receipt.
     pub(super) fn escrowed_key(&self, id: VolumeId) -> Result<Option<EscrowedKey>, ReconcileError> {
         let record = self.record(id, None);
-        let verified = record.verification.as_ref().map(|verification| verification.protector);
-        let newest = record.receipt.filter(|newest| Some(*newest) == verified);
+        let verified_id = record.verification.as_ref().map(|verification| verification.protector);
+        let newest = record.receipt.filter(|newest| Some(*newest) == verified_id);
 
         let key = self.parts.spool.escrowed_key(id, record.known())?;
         Ok(key.filter(|key| Some(key.protector()) == newest))
@@ -161,26 +169,28 @@ where
             self.enforcement.refusals.remove(&id);
         }
 
-        // Only a change that the agent may just have made is attributed to it.
+        // The agent can only just have changed the unlock methods of a volume that was unprotected
+        // or lacked a regular unlock method. Any other change has an unknown author.
         let may_have_changed = !is_protected(volume) || volume.lacks_regular_unlock();
-        let changed = match self.parts.provider.inspect(&volume.path).await {
-            Ok(changed) => changed,
+        let volume_after = match self.parts.provider.inspect(&volume.path).await {
+            Ok(volume_after) => volume_after,
             Err(error) => return Ok(self.last_known_report(&volume.path, &error)),
         };
 
         let mut record = self.record(id, None);
-        record.protection.observe(&changed, self.parts.clock.now());
+        record.protection.observe(&volume_after, self.parts.clock.now());
         let author = if may_have_changed { Author::Agent } else { Author::Unknown };
-        record.observe_unlock_methods(&changed, author, self.parts.clock.now());
+        record.observe_unlock_methods(&volume_after, author, self.parts.clock.now());
         self.parts.volume_store.put(record)?;
 
         Ok(match (&volume.state, waiting) {
-            // If the encryption has just ended, the next poll adds the key package first.
+            // Report the state from before this step, even if the encryption has just ended. The
+            // next poll then adds the key package before the volume is reported as protected.
             (
                 VolumeState::Encrypting(progress),
                 WaitReason::Nothing | WaitReason::Encryption { .. },
             ) => self.report(volume, id, (*progress).into()),
-            (_, waiting) => self.report(&changed, id, waiting),
+            (_, waiting) => self.report(&volume_after, id, waiting),
         })
     }
 
@@ -200,7 +210,8 @@ where
             return Ok(WaitReason::Retry(reason.to_owned()));
         };
 
-        Ok(match self.parts.provider.enforce(&volume.path, key, demands).await? {
+        let enforcement = self.parts.provider.enforce(&volume.path, key, demands).await?;
+        Ok(match enforcement {
             Enforcement::Done => WaitReason::Nothing,
             Enforcement::Encrypting(progress) => progress.into(),
             Enforcement::Pin => match self.enforcement.pin_refusals.get(&id) {
@@ -218,8 +229,8 @@ where
     }
 
     /// Adds the startup PIN that a user has chosen. The next round turns protection on, and
-    /// replaces a disclosed key that has waited for the PIN. Only a `typed_key` of the volume
-    /// permits the change of an existing PIN.
+    /// replaces a disclosed key whose rotation was waiting for the PIN. Changing an existing PIN
+    /// requires a recovery key of the volume in `typed_key`.
     ///
     /// # Errors
     /// Fails if the volume is not waiting for a PIN, the PIN is invalid, or Windows refuses it.
@@ -260,6 +271,7 @@ where
             record.protection.end_suspension();
         }
 
-        Ok(self.parts.volume_store.put(record)?)
+        self.parts.volume_store.put(record)?;
+        Ok(())
     }
 }

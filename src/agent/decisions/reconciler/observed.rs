@@ -25,15 +25,17 @@ where
     /// Returns the id of a volume. For an unencrypted volume, this is the id assigned in the volume
     /// state store, or a new id.
     pub(super) fn id_of(&self, volume: &Volume) -> VolumeId {
-        let planned = || {
-            let mut records = self.parts.volume_store.records();
-            // A record marked as encrypted belongs to another disk that was at this path before.
-            let planned = records.find(|record| record.path == volume.path && !record.encrypted);
-            planned.map(|record| record.volume)
-        };
-        let minted = || VolumeId::new(uuid::Uuid::new_v4());
+        if let Some(id) = volume.id {
+            return id;
+        }
 
-        volume.id.or_else(planned).unwrap_or_else(minted)
+        // Only an unencrypted volume has no id. A record for this path that is marked as encrypted
+        // must therefore belong to a disk that was at this path earlier, and is skipped.
+        self.parts
+            .volume_store
+            .records()
+            .find(|record| record.path == volume.path && !record.encrypted)
+            .map_or_else(|| VolumeId::new(uuid::Uuid::new_v4()), |record| record.volume)
     }
 
     pub(super) async fn observe(
@@ -42,6 +44,9 @@ where
         id: VolumeId,
     ) -> Result<ObservedState, ReconcileError> {
         let mut record = self.record(id, Some(&volume.path));
+
+        // If the volume's record is missing but its receipts exist, continue from the newest
+        // version that has a receipt.
         if self.parts.volume_store.get(id).is_none()
             && let Some(newest) = self.parts.spool.receipts_of(id)?.last()
         {
@@ -58,7 +63,8 @@ where
         }
         if P::ENFORCES_POLICY {
             record.protection.observe(volume, self.parts.clock.now());
-            // The planner only maintains the key, which such a volume accepts in every phase.
+            // The operating system encrypts this volume and accepts keys in every phase. The
+            // planner only has to maintain the key, so it is told that the volume is encrypted.
             if !matches!(phase, EncryptionPhase::Unusable(_)) {
                 phase = EncryptionPhase::Encrypted;
             }
@@ -67,34 +73,31 @@ where
         let receipt = record.receipt.map(|id| KeyName { id, version: record.known() });
         let on_volume = recovery_keys(volume);
         self.load_saved_key(volume, id, receipt, &on_volume).await;
-        let verified_key = self.verified_key(volume, id, &mut record, &on_volume).await;
+        let verified_key = self.check_verified_key(volume, id, &mut record, &on_volume).await;
         self.parts.volume_store.put(record.clone())?;
 
-        let in_memory = self.keys_in_memory.get(&id).filter(|key| !key.failed_verification);
-        let key_unlocks = in_memory.is_some_and(|key| key.verification.is_some());
+        let key_in_memory = self.keys_in_memory.get(&id).filter(|key| !key.failed_verification);
+        let key_unlocks = key_in_memory.is_some_and(|key| key.verification.is_some());
         let availability = self.parts.unlocks.availability(volume, id);
+        let can_add_method = key_unlocks || availability.can_unlock;
         let is_encrypted = phase == EncryptionPhase::Encrypted;
         let was_escrowed = on_volume
             .iter()
             .any(|key| record.receipt == Some(key.id) || self.has_receipt(id, key.version));
-        let exposed =
+        let disclosed_keys =
             if is_encrypted { self.removable_disclosed_keys(volume, id).await } else { Vec::new() };
 
         Ok(ObservedState {
             phase,
-            on_volume: [on_volume, exposed].concat(),
+            on_volume: [on_volume, disclosed_keys].concat(),
             was_escrowed,
-            unlock_method_due: is_encrypted
-                && availability.unlock_method_pending
-                && (key_unlocks || availability.can_unlock),
-            admin_key_due: is_encrypted
-                && is_admin_due(volume, &availability)
-                && (key_unlocks || availability.can_unlock),
+            unlock_method_due: is_encrypted && availability.unlock_method_pending && can_add_method,
+            admin_key_due: is_encrypted && is_admin_due(volume, &availability) && can_add_method,
             receipt,
             server_version: record.known(),
             verified: verified_key?,
             escrow_pending: self.parts.spool.waiting().any(|entry| entry.sealed.volume() == id),
-            key_in_memory: in_memory.map(|key| key.name),
+            key_in_memory: key_in_memory.map(|key| key.name),
             rotation_due: record.is_rotation_due() || self.needs_key_package(volume, &record),
         })
     }
@@ -102,20 +105,21 @@ where
     /// Returns the disclosed recovery passwords that the agent did not create and may remove. Like
     /// an older key of the agent, each is removed once a new key unlocks the volume.
     async fn removable_disclosed_keys(&self, volume: &Volume, id: VolumeId) -> Vec<KeyName> {
-        let disclosed = self.disclosed_foreign_keys(volume, id);
+        let disclosed_keys = self.disclosed_foreign_keys(volume, id);
 
-        // A failed check must not hold up the agent's own key. The check is repeated, and its
-        // result is reported, once that key needs no further step.
-        if disclosed.is_empty()
+        // If the permission check fails, the disclosed passwords are left out, so that they do not
+        // delay the work on the agent's own key. `remove_foreign_keys` repeats the check later and
+        // reports its result.
+        if disclosed_keys.is_empty()
             || self.check_change(volume, Change::RemoveDisclosedForeignKey).await.is_err()
         {
             return Vec::new();
         }
-        disclosed.into_iter().map(|id| KeyName { id, version: KeyVersion::NONE }).collect()
+        disclosed_keys.into_iter().map(|id| KeyName { id, version: KeyVersion::NONE }).collect()
     }
 
-    /// Restores the token of the last verified key if only the token was removed, because the key
-    /// still unlocks the volume. Returns true if it was restored.
+    /// Restores the token of the last verified key if the token was removed but the key slot was
+    /// not, because the key then still unlocks the volume. Returns true if the token was restored.
     pub(super) async fn restore_token(
         &self,
         volume: &Volume,
@@ -173,8 +177,9 @@ where
                 self.keys_in_memory.insert(id, plaintext);
             }
             Ok(None) => {}
-            // The saved key may be the only one, whatever the local state shows. It is wiped once
-            // another key is generated or no work remains.
+            // The saved key does not match the local state, but may still be the only key of the
+            // encrypted data, so it stays on disk. It is wiped once another key is generated or no
+            // work remains.
             Ok(Some(_)) if !matches!(volume.state, VolumeState::Plain { .. }) => {}
             // The saved key belongs to an encryption that never started.
             Ok(Some(_)) => {
@@ -200,7 +205,7 @@ where
 
     /// Returns the verified key if its slot is unchanged since the verification. The slot is
     /// checked at the configured interval.
-    async fn verified_key(
+    async fn check_verified_key(
         &mut self,
         volume: &Volume,
         id: VolumeId,
@@ -215,15 +220,22 @@ where
         let is_due = has_elapsed(verification.verified_at_ms, self.options.verify_interval, now)
             || self.verification_due.contains(&id);
 
-        if let Some(key) = self.keys_in_memory.get(&id).filter(|key| key.name == name) {
-            // A key that is in memory is verified again directly: after a restart, and when
-            // verification is due.
-            return Ok((key.verification.is_some() && !is_due).then_some(name));
+        if let Some(key) = self.keys_in_memory.get(&id)
+            && key.name == name
+        {
+            // A key that is in memory needs no fingerprint check. After a restart, or when
+            // verification is due, it is reported as unverified, so that the planner tests the key
+            // itself.
+            let is_verified = key.verification.is_some() && !is_due;
+            return Ok(is_verified.then_some(name));
         }
 
-        // snapd removes the earlier key when it adds the new one.
-        let is_added = |key: &PlaintextKey| on_volume.contains(&key.name);
-        if volume.is_managed_by_snapd() && self.keys_in_memory.get(&id).is_some_and(is_added) {
+        // snapd removes the earlier key when it adds the new one, so the missing earlier key is
+        // expected and is not reported as a problem.
+        if volume.is_managed_by_snapd()
+            && let Some(key) = self.keys_in_memory.get(&id)
+            && on_volume.contains(&key.name)
+        {
             record.verification = None;
             return Ok(None);
         }
@@ -238,7 +250,8 @@ where
                 | Err(VolumeError::VerificationFailed { .. } | VolumeError::NotAgentKey { .. }) => {
                     Some("has changed")
                 }
-                // This error is no evidence about the key, so the check is repeated later.
+                // Any other error does not show whether the key has changed, so the check is
+                // repeated later.
                 Err(error) => return Err(error.into()),
             }
         } else if volume.key_status(name.id) == Some(KeyStatus::Changed) {
@@ -278,8 +291,11 @@ where
 
 /// Returns true if a key was being added when the agent or cryptsetup exited.
 pub(super) fn has_incomplete_key(volume: &Volume) -> bool {
-    let mut own_keys = volume.protectors.iter().filter_map(|protector| protector.own);
-    own_keys.any(|key| key.status == KeyStatus::Incomplete)
+    volume
+        .protectors
+        .iter()
+        .filter_map(|protector| protector.own)
+        .any(|key| key.status == KeyStatus::Incomplete)
 }
 
 fn is_admin_due(volume: &Volume, availability: &UnlockAvailability) -> bool {
@@ -292,13 +308,17 @@ fn is_admin_due(volume: &Volume, availability: &UnlockAvailability) -> bool {
 
 /// Returns the agent's recovery keys that are on the volume.
 fn recovery_keys(volume: &Volume) -> Vec<KeyName> {
-    let protectors =
-        volume.protectors.iter().filter(|protector| protector.kind == ProtectorType::RecoveryKey);
-    let present = protectors.filter_map(|protector| match protector.own {
-        Some(AgentKey { name, status: KeyStatus::Present | KeyStatus::Incomplete }) => Some(name),
-        Some(AgentKey { status: KeyStatus::Changed, .. }) | None => None,
-    });
-    present.collect()
+    volume
+        .protectors
+        .iter()
+        .filter(|protector| protector.kind == ProtectorType::RecoveryKey)
+        .filter_map(|protector| match protector.own {
+            Some(AgentKey { name, status: KeyStatus::Present | KeyStatus::Incomplete }) => {
+                Some(name)
+            }
+            Some(AgentKey { status: KeyStatus::Changed, .. }) | None => None,
+        })
+        .collect()
 }
 
 fn phase(state: &VolumeState) -> EncryptionPhase {

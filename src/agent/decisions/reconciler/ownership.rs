@@ -11,12 +11,15 @@ use crate::volume::{Change, KeyName, KeyStatus, Volume, VolumeProvider};
 
 /// Returns the recovery keys and admin keys of any agent that are on a volume.
 fn agent_keys(volume: &Volume) -> Vec<KeyName> {
-    let keys = volume.protectors.iter().filter_map(|protector| {
-        let key = protector.own?;
+    let mut keys = Vec::new();
+    for protector in &volume.protectors {
+        let Some(key) = protector.own else { continue };
         let has_no_slot = key.status == KeyStatus::Incomplete && protector.slot.is_none();
-        (!has_no_slot).then_some(key.name)
-    });
-    keys.collect()
+        if !has_no_slot {
+            keys.push(key.name);
+        }
+    }
+    keys
 }
 
 impl<P, S, U> Reconciler<P, S, U>
@@ -47,62 +50,75 @@ where
 
         let is_taken_over = keys.iter().all(|key| record.taken_over.contains(&key.id));
         // A system that was installed into an existing volume, or copied from an image, has
-        // replaced the earlier one. If it has lost a key there, another system uses the volume too.
+        // replaced the earlier system and may replace its keys. This holds only until the system
+        // has verified a key of its own: if that key later disappears, another system uses the
+        // volume too.
         let is_new_system =
             volume.kind == VolumeKind::OperatingSystem && record.verification.is_none();
         if is_taken_over || is_new_system || self.has_own_key(volume, id, &keys) {
             return None;
         }
 
-        let known = self.parts.servers.other_keys();
-        if keys.iter().any(|key| known.in_use.contains(&key.id)) {
+        let other_keys = self.parts.servers.other_keys();
+        if keys.iter().any(|key| other_keys.in_use.contains(&key.id)) {
             return Some(OtherOwner::Active);
         }
 
-        let recovery: Vec<_> = keys.iter().filter(|key| !key.is_admin()).collect();
-        // The other system may have run since a response that was saved before this agent started.
+        let recovery_keys: Vec<_> = keys.iter().filter(|key| !key.is_admin()).collect();
+        // Trust the list of replaceable keys only after a report was accepted in this run. A list
+        // that was saved before the agent started may be out of date, because the other system may
+        // have run since.
         let is_abandoned = self.report == Some(Ok(()))
-            && !recovery.is_empty()
-            && recovery.iter().all(|key| known.replaceable.contains(&key.id));
+            && !recovery_keys.is_empty()
+            && recovery_keys.iter().all(|key| other_keys.replaceable.contains(&key.id));
         let is_unescrowed = keys.iter().any(|key| record.adding == Some(key.version.get()));
-        (!is_abandoned && !is_unescrowed).then_some(OtherOwner::Unconfirmed)
+        if is_abandoned || is_unescrowed {
+            return None;
+        }
+
+        Some(OtherOwner::Unconfirmed)
     }
 
-    /// Returns true if one of the `keys` on a volume shows that this system manages it. A
-    /// system that takes a volume over may leave an admin key or a changed slot behind, so
-    /// these count only if no other recovery key is there.
+    /// Returns true if one of the `keys` on a volume shows that this system manages it. An intact
+    /// recovery key of this system is enough. An admin key or a changed slot counts only if no
+    /// other system's recovery key is present, because either may be left over from before another
+    /// system took the volume over.
     fn has_own_key(&self, volume: &Volume, id: VolumeId, keys: &[KeyName]) -> bool {
-        let recovery = keys.iter().filter(|key| !key.is_admin());
         let (own_keys, other_keys): (Vec<&KeyName>, Vec<_>) =
-            recovery.partition(|key| self.is_own(id, **key));
+            keys.iter().filter(|key| !key.is_admin()).partition(|key| self.is_own(id, **key));
 
-        let is_intact = |key: &&KeyName| volume.key_status(key.id) != Some(KeyStatus::Changed);
-        let has_own_admin_key = || {
-            let admin = self.parts.unlocks.availability(volume, id).admin;
-            keys.iter().any(|key| admin == AdminKeyStatus::Stored(key.id))
-        };
+        if own_keys.iter().any(|key| volume.key_status(key.id) != Some(KeyStatus::Changed)) {
+            return true;
+        }
+        if !other_keys.is_empty() {
+            return false;
+        }
+        if !own_keys.is_empty() {
+            return true;
+        }
 
-        own_keys.iter().any(is_intact)
-            || (other_keys.is_empty() && (!own_keys.is_empty() || has_own_admin_key()))
+        let admin = self.parts.unlocks.availability(volume, id).admin;
+        keys.iter().any(|key| admin == AdminKeyStatus::Stored(key.id))
     }
 
     /// Returns true if the local state shows that this system created a recovery key.
     fn is_own(&self, id: VolumeId, key: KeyName) -> bool {
         let record = self.record(id, None);
-        let verified = record.verification.map(|verification| verification.protector);
-        let in_memory = self.keys_in_memory.get(&id).map(|plaintext| plaintext.name.id);
+        let verified_id = record.verification.map(|verification| verification.protector);
+        let id_in_memory = self.keys_in_memory.get(&id).map(|plaintext| plaintext.name.id);
+        if [verified_id, record.receipt, record.lost, id_in_memory].contains(&Some(key.id)) {
+            return true;
+        }
 
         let spool = &self.parts.spool;
-        let mut spooled = spool.waiting().chain(spool.refused());
-        // Without a readable receipt, the servers' response decides.
-        let has_receipt = || {
-            let receipt = spool.escrowed_key(id, key.version);
-            matches!(receipt, Ok(Some(escrowed)) if escrowed.protector() == key.id)
-        };
+        if spool.waiting().chain(spool.refused()).any(|entry| entry.sealed.protector() == key.id) {
+            return true;
+        }
 
-        [verified, record.receipt, record.lost, in_memory].contains(&Some(key.id))
-            || spooled.any(|entry| entry.sealed.protector() == key.id)
-            || has_receipt()
+        // A key without a readable receipt does not count as this system's own. The caller then
+        // decides by the servers' response.
+        let receipt = spool.escrowed_key(id, key.version);
+        matches!(receipt, Ok(Some(escrowed)) if escrowed.protector() == key.id)
     }
 
     /// Returns the wait reason of a volume that belongs to another system. A secret that was
@@ -123,6 +139,7 @@ where
         let Some(id) = volume.id else { return Ok(()) };
         let mut record = self.record(id, Some(&volume.path));
         record.taken_over = agent_keys(volume).iter().map(|key| key.id).collect();
-        Ok(self.parts.volume_store.put(record)?)
+        self.parts.volume_store.put(record)?;
+        Ok(())
     }
 }

@@ -27,16 +27,21 @@ where
         self.report.as_ref().map(|outcome| outcome.as_ref().copied().map_err(String::as_str))
     }
 
-    /// Returns until when a volume's disclosed key waits for a new passphrase, in milliseconds
-    /// since the Unix epoch; `None` if it does not, or a rotation is under way for another reason.
+    /// Returns the time until which a volume's disclosed key is kept so that the user can set a new
+    /// passphrase, in milliseconds since the Unix epoch. Returns `None` if no rotation is deferred,
+    /// or if a rotation is already due for another reason.
     pub fn deferred_until(&self, record: &VolumeRecord) -> Option<u64> {
-        let key = record.verification.as_ref().filter(|_| !record.is_rotation_due())?.protector;
+        if record.is_rotation_due() {
+            return None;
+        }
+
+        let key = record.verification.as_ref()?.protector;
         self.parts.servers.deferrals().until_ms(record.volume, key)
     }
 
-    /// Requests a rotation if the volume's key has reached its maximum age. Only the response to a
-    /// report may cause this: until then, the agent does not know whether a user who has forgotten
-    /// the passphrase depends on that key.
+    /// Requests a rotation if the volume's key has reached its maximum age. Call this only while
+    /// handling the response to a report: without that response, the agent does not know whether
+    /// the key was disclosed to a user who still depends on it.
     pub(super) fn request_rotation_by_age(
         &mut self,
         volume: VolumeId,
@@ -44,8 +49,9 @@ where
         let Some(mut record) = self.parts.volume_store.get(volume).cloned() else { return Ok(()) };
 
         let now = self.parts.clock.now();
-        if let (Some(max_age), Some(since)) = (self.options.rotate_after, record.escrowed_at_ms)
-            && has_elapsed(since, max_age, now)
+        if let Some(max_age) = self.options.rotate_after
+            && let Some(escrowed_at_ms) = record.escrowed_at_ms
+            && has_elapsed(escrowed_at_ms, max_age, now)
             && self.deferred_until(&record).is_none()
         {
             record.request_rotation(RotationCause::Age, now);
@@ -57,7 +63,8 @@ where
 
     /// Spools a compliance report, replacing any pending one. The next round delivers it.
     pub fn put_report(&mut self, report: v1::ReportComplianceRequest) -> Result<(), SpoolError> {
-        self.parts.spool.put_report(report, self.parts.clock.now()).map(drop)
+        self.parts.spool.put_report(report, self.parts.clock.now())?;
+        Ok(())
     }
 
     /// Requests a rotation of the volume's key in the next round. Returns false if the volume is

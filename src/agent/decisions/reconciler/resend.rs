@@ -13,30 +13,32 @@ where
     S: Servers + Sync,
     U: UnlockProvider,
 {
-    /// Spools the kept request of the key that is verified on a volume, if the servers' `newest`
-    /// key is older. Returns true if it did.
+    /// Spools the stored escrow request of the volume's verified key again, if the servers'
+    /// `newest` key is older than the verified key. Returns true if the request was spooled.
     pub(super) fn resend_if_lost(
         &mut self,
         volume: VolumeId,
         newest: Option<KeyName>,
     ) -> Result<bool, ReconcileError> {
         let mut record = self.record(volume, None);
-        let on_servers = newest.map_or(KeyVersion::NONE, |newest| newest.version);
-        let lost = record
-            .verification
-            .as_ref()
-            .filter(|verification| verification.version > on_servers.get());
-        let Some(key) = lost.map(|verification| verification.protector) else { return Ok(false) };
+        let Some(verification) = &record.verification else { return Ok(false) };
+        let key = verification.protector;
+        let server_version = newest.map_or(KeyVersion::NONE, |newest| newest.version);
+        if verification.version <= server_version.get() {
+            return Ok(false);
+        }
 
-        // After a rejection, the next attempt follows a restart: a later restore may have the
-        // epoch.
+        // A key that the servers have rejected is tried again only after the agent restarts. By
+        // then they may have been restored from a backup that has the key's escrow epoch.
         if newest.is_some_and(|newest| newest.id == key) || self.resend_attempts.contains(&key) {
             return Ok(false);
         }
 
-        let kept = self.parts.spool.kept(volume, key);
-        // Another cluster would store a key that it can never decrypt.
-        let Some(sealed) = kept.filter(|sealed| self.parts.servers.is_cluster(sealed.cluster()))
+        let kept_request = self.parts.spool.kept(volume, key);
+        // Send the request only to the cluster that it was encrypted for. Any other cluster would
+        // store a key that it can never decrypt.
+        let Some(sealed) =
+            kept_request.filter(|sealed| self.parts.servers.is_cluster(sealed.cluster()))
         else {
             self.resend_attempts.insert(key);
             return Ok(false);

@@ -66,6 +66,9 @@ impl From<Progress> for WaitReason {
     }
 }
 
+/// The code of a failure that has no Windows error code.
+const NO_ERROR_CODE: u32 = 0;
+
 /// The description of a volume that is waiting for a PIN.
 const PIN_MESSAGE: &str = "it is waiting for the user to choose a startup PIN";
 
@@ -78,12 +81,12 @@ impl WaitReason {
             Self::Person(reason)
             | Self::Volume(reason)
             | Self::Retry(reason)
-            | Self::Inspection(reason) => Some(VolumeFailure::lossy(0, reason)),
+            | Self::Inspection(reason) => Some(VolumeFailure::lossy(NO_ERROR_CODE, reason)),
             Self::OtherSystem(owner @ OtherOwner::Unconfirmed) => {
-                Some(VolumeFailure::lossy(0, owner.reason()))
+                Some(VolumeFailure::lossy(NO_ERROR_CODE, owner.reason()))
             }
-            Self::Tpm(reason) => Some(VolumeFailure::lossy(0, reason)),
-            Self::Pin => Some(VolumeFailure::lossy(0, PIN_MESSAGE)),
+            Self::Tpm(reason) => Some(VolumeFailure::lossy(NO_ERROR_CODE, reason)),
+            Self::Pin => Some(VolumeFailure::lossy(NO_ERROR_CODE, PIN_MESSAGE)),
             _ => None,
         }
     }
@@ -103,7 +106,8 @@ impl WaitReason {
             | ReconcileError::WrongSecret => Self::Person(error.to_string()),
             // Without the escrow key, the recovery key cannot be encrypted.
             ReconcileError::EncryptKey(_) => Self::Escrow(Some(error.to_string())),
-            // Only an administrator can free up space.
+            // Retrying does not help with these errors: an administrator has to act, for example by
+            // freeing space in the header.
             ReconcileError::Volume(
                 VolumeError::NoFreeSlot { .. }
                 | VolumeError::NoFreeToken { .. }
@@ -221,16 +225,18 @@ where
     S: Servers + Sync,
     U: UnlockProvider,
 {
-    pub(super) fn waiting(&self, volume: &Volume, id: VolumeId, step: &Step) -> WaitReason {
+    pub(super) fn wait_reason_for_step(
+        &self,
+        volume: &Volume,
+        id: VolumeId,
+        step: &Step,
+    ) -> WaitReason {
+        let has_regular_unlock =
+            volume.protectors.iter().any(|protector| protector.opens_without_recovery());
         match step {
-            Step::Nothing
-                if !volume
-                    .protectors
-                    .iter()
-                    .any(|protector| protector.opens_without_recovery()) =>
-            {
-                // Without a key that unlocks the volume, no unlock method can be added, whatever
-                // the user supplies for that.
+            Step::Nothing if !has_regular_unlock => {
+                // Adding an unlock method needs a secret that already unlocks the volume. If the
+                // agent has no such secret, the user is asked for it first.
                 let can_unlock = self.keys_in_memory.contains_key(&id)
                     || self.parts.unlocks.availability(volume, id).can_unlock;
                 let error = if can_unlock {
@@ -267,9 +273,10 @@ where
             return None;
         }
 
-        let exempt_id = self.parts.servers.exemptions().exempt_id(self.device.id, volume, id);
-        if let Some(exempt) = exempt_id {
-            return Some(self.report(volume, exempt, WaitReason::ExemptionEnd));
+        if let Some(exempt_id) =
+            self.parts.servers.exemptions().exempt_id(self.device.id, volume, id)
+        {
+            return Some(self.report(volume, exempt_id, WaitReason::ExemptionEnd));
         }
 
         let is_postponed = self.postpones_encryption && *step == Step::BeginEncryption;
@@ -284,22 +291,22 @@ where
     ) -> VolumeReport {
         let record = self.parts.volume_store.get(id);
 
-        let encrypted = matches!(volume.state, VolumeState::Protected | VolumeState::Locked);
-        let is_present = |key: ProtectorId| {
-            let mut own_keys = volume.protectors.iter().filter_map(|protector| protector.own);
-            own_keys.any(|own_key| own_key.name.id == key && own_key.status == KeyStatus::Present)
-        };
-        let verification = record.and_then(|record| record.verification.as_ref());
-        let verification = verification.filter(|verification| is_present(verification.protector));
+        let is_encrypted = matches!(volume.state, VolumeState::Protected | VolumeState::Locked);
+        let verification = record
+            .and_then(|record| record.verification.as_ref())
+            .filter(|verification| is_key_present(volume, verification.protector));
 
-        // A lost key still has its receipt on disk.
-        let key_lost = verification.is_some_and(|verification| {
-            record.is_some_and(|record| record.lost == Some(verification.protector))
-        });
-        let escrowed = verification.is_some_and(|verification| {
-            record.is_some_and(|record| record.receipt == Some(verification.protector))
-                || self.has_receipt(id, KeyVersion::new(verification.version))
-        });
+        let mut key_lost = false;
+        let mut is_escrowed = false;
+        if let Some(record) = record
+            && let Some(verification) = verification
+        {
+            // `key_lost` is tracked separately, because a key that the servers have lost still has
+            // its receipt on disk and so counts as escrowed.
+            key_lost = record.lost == Some(verification.protector);
+            is_escrowed = record.receipt == Some(verification.protector)
+                || self.has_receipt(id, KeyVersion::new(verification.version));
+        }
 
         let mut opened_by = Vec::new();
         for protector in
@@ -314,13 +321,17 @@ where
         VolumeReport {
             path: volume.path.clone(),
             volume_id: Some(id),
-            protected: encrypted && escrowed && !key_lost,
+            protected: is_encrypted && is_escrowed && !key_lost,
             key_lost,
             key_id: verification.map(|verification| verification.protector),
             version: verification.map_or(0, |verification| verification.version),
             verified_at_ms: verification.map(|verification| verification.verified_at_ms),
             opened_by,
-            needs_person: if encrypted { self.needs_person(volume, id) } else { None },
+            needs_person: if is_encrypted {
+                self.reason_rotation_needs_person(volume, id)
+            } else {
+                None
+            },
             last_event: record.and_then(|record| record.last_event.clone()),
             waiting,
         }
@@ -328,16 +339,19 @@ where
 
     /// Returns the report for a volume that cannot be inspected, from its last known state.
     pub(super) fn last_known_report(&self, path: &Path, error: &VolumeError) -> VolumeReport {
-        let at_path = self.parts.volume_store.records().filter(|record| record.path == path);
-        // Other volumes may have been at this path earlier.
-        let last = at_path.max_by_key(|record| {
-            record.verification.as_ref().map(|verification| verification.verified_at_ms)
-        });
-        let verification = last.and_then(|record| record.verification.as_ref());
+        // Several volumes may have been at this path over time, so the most recently verified
+        // record is used.
+        let last_record =
+            self.parts.volume_store.records().filter(|record| record.path == path).max_by_key(
+                |record| {
+                    record.verification.as_ref().map(|verification| verification.verified_at_ms)
+                },
+            );
+        let verification = last_record.and_then(|record| record.verification.as_ref());
 
         VolumeReport {
             path: path.to_owned(),
-            volume_id: last.map(|record| record.volume),
+            volume_id: last_record.map(|record| record.volume),
             protected: false,
             key_lost: false,
             key_id: verification.map(|verification| verification.protector),
@@ -345,7 +359,7 @@ where
             verified_at_ms: verification.map(|verification| verification.verified_at_ms),
             opened_by: Vec::new(),
             needs_person: None,
-            last_event: last.and_then(|record| record.last_event.clone()),
+            last_event: last_record.and_then(|record| record.last_event.clone()),
             waiting: WaitReason::Inspection(error.to_string()),
         }
     }
@@ -356,7 +370,7 @@ where
         self.parts.spool.receipts_of(id).is_ok_and(|versions| versions.contains(&version))
     }
 
-    fn needs_person(&self, volume: &Volume, id: VolumeId) -> Option<String> {
+    fn reason_rotation_needs_person(&self, volume: &Volume, id: VolumeId) -> Option<String> {
         match self.parts.unlocks.availability(volume, id).admin {
             AdminKeyStatus::NotNeeded => None,
             AdminKeyStatus::Stored(stored)
@@ -372,6 +386,15 @@ where
             AdminKeyStatus::Impossible(reason) => Some(reason),
         }
     }
+}
+
+/// Returns true if this key of the agent is intact on the volume.
+fn is_key_present(volume: &Volume, key: ProtectorId) -> bool {
+    volume
+        .protectors
+        .iter()
+        .filter_map(|protector| protector.own)
+        .any(|own_key| own_key.name.id == key && own_key.status == KeyStatus::Present)
 }
 
 /// Returns instructions for the user if a superseded key may still unlock the volume.

@@ -11,7 +11,7 @@ use crate::state::unlock_changes::Author;
 use crate::volume::store::{RotationCause, VerificationRecord};
 use crate::volume::{
     AgentKey, Change, EncryptionPlan, KeyName, KeyStatus, KeyVerification, NewKey, Progress,
-    Protector, ProtectorType, UnlockOrigin, UnlockSecret, Volume, VolumeProvider, VolumeState,
+    ProtectorType, UnlockOrigin, UnlockSecret, Volume, VolumeProvider, VolumeState,
 };
 
 impl<P, S, U> Reconciler<P, S, U>
@@ -35,7 +35,7 @@ where
         match step {
             Step::GenerateKey(version) => self.generate_key(volume, id, observed, *version).await,
             Step::EscrowAgain(_) => self.escrow_again(volume, id).await,
-            Step::BeginEncryption => self.begin(volume, id).await,
+            Step::BeginEncryption => self.begin_encryption(volume, id).await,
             Step::AbandonEncryption => {
                 tracing::warn!(
                     path = %path.display(),
@@ -48,7 +48,8 @@ where
                 // The volume is unencrypted again, and keeps its assigned id.
                 let mut record = self.record(id, None);
                 record.encrypted = false;
-                Ok(self.parts.volume_store.put(record)?)
+                self.parts.volume_store.put(record)?;
+                Ok(())
             }
             Step::AddAdminKey => self.add_admin_key(volume, id).await,
             Step::AddUnlockMethod => self.add_unlock_method(volume, id).await,
@@ -57,28 +58,31 @@ where
                 let plaintext = self.key_in_memory(id)?;
                 let key = &plaintext.key;
                 let name = plaintext.name;
-                let added = self.parts.provider.add_recovery_key(path, &unlock, key, name).await;
+                let result = self.parts.provider.add_recovery_key(path, &unlock, key, name).await;
 
-                // Any earlier verification was of another slot, which has since been removed.
-                if added.is_ok()
+                // The key has just been written to a new slot and must be verified there. Any
+                // earlier verification was of a slot that has since been removed.
+                if result.is_ok()
                     && let Some(plaintext) = self.keys_in_memory.get_mut(&id)
                 {
                     plaintext.verification = None;
                 }
 
-                added.or_else(|error| self.failed_with_key(id, error))
+                match result {
+                    Ok(()) => Ok(()),
+                    Err(error) => self.fail_with_key(id, error),
+                }
             }
             Step::VerifyKey => {
                 let plaintext = self.key_in_memory(id)?;
                 match self.parts.provider.verify_key(path, &plaintext.key, plaintext.name).await {
                     Ok(verification) => self.record_verification(id, verification),
-                    Err(error) => self.failed_with_key(id, error),
+                    Err(error) => self.fail_with_key(id, error),
                 }
             }
             Step::RemoveKey(old) => {
                 let plaintext = self.key_in_memory(id)?;
-                let verification = plaintext.verification.as_ref();
-                let verification = verification.ok_or(ReconcileError::Bug(
+                let verification = plaintext.verification.as_ref().ok_or(ReconcileError::Bug(
                     "a key is being removed without a verified replacement",
                 ))?;
 
@@ -88,8 +92,10 @@ where
                     .await?;
                 self.parts.unlocks.forget_recovery(volume);
 
-                // The key was a disclosed recovery password that the agent did not create.
-                if old.version == KeyVersion::NONE {
+                // Only a disclosed recovery password that the agent did not create has no version.
+                // Its removal is reported as a change of the volume's unlock methods.
+                let was_foreign_key = old.version == KeyVersion::NONE;
+                if was_foreign_key {
                     self.finish_unlock_change(path).await;
                 }
                 Ok(())
@@ -97,8 +103,8 @@ where
             Step::Encrypt => {
                 let unlock = self.unlock_secret(volume, id).await?;
 
-                // Record this before encrypting: it distinguishes the volume from another disk that
-                // later appears at its path.
+                // Mark the record before the encryption starts. Otherwise `id_of` could give this
+                // volume's id to another unencrypted disk that later appears at the same path.
                 let mut record = self.record(id, None);
                 record.encrypted = true;
                 self.parts.volume_store.put(record)?;
@@ -130,7 +136,7 @@ where
     /// Marks the in-memory key as failed if the error shows that it does not unlock the volume. The
     /// replacement is generated in the next round, not in this one: a disk that fails to store keys
     /// would otherwise fill up with them.
-    fn failed_with_key(&mut self, id: VolumeId, error: VolumeError) -> Result<(), ReconcileError> {
+    fn fail_with_key(&mut self, id: VolumeId, error: VolumeError) -> Result<(), ReconcileError> {
         if let VolumeError::VerificationFailed { .. } | VolumeError::NotAgentKey { .. } = &error
             && let Some(plaintext) = self.keys_in_memory.get_mut(&id)
         {
@@ -153,17 +159,16 @@ where
         volume: &Volume,
         id: VolumeId,
     ) -> Result<Option<WaitReason>, ReconcileError> {
-        match self.encryptions.progress(id) {
-            Some(progress) => {
-                self.ensure_escrowed(volume, id).await?;
-                Ok(Some(progress.into()))
-            }
-            None => Ok(self.failure(volume, id)),
-        }
+        let Some(progress) = self.encryptions.progress(id) else {
+            return Ok(self.handle_failed_encryption(volume, id));
+        };
+
+        self.ensure_escrowed(volume, id).await?;
+        Ok(Some(progress.into()))
     }
 
     /// Returns the error of a volume's failed encryption, until it is retried.
-    fn failure(&mut self, volume: &Volume, id: VolumeId) -> Option<WaitReason> {
+    fn handle_failed_encryption(&mut self, volume: &Volume, id: VolumeId) -> Option<WaitReason> {
         let error = self.encryptions.failure(id, self.parts.clock.now())?;
         let is_wrong = matches!(error, VolumeError::WrongSecret { .. });
         let reason = error.to_string();
@@ -183,17 +188,18 @@ where
         volume: &Volume,
         id: VolumeId,
     ) -> Result<UnlockSecret, ReconcileError> {
-        let plaintext =
-            self.keys_in_memory.get(&id).filter(|plaintext| plaintext.verification.is_some());
-        match plaintext {
-            Some(plaintext) => Ok(UnlockSecret::of_recovery_key(&plaintext.key)),
-            None => self.tested_secret(volume, id).await,
+        if let Some(plaintext) = self.keys_in_memory.get(&id)
+            && plaintext.verification.is_some()
+        {
+            return Ok(UnlockSecret::of_recovery_key(&plaintext.key));
         }
+
+        self.find_working_secret(volume, id).await
     }
 
     /// Returns a secret from the unlock provider, after testing that it unlocks the volume. A
     /// passphrase is also tried with a line ending added or removed.
-    async fn tested_secret(
+    async fn find_working_secret(
         &mut self,
         volume: &Volume,
         id: VolumeId,
@@ -204,7 +210,8 @@ where
         if matches!(outcome, Err(VolumeError::WrongSecret { .. }))
             && unlock.origin() == UnlockOrigin::AdminKey
         {
-            // The admin key's slot is damaged. A secret that the user supplied works too.
+            // The admin key's slot is damaged. Once that key is marked as lost, the provider
+            // returns a secret that the user supplied instead, if there is one.
             tracing::warn!(
                 path = %volume.path.display(),
                 event = "agent.admin_key_rejected",
@@ -216,16 +223,16 @@ where
         }
 
         if let Err(VolumeError::WrongSecret { .. }) = &outcome
-            && let Some(toggled) = unlock.with_line_end_toggled()
+            && let Some(toggled_secret) = unlock.with_line_end_toggled()
         {
-            outcome = self.parts.provider.test_secret(&volume.path, &toggled).await;
+            outcome = self.parts.provider.test_secret(&volume.path, &toggled_secret).await;
             if outcome.is_ok() {
                 tracing::info!(
                     path = %volume.path.display(),
                     "the secret given opens the volume with a line end added or removed"
                 );
-                self.parts.unlocks.replace_secret(volume, toggled.duplicate());
-                return Ok(toggled);
+                self.parts.unlocks.replace_secret(volume, toggled_secret.duplicate());
+                return Ok(toggled_secret);
             }
         }
 
@@ -236,7 +243,8 @@ where
                 Err(ReconcileError::WrongSecret)
             }
             Err(error) => {
-                // A token that has stopped working must not keep other sources from being tried.
+                // Forget a token that has stopped working, so that the next attempt uses another
+                // source.
                 if unlock.origin() == UnlockOrigin::Token {
                     self.parts.unlocks.forget(volume);
                 }
@@ -251,12 +259,12 @@ where
         volume: &Volume,
         id: VolumeId,
     ) -> Result<UnlockSecret, ReconcileError> {
-        let is_token = |protector: &Protector| {
+        let has_only_tokens = volume.protectors.iter().all(|protector| {
             protector.own.is_none() && protector.kind != ProtectorType::Passphrase
-        };
+        });
         let error = if self.wrong_secret.contains(&id) {
             ReconcileError::WrongSecret
-        } else if volume.protectors.iter().all(is_token) {
+        } else if has_only_tokens {
             ReconcileError::NoPassphrase
         } else {
             ReconcileError::NoSecret
@@ -286,7 +294,8 @@ where
         }
 
         self.parts.provider.check_key_capacity(&volume.path).await?;
-        self.tested_secret(volume, id).await.map(drop)
+        self.find_working_secret(volume, id).await?;
+        Ok(())
     }
 
     /// Generates a recovery key for the volume, encrypts it for escrow, and adds it to the spool.
@@ -302,10 +311,12 @@ where
 
         if P::ENFORCES_POLICY {
             let is_plain = matches!(volume.state, VolumeState::Plain { .. });
-            // The key is added now, and the recovery screen would ask for a key that no server has.
+            // This provider adds the key to the volume as soon as it is generated. The servers must
+            // be available, or the recovery screen would ask for a key that no server has.
             self.parts.servers.check_available()?;
 
-            // After a crash, only this record shows that the key is not another system's.
+            // Record the version before the key is added. After a crash, this record is the only
+            // proof that the key belongs to this system and not to another.
             let mut record = self.record(id, None);
             record.adding = Some(version.get());
             if is_plain {
@@ -315,21 +326,22 @@ where
         }
 
         let kind = self.options.key_kind;
-        let taken = &self.taken_ids;
-        let generated = self.parts.provider.new_key(&volume.path, kind, version, taken).await;
-        // If Windows refuses the agent's key, the foreign ones are all that the help desk can get.
-        if generated.is_err()
+        let taken_ids = &self.taken_ids;
+        let new_key = self.parts.provider.new_key(&volume.path, kind, version, taken_ids).await;
+        // If Windows refuses to add the agent's key, escrow the foreign recovery passwords: they
+        // are then the only keys that the help desk can give out.
+        if new_key.is_err()
             && let Err(error) = self.escrow_foreign_keys(volume, id).await
         {
             tracing::info!(%error, "the next round tries again");
         }
 
-        let NewKey { name, key, package } = generated?;
+        let NewKey { name, key, package } = new_key?;
         let escrow = self.new_escrow(volume, id, name.id, observed.server_version);
         let sealed = self.parts.servers.encrypt_key(&escrow, &key, package.as_ref()).await?;
 
-        // The previous key is no longer needed: whatever it was saved for, the volume has other
-        // keys.
+        // The volume has other keys by now, so the previous key is no longer needed, either in
+        // memory or in its saved copy.
         self.keys_in_memory.remove(&id);
         self.parts.unlocks.wipe_saved(id)?;
 
@@ -385,17 +397,17 @@ where
     ) -> Result<(), ReconcileError> {
         let record = self.record(id, None);
         let is_waiting = self.parts.spool.waiting().any(|entry| entry.sealed.volume() == id);
-        let plaintext =
-            self.keys_in_memory.get(&id).filter(|plaintext| plaintext.verification.is_some());
-        let is_lost = plaintext.is_some_and(|plaintext| record.receipt != Some(plaintext.name.id));
+        let is_lost = self.keys_in_memory.get(&id).is_some_and(|plaintext| {
+            plaintext.verification.is_some() && record.receipt != Some(plaintext.name.id)
+        });
         if is_waiting || !is_lost || record.known().next().is_none() {
             return Ok(());
         }
 
         match self.escrow_again(volume, id).await {
             Err(error) if error.is_volume_specific() => {
-                // This is retried on every poll, and the status already shows what the servers
-                // have.
+                // Logged only at debug level, because this is retried on every poll and the status
+                // already shows that the servers lack the key.
                 tracing::debug!(
                     path = %volume.path.display(),
                     %error,
@@ -409,7 +421,11 @@ where
 
     /// Starts the volume's encryption by creating its header with the in-memory key, and saves that
     /// key locally if possible. Fails if no regular unlock method is available.
-    async fn begin(&mut self, volume: &Volume, id: VolumeId) -> Result<(), ReconcileError> {
+    async fn begin_encryption(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<(), ReconcileError> {
         if self.parts.unlocks.pending_regular_unlock(volume).await?.is_none() {
             return Err(ReconcileError::NoUnlockMethod);
         }
@@ -418,7 +434,8 @@ where
         let now = self.parts.clock.now();
         let mut record = self.record(id, None);
         match self.parts.unlocks.save_key(volume, id, plaintext.name, &plaintext.key).await {
-            // A key that has been stored in a file, even encrypted, must not stay in use for years.
+            // The key is now stored in a file. Although that file is encrypted, the key must not
+            // stay in use for years, so a rotation is requested.
             Ok(true) => record.request_rotation(RotationCause::Kept, now),
             Ok(false) => {}
             Err(error) => {
@@ -442,8 +459,8 @@ where
 
         let plaintext = self.key_in_memory(id)?;
         let plan = EncryptionPlan { volume: id, key: plaintext.name };
-        let begun = self.parts.provider.begin_encryption(&volume.path, &plan, &plaintext.key);
-        let verification = begun.await?;
+        let verification =
+            self.parts.provider.begin_encryption(&volume.path, &plan, &plaintext.key).await?;
         self.record_verification(id, verification)
     }
 
@@ -453,8 +470,11 @@ where
         verification: KeyVerification,
     ) -> Result<(), ReconcileError> {
         let mut record = self.record(id, None);
-        if record.verification.as_ref().is_none_or(|known| known.protector != verification.key().id)
-        {
+        let is_new_key = record
+            .verification
+            .as_ref()
+            .is_none_or(|previous| previous.protector != verification.key().id);
+        if is_new_key {
             let KeyName { id: key, version } = verification.key();
             let path = record.path.display();
             let is_escrowed = record.receipt == Some(key);
@@ -536,11 +556,12 @@ where
             .ok_or(ReconcileError::NoUnlockMethod)?;
         let unlock = self.unlock_secret(volume, id).await?;
 
-        // Only `protect` supplies an unlock method, and only an administrator can run it.
+        // The author is an administrator, because unlock methods are supplied only by `protect`,
+        // which only an administrator can run.
         self.begin_unlock_change(volume, Change::RequestedUnlockMethod, Author::administrator())
             .await?;
 
-        let added = match method {
+        let result = match method {
             RegularUnlock::Secret(secret) => {
                 self.parts.provider.add_unlock(&volume.path, &unlock, &secret).await
             }
@@ -548,7 +569,7 @@ where
         };
         self.finish_unlock_change(&volume.path).await;
 
-        Ok(added?)
+        Ok(result?)
     }
 
     /// Saves the user's input while the volume is waiting for the servers, so that it survives a
@@ -580,6 +601,8 @@ where
             );
         }
 
+        // If a report follows, keep the user's input: the response may request a new key, which
+        // needs that input.
         if !self.report_follows {
             self.parts.unlocks.forget(volume);
         }
@@ -592,11 +615,14 @@ fn change_of(step: &Step, volume: &Volume) -> Option<Change> {
     let is_plain = matches!(volume.state, VolumeState::Plain { .. });
 
     Some(match step {
-        // The first key already writes BitLocker's metadata to the volume.
+        // Generating the first key counts as encryption, because it already writes BitLocker's
+        // metadata to the volume.
         Step::GenerateKey(_) if is_plain => Change::Encrypt,
         Step::BeginEncryption => Change::Encrypt,
         Step::Encrypt => Change::RestoreProtection,
         Step::AbandonEncryption => Change::Repair,
+
+        // A key without a version is a recovery password that the agent did not create.
         Step::RemoveKey(old) if old.version == KeyVersion::NONE => {
             Change::RemoveDisclosedForeignKey
         }
@@ -615,12 +641,14 @@ fn change_of(step: &Step, volume: &Volume) -> Option<Change> {
 
 /// Returns the ids of the agent's admin keys that are on the volume.
 pub(super) fn admin_keys(volume: &Volume) -> impl Iterator<Item = ProtectorId> {
-    let admins =
-        volume.protectors.iter().filter(|protector| protector.kind == ProtectorType::AdminKey);
-    admins.filter_map(|protector| match protector.own {
-        Some(AgentKey { name, status: KeyStatus::Present | KeyStatus::Incomplete }) => {
-            Some(name.id)
-        }
-        Some(AgentKey { status: KeyStatus::Changed, .. }) | None => None,
-    })
+    volume
+        .protectors
+        .iter()
+        .filter(|protector| protector.kind == ProtectorType::AdminKey)
+        .filter_map(|protector| match protector.own {
+            Some(AgentKey { name, status: KeyStatus::Present | KeyStatus::Incomplete }) => {
+                Some(name.id)
+            }
+            Some(AgentKey { status: KeyStatus::Changed, .. }) | None => None,
+        })
 }

@@ -1,7 +1,8 @@
 //! Replaces stale TPM enrolments, and only on request: a changed PCR can be an attack.
 //!
-//! A request names the digest of the stale slots and of the boot state. It therefore cannot apply
-//! to a later change, nor a second time.
+//! A request contains a digest of the stale slots and of the boot state. Any later change,
+//! including the repair itself, alters that digest, so a request applies only once and only to the
+//! state for which it was made.
 
 use holdfast_core::crypto::Secret;
 use holdfast_core::domain::VolumeId;
@@ -21,8 +22,11 @@ pub(super) struct TpmRequests {
 }
 
 fn needs_pin(volume: &Volume) -> bool {
-    let mut repairs = volume.protectors.iter().filter_map(|protector| protector.kind.tpm_repair());
-    repairs.any(|(_, needs_pin)| needs_pin)
+    volume
+        .protectors
+        .iter()
+        .filter_map(|protector| protector.kind.tpm_repair())
+        .any(|repair| repair.needs_pin)
 }
 
 impl<P, S, U> Reconciler<P, S, U>
@@ -33,7 +37,9 @@ where
 {
     /// Makes the next round replace the TPM enrolments of a volume that are stale now.
     pub fn request_tpm_repair(&mut self, volume: &Volume) {
-        self.tpm_requests.local.extend(volume.stale_tpm_digest());
+        if let Some(digest) = volume.stale_tpm_digest() {
+            self.tpm_requests.local.push(digest);
+        }
     }
 
     /// Returns the digest for which a repair is requested, or the reason to refuse that request;
@@ -46,8 +52,10 @@ where
         }
 
         let history = self.record(id, None).tpm;
-        let objection = history.objection(volume, self.options.has_secure_boot, is_local);
-        Some(objection.map_or(Ok(digest), Err))
+        match history.find_objection(volume, self.options.has_secure_boot, is_local) {
+            Some(objection) => Some(Err(objection)),
+            None => Some(Ok(digest)),
+        }
     }
 
     /// Returns true if a requested repair can be made without the user.
@@ -57,6 +65,10 @@ where
 
     /// Returns what a volume without other work is waiting for because of its TPM enrolments.
     pub(super) fn tpm_wait_reason(&self, volume: &Volume, id: VolumeId) -> WaitReason {
+        let has_stale_enrolment = volume
+            .protectors
+            .iter()
+            .any(|protector| matches!(protector.kind, ProtectorType::StaleTpm(_)));
         match self.tpm_request(volume, id) {
             Some(Ok(_)) if self.parts.unlocks.availability(volume, id).can_unlock => {
                 WaitReason::Pin
@@ -64,13 +76,7 @@ where
             Some(Ok(_)) => WaitReason::after(&ReconcileError::NoSecret),
             Some(Err(objection)) => WaitReason::Tpm(objection.to_owned()),
             // The servers decide whether an enrolment that cannot be tested needs attention.
-            None if !volume
-                .protectors
-                .iter()
-                .any(|protector| matches!(protector.kind, ProtectorType::StaleTpm(_))) =>
-            {
-                WaitReason::Nothing
-            }
+            None if !has_stale_enrolment => WaitReason::Nothing,
             None => volume.tpm_finding().map_or(WaitReason::Nothing, WaitReason::Tpm),
         }
     }
@@ -87,9 +93,9 @@ where
         let author = if is_local { Author::administrator() } else { Author::Agent };
 
         self.begin_unlock_change(volume, Change::RequestedUnlockMethod, author).await?;
-        let repaired = self.replace_stale_tpm(volume, id, None).await;
+        let result = self.replace_stale_tpm(volume, id, None).await;
         self.finish_unlock_change(&volume.path).await;
-        repaired
+        result
     }
 
     /// Replaces the stale enrolments for which a repair is requested, and consumes the request.

@@ -9,7 +9,6 @@ use holdfast_proto::v1;
 use super::{ReconcileError, Reconciler, UnlockProvider};
 use crate::servers::uploader::Servers;
 use crate::state::unlock_changes::Author;
-use crate::volume::store::VolumeRecord;
 use crate::volume::{Change, Volume, VolumeProvider};
 
 impl<P, S, U> Reconciler<P, S, U>
@@ -32,26 +31,23 @@ where
         self.check_change(volume, change).await?;
 
         let mut record = self.record(self.id_of(volume), Some(&volume.path));
-        // The author must not be named for what has changed since the last round.
+        // First record any changes since the last round with an unknown author, so that they are
+        // not attributed to `author`.
         record.observe_unlock_methods(volume, Author::Unknown, self.parts.clock.now());
-        if !record.unlock_methods.expect_change_by(author) {
+        let is_accepted = record.unlock_methods.expect_change_by(author);
+        if !is_accepted {
             return Err(ReconcileError::TooManyUnlockChanges);
         }
 
-        Ok(self.parts.volume_store.put(record)?)
+        self.parts.volume_store.put(record)?;
+        Ok(())
     }
 
-    /// Queues the change that the agent has just made: for the author that was saved, or else as an
-    /// automatic one. After a failure, the next round finds the change.
+    /// Queues the change that the agent has just made. It is attributed to the author that
+    /// `begin_unlock_change` saved or, if none was saved, to the agent itself. If queuing fails,
+    /// the next round detects the change.
     pub(crate) async fn finish_unlock_change(&mut self, path: &Path) {
-        let observe = async {
-            let volume = self.parts.provider.inspect(path).await?;
-            let mut record = self.record(self.id_of(&volume), Some(path));
-            record.observe_unlock_methods(&volume, Author::Agent, self.parts.clock.now());
-            Ok::<_, ReconcileError>(self.parts.volume_store.put(record)?)
-        };
-
-        if let Err(error) = observe.await {
+        if let Err(error) = self.record_unlock_change(path).await {
             tracing::warn!(
                 path = %path.display(),
                 %error,
@@ -62,16 +58,27 @@ where
         }
     }
 
-    /// Returns the oldest undelivered change of any volume. No other may be sent until it is
-    /// delivered, because the servers recognise only the last change when it is repeated.
-    pub(crate) fn next_unlock_change(&self) -> Option<(VolumeId, v1::ReportUnlockChangeRequest)> {
-        let next = |record: &VolumeRecord| {
-            let request = record.unlock_methods.next_request(self.device.id, record.volume)?;
-            Some((record.volume, request))
-        };
+    /// Inspects a volume, and saves how its unlock methods have changed.
+    async fn record_unlock_change(&mut self, path: &Path) -> Result<(), ReconcileError> {
+        let volume = self.parts.provider.inspect(path).await?;
+        let mut record = self.record(self.id_of(&volume), Some(path));
+        record.observe_unlock_methods(&volume, Author::Agent, self.parts.clock.now());
+        self.parts.volume_store.put(record)?;
+        Ok(())
+    }
 
-        let requests = self.parts.volume_store.records().filter_map(next);
-        requests.min_by_key(|(_, request)| request.detected_at_ms)
+    /// Returns the oldest undelivered change of any volume. No other change may be sent until this
+    /// one is delivered, because the servers detect a duplicate only if it repeats the last change
+    /// that they received.
+    pub(crate) fn next_unlock_change(&self) -> Option<(VolumeId, v1::ReportUnlockChangeRequest)> {
+        self.parts
+            .volume_store
+            .records()
+            .filter_map(|record| {
+                let request = record.unlock_methods.next_request(self.device.id, record.volume)?;
+                Some((record.volume, request))
+            })
+            .min_by_key(|(_, request)| request.detected_at_ms)
     }
 
     /// Removes a change that the servers have accepted from its volume's queue.
@@ -82,6 +89,7 @@ where
     ) -> Result<(), ReconcileError> {
         let mut record = self.record(volume, None);
         record.unlock_methods.delivered(request_id);
-        Ok(self.parts.volume_store.put(record)?)
+        self.parts.volume_store.put(record)?;
+        Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! The findings of a volume as the servers get them: each with an id, by which an exemption or a
-//! dismissal applies to that finding and to no later one.
+//! The findings of a volume as they are sent to the servers. Each finding has an id, so that an
+//! exemption or a dismissal applies only to that finding and not to a later one.
 
 use holdfast_core::domain::limits::MAX_VOLUME_FINDINGS;
 use holdfast_proto::v1;
@@ -19,35 +19,38 @@ pub(super) const fn method(kind: FindingKind) -> v1::UnlockMethod {
 
 /// Returns the findings of a volume, including its untested TPM enrolments.
 pub(crate) fn reported_findings(volume: &Volume) -> Vec<v1::Finding> {
-    let mut reported: Vec<_> =
-        volume.findings.iter().map(|finding| encode(volume, finding)).collect();
+    let mut findings: Vec<_> =
+        volume.findings.iter().map(|finding| encode_finding(volume, finding)).collect();
     for protector in
         volume.protectors.iter().filter(|protector| !volume.has_finding_for(protector.slot))
     {
         if let ProtectorType::UntestedTpm { has_pin, name, .. } = protector.kind {
             let method = if has_pin { v1::UnlockMethod::TpmPin } else { v1::UnlockMethod::Tpm };
             let finding = Finding::acceptable(protector.slot, "", name.to_owned());
-            reported.push(v1::Finding { method: method.into(), ..encode(volume, &finding) });
+            findings
+                .push(v1::Finding { method: method.into(), ..encode_finding(volume, &finding) });
         }
     }
 
-    if reported.len() <= MAX_VOLUME_FINDINGS {
-        return reported;
+    if findings.len() <= MAX_VOLUME_FINDINGS {
+        return findings;
     }
 
-    // None may be dropped, so they are combined into one of each kind that nothing accepts.
-    let ids: Vec<u8> = reported.iter().flat_map(|finding| finding.id.to_be_bytes()).collect();
-    reported.dedup_by_key(|finding| finding.method);
-    reported.truncate(MAX_VOLUME_FINDINGS);
+    // There are more findings than a report can hold, but none may go unreported. Findings with the
+    // same unlock method are therefore merged. Their id is a hash of all findings, so that no
+    // exemption or dismissal of a single finding matches it.
+    let ids: Vec<u8> = findings.iter().flat_map(|finding| finding.id.to_be_bytes()).collect();
+    findings.dedup_by_key(|finding| finding.method);
+    findings.truncate(MAX_VOLUME_FINDINGS);
 
     let id = short_hash(&[&ids]);
-    reported
+    findings
         .iter()
         .map(|finding| v1::Finding { id, method: finding.method, ..Default::default() })
         .collect()
 }
 
-fn encode(volume: &Volume, finding: &Finding) -> v1::Finding {
+fn encode_finding(volume: &Volume, finding: &Finding) -> v1::Finding {
     let slot = volume
         .protectors
         .iter()
@@ -55,11 +58,8 @@ fn encode(volume: &Volume, finding: &Finding) -> v1::Finding {
     let identity = slot.and_then(|slot| slot.identity.as_ref());
     let subject = identity.map_or(finding.text.as_bytes(), |identity| identity.as_bytes());
 
-    // A token such as grub-tpm2 must be able to meet the policy's rule for the TPM.
-    let names_tpm = |protector: &Protector| match &protector.kind {
-        ProtectorType::Other(name) => name.contains("tpm"),
-        _ => false,
-    };
+    // An unexamined token such as grub-tpm2 is reported as a TPM method, so that it can satisfy a
+    // policy that requires the TPM.
     let is_tpm = finding.kind == FindingKind::Unexamined && slot.is_some_and(names_tpm);
 
     v1::Finding {
@@ -68,6 +68,11 @@ fn encode(volume: &Volume, finding: &Finding) -> v1::Finding {
         name: super::truncate_name(&finding.name),
         remembered: finding.is_remembered,
     }
+}
+
+/// Returns true for a token of an unknown type that has "tpm" in its name.
+fn names_tpm(protector: &Protector) -> bool {
+    matches!(&protector.kind, ProtectorType::Other(name) if name.contains("tpm"))
 }
 
 #[cfg(test)]

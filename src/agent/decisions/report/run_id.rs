@@ -1,7 +1,8 @@
 //! The id of the agent's current run, which each report carries.
 //!
-//! A run lasts while the process is awake. An id never comes back after a restart, a sleep or a
-//! reverted snapshot, so two ids that report alternately prove that two machines are running.
+//! A run lasts while the process is awake. A restart, a sleep or a reverted snapshot starts a run
+//! with a new id, and an earlier id is never used again. If the servers see two ids alternate, two
+//! machines must therefore be running with the same identity.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -12,8 +13,9 @@ use parking_lot::Mutex;
 
 /// Interval at which the service confirms that it is awake.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum difference between two readings of the wall clock within a run, in milliseconds. The
-/// monotonic clock cannot reveal a sleep, because Linux stops it and Windows does not.
+/// Maximum difference between two readings of the wall clock within a run, in milliseconds. A
+/// larger gap indicates a sleep. The monotonic clock is unsuitable for this, because it stops
+/// during sleep on Linux but not on Windows.
 const MAX_GAP_MS: u64 = 3 * 60_000;
 
 /// The run of this process; `None` until its id is first needed.
@@ -29,12 +31,13 @@ struct Run {
 impl Run {
     /// Continues `previous`, or starts a new run if there is none or the clock has jumped.
     fn at(previous: Option<Self>, now: Timestamp) -> Self {
-        let is_recent =
-            |run: &Self| run.awake_at.as_millis().abs_diff(now.as_millis()) <= MAX_GAP_MS;
-        Self {
-            id: previous.filter(is_recent).map_or_else(rand::random, |run| run.id),
-            awake_at: now,
+        if let Some(run) = previous
+            && run.awake_at.as_millis().abs_diff(now.as_millis()) <= MAX_GAP_MS
+        {
+            return Self { id: run.id, awake_at: now };
         }
+
+        Self { id: rand::random(), awake_at: now }
     }
 }
 
@@ -42,7 +45,8 @@ impl Run {
 pub(crate) fn current() -> NonZeroU64 {
     let mut current = CURRENT.lock();
     let run = Run::at(*current, SystemClock.now());
-    current.insert(run).id
+    *current = Some(run);
+    run.id
 }
 
 /// Keeps the current run alive for as long as the machine is awake. Never completes.

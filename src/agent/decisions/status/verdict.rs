@@ -15,15 +15,16 @@ pub struct ServerVerdict {
 }
 
 impl ServerVerdict {
-    /// Reads the verdict in a response. An agent that is told to leave the system's volumes alone
-    /// passes the `named` ones, and only their verdicts count.
+    /// Reads the verdict in a response. `named` is given if the agent is configured to manage only
+    /// explicitly named volumes; only the verdicts on those volumes then count.
     pub(crate) fn of(verdict: &v1::DeviceVerdict, named: Option<&[VolumeReport]>) -> Self {
-        let is_at_fault = |report: &VolumeReport| {
-            report.volume_id.is_some_and(|id| verdict.failing_volume_ids.contains(&id.to_string()))
+        let needs_attention = match named {
+            Some(reports) => reports
+                .iter()
+                .filter_map(|report| report.volume_id)
+                .any(|id| verdict.failing_volume_ids.contains(&id.to_string())),
+            None => verdict.failing,
         };
-        Self {
-            summary: verdict.summary.clone(),
-            needs_attention: named.map_or(verdict.failing, |named| named.iter().any(is_at_fault)),
-        }
+        Self { summary: verdict.summary.clone(), needs_attention }
     }
 }

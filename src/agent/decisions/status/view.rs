@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use super::{ProtectionStatus, Status, VolumeStatus};
 
-/// The status for output, with whether it comes from a running agent.
+/// The status for output, together with a flag that says whether an agent is running.
 #[derive(Debug, Serialize)]
 pub(crate) struct StatusView {
     /// True if an agent is running.
@@ -35,9 +35,9 @@ impl Show for StatusView {
             ("agent", agent),
             ("device", format!("{device} ({})", dash(&status.host_name))),
             ("enrolled", enrolled),
-            ("servers", self.servers()),
+            ("servers", self.describe_servers()),
             ("addresses", dash(&status.server_addresses.join(", "))),
-            ("waiting", self.spool()),
+            ("waiting", self.describe_spool()),
             (
                 "verdict",
                 status.verdict.as_ref().map_or("none yet", |verdict| &verdict.summary).to_owned(),
@@ -73,33 +73,39 @@ impl Show for StatusView {
         output = output.line("");
         output = output.table(["volume", "state", "since", "key", "verified", "opened by"], rows);
 
-        output = status.volumes.iter().fold(output.line(""), VolumeStatus::append_details);
+        output = output.line("");
+        for volume in &status.volumes {
+            output = volume.append_details(output);
+        }
+
         output = output.lines(status.network_unlock_notes.clone());
-        status.network_unlock.iter().fold(output, |output, binding| {
+        for binding in &status.network_unlock {
             let path = binding.path.display();
             let phrase = binding.status.phrase();
             let separator = if binding.cause.is_empty() { "" } else { ": " };
-            output.line(format!("{path}: network unlock is {phrase}{separator}{}", binding.cause))
-        })
+            output = output
+                .line(format!("{path}: network unlock is {phrase}{separator}{}", binding.cause));
+        }
+        output
     }
 }
 
 impl VolumeStatus {
     /// Appends the details of a volume that the table does not show.
-    fn append_details(mut output: TextOutput, volume: &Self) -> TextOutput {
-        let path = volume.path.display();
-        if !volume.finished || volume.status != ProtectionStatus::Protected {
-            output = output.line(&volume.summary);
+    fn append_details(&self, mut output: TextOutput) -> TextOutput {
+        let path = self.path.display();
+        if !self.finished || self.status != ProtectionStatus::Protected {
+            output = output.line(&self.summary);
         }
-        for finding in &volume.findings {
+        for finding in &self.findings {
             output = output.line(format!("{path}: {finding}"));
         }
-        if let Some(reason) = &volume.needs_person {
+        if let Some(reason) = &self.needs_person {
             output =
                 output.line(format!("{path}: its key can't be rotated automatically: {reason}"));
         }
 
-        match &volume.last_event {
+        match &self.last_event {
             Some(event) => output.line(format!("{path}, at {}: {}", time(event.at_ms), event.what)),
             None => output,
         }
@@ -107,15 +113,15 @@ impl VolumeStatus {
 }
 
 impl StatusView {
-    fn servers(&self) -> String {
+    fn describe_servers(&self) -> String {
         let last = format!("last reached {}", time(self.status.served_at_ms.unwrap_or(0)));
-        match self.status.next_round_ms.filter(|_| self.running) {
-            Some(next) => format!("{last}, called next at {}", time(next)),
-            None => last,
+        match self.status.next_round_ms {
+            Some(next) if self.running => format!("{last}, called next at {}", time(next)),
+            _ => last,
         }
     }
 
-    fn spool(&self) -> String {
+    fn describe_spool(&self) -> String {
         let spool = &self.status.spool;
         let waiting: Vec<_> = spool.keys.iter().filter(|key| !key.refused).collect();
         let report = if spool.report { "a report" } else { "nothing" };

@@ -17,7 +17,7 @@ const TAGS: [(&str, &str); 4] = [
 /// boot stops in the emergency shell.
 pub(crate) fn boot_mount_entry(volume: &Path) -> Option<String> {
     let table = std::fs::read_to_string("/etc/fstab").ok()?;
-    line_of(&table, Path::new("/dev/disk"), volume)
+    find_fstab_line(&table, Path::new("/dev/disk"), volume)
 }
 
 /// Returns true if Secure Boot is enabled. Without it, PCR 7 is the same whatever is booted, and
@@ -26,22 +26,28 @@ pub(crate) fn has_secure_boot() -> bool {
     crate::providers::luks2::has_secure_boot(Path::new("/sys"))
 }
 
-fn line_of(table: &str, links: &Path, volume: &Path) -> Option<String> {
-    let is_for = |line: &&str| {
-        let source = line.split_whitespace().next().unwrap_or_default();
-        device(source, links).canonicalize().is_ok_and(|device| device == volume)
-    };
-
-    let lines = table.lines().map(str::trim).filter(|line| !line.starts_with('#'));
-    lines.into_iter().find(is_for).map(str::to_owned)
+fn find_fstab_line(table: &str, links: &Path, volume: &Path) -> Option<String> {
+    table
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.starts_with('#'))
+        .find(|line| mounts_volume(line, links, volume))
+        .map(str::to_owned)
 }
 
-fn device(source: &str, links: &Path) -> PathBuf {
-    let by_tag = TAGS.iter().find_map(|(tag, directory)| {
-        let value = source.strip_prefix(tag)?.trim_matches('"');
-        Some(links.join(directory).join(value))
-    });
-    by_tag.unwrap_or_else(|| PathBuf::from(source))
+/// Returns true if the source of an fstab line resolves to `volume`.
+fn mounts_volume(line: &str, links: &Path, volume: &Path) -> bool {
+    let source = line.split_whitespace().next().unwrap_or_default();
+    resolve_fstab_source(source, links).canonicalize().is_ok_and(|device| device == volume)
+}
+
+fn resolve_fstab_source(source: &str, links: &Path) -> PathBuf {
+    for (tag, directory) in TAGS {
+        if let Some(value) = source.strip_prefix(tag) {
+            return links.join(directory).join(value.trim_matches('"'));
+        }
+    }
+    PathBuf::from(source)
 }
 
 #[cfg(test)]
@@ -68,7 +74,7 @@ mod tests {
             ("PARTUUID=5d1c /srv/data ext4", false),
         ] {
             let table = format!("# <file system> <mount point>\n\nproc /proc proc\n{line}\n");
-            let entry = line_of(&table, &links, &disk);
+            let entry = find_fstab_line(&table, &links, &disk);
             assert_eq!(entry, is_found.then(|| line.trim().to_owned()), "{line}");
         }
     }

@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io::{self, Seek as _};
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 
 use holdfast_client::console::{CliError, Exit};
 use holdfast_core::fs::private::read_secret;
@@ -26,12 +26,12 @@ pub(crate) enum Desktop {
 impl Desktop {
     /// Finds the dialog program, preferring the one that belongs to the desktop.
     pub(crate) fn new() -> Result<Self, CliError> {
-        let find = |name: &str| {
+        let find_in_path = |name: &str| {
             let path = std::env::var_os("PATH")?;
             std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file())
         };
-        let zenity = find("zenity").map(Self::Zenity);
-        let kdialog = find("kdialog").map(Self::Kdialog);
+        let zenity = find_in_path("zenity").map(Self::Zenity);
+        let kdialog = find_in_path("kdialog").map(Self::Kdialog);
 
         let is_kde = std::env::var("XDG_CURRENT_DESKTOP").is_ok_and(|name| name.contains("KDE"));
         let desktop = if is_kde { kdialog.or(zenity) } else { zenity.or(kdialog) };
@@ -40,8 +40,8 @@ impl Desktop {
         desktop.ok_or_else(|| CliError::new(Exit::NotFound, advice))
     }
 
-    /// Shows a dialog with the arguments for the program in use, which the text follows. Returns
-    /// the output if the user accepts, and `None` if the user cancels.
+    /// Shows a dialog. Runs the program in use with its arguments (`zenity` or `kdialog`), followed
+    /// by `text`. Returns the output if the user accepts, and `None` if the user cancels.
     fn show(
         &self,
         zenity: &[&str],
@@ -52,35 +52,43 @@ impl Desktop {
             Self::Zenity(program) => (program, zenity),
             Self::Kdialog(program) => (program, kdialog),
         };
-        let failed = |reason: String| CliError::failed(format!("{}: {reason}", program.display()));
+        let dialog_error =
+            |reason: String| CliError::failed(format!("{}: {reason}", program.display()));
 
         let mut command = Command::new(program);
         let text = if args == ["--msgbox"] { text.to_owned() } else { wrap(text) };
         command.args(["--title", TITLE]).args(args).arg(text);
 
-        let mut run = || -> io::Result<_> {
-            // A pipe would stay open as long as any helper that the dialog has started, such as a
-            // session bus.
-            let mut output = File::from(memfd_create("answer", MemfdFlags::CLOEXEC)?);
-            let status = command.stdin(Stdio::null()).stdout(output.try_clone()?).status()?;
-            output.rewind()?;
-            let answer = read_secret(&output, MAX_OUTPUT_BYTES);
-            output.set_len(0)?;
-            Ok((status, answer?))
-        };
-        let (status, answer) = run().map_err(|error| failed(error.to_string()))?;
+        let (status, answer) =
+            run_dialog(&mut command).map_err(|error| dialog_error(error.to_string()))?;
 
         match status.code() {
             Some(0) => Ok(Some(answer)),
             Some(1 | 2) => Ok(None),
-            _ => Err(failed(status.to_string())),
+            _ => Err(dialog_error(status.to_string())),
         }
     }
 }
 
+/// Runs a dialog program, and returns its exit status and its output.
+fn run_dialog(command: &mut Command) -> io::Result<(ExitStatus, Typed)> {
+    // The output goes to a file in memory instead of a pipe. Helpers that the dialog starts, such
+    // as a session bus, would inherit a pipe and keep it open, so reading it would never end.
+    let mut output = File::from(memfd_create("answer", MemfdFlags::CLOEXEC)?);
+    let status = command.stdin(Stdio::null()).stdout(output.try_clone()?).status()?;
+
+    output.rewind()?;
+    let answer = read_secret(&output, MAX_OUTPUT_BYTES);
+
+    // Truncate the file, so that a helper that has inherited it does not keep the secret.
+    output.set_len(0)?;
+    Ok((status, answer?))
+}
+
 impl Interface for Desktop {
     fn ask(&mut self, text: &str, is_long: bool) -> Result<Option<Typed>, CliError> {
-        // In the label of zenity's entry, an underscore marks a keyboard shortcut.
+        // In the label of zenity's entry, an underscore marks a keyboard shortcut, so literal
+        // underscores are doubled.
         let text = match self {
             Self::Zenity(_) => text.replace('_', "__"),
             Self::Kdialog(_) => text.to_owned(),
@@ -90,12 +98,10 @@ impl Interface for Desktop {
             if is_long { ("--width=640", "--inputbox") } else { ("--hide-text", "--password") };
         let zenity = ["--entry", zenity, "--cancel-label=Later", "--text"];
 
-        let typed = self.show(&zenity, &[kdialog], &text)?.map(|mut line| {
-            let length = without_line_end(&line).map_or(line.len(), <[u8]>::len);
-            line.truncate(length);
-            line
-        });
-        Ok(typed.filter(|typed| !typed.is_empty()))
+        let Some(mut line) = self.show(&zenity, &[kdialog], &text)? else { return Ok(None) };
+        let length = without_line_end(&line).map_or(line.len(), <[u8]>::len);
+        line.truncate(length);
+        Ok((!line.is_empty()).then_some(line))
     }
 
     fn confirm(&mut self, text: &str) -> Result<bool, CliError> {
@@ -107,6 +113,7 @@ impl Interface for Desktop {
     }
 
     fn inform(&mut self, text: &str) -> Result<(), CliError> {
-        self.show(&["--info", "--no-markup", "--no-wrap", "--text"], &["--msgbox"], text).map(drop)
+        self.show(&["--info", "--no-markup", "--no-wrap", "--text"], &["--msgbox"], text)?;
+        Ok(())
     }
 }

@@ -19,7 +19,8 @@ use crate::state::unlock_changes::Author;
 const LOGINCTL: [&str; 2] = ["/usr/bin/loginctl", "/bin/loginctl"];
 /// Timeout of one call of loginctl.
 const LOGIND_TIMEOUT: Duration = Duration::from_secs(5);
-/// The session classes of a person's login, unlike `greeter`, `background` or `manager`.
+/// The session classes that belong to a person's login. Classes such as `greeter`, `background` and
+/// `manager` do not.
 const SEAT_CLASSES: [&str; 2] = ["user", "user-light"];
 
 /// The part of a login that a process belongs to.
@@ -50,15 +51,17 @@ pub(crate) async fn author_at_seat(stream: &Stream) -> Result<Author, CliError> 
     let sessions = match login_of(&String::from_utf8_lossy(&groups), uid) {
         Some(Login::Session(id)) => id.to_owned(),
         Some(Login::UserManager) => {
-            loginctl(&["show-user", "--property=Sessions", "--value"], &uid.to_string()).await?
+            run_loginctl(&["show-user", "--property=Sessions", "--value"], &uid.to_string()).await?
         }
         None => String::new(),
     };
 
     if !sessions.trim().is_empty() {
         let show = ["show-session", "-pUser", "-pName", "-pSeat", "-pRemote", "-pClass", "-pState"];
-        let described = loginctl(&show, &sessions).await?;
-        if let Some(name) = described.split("\n\n").find_map(|session| name_at_seat(session, uid)) {
+        let descriptions = run_loginctl(&show, &sessions).await?;
+        if let Some(name) =
+            descriptions.split("\n\n").find_map(|session| name_at_seat(session, uid))
+        {
             return Ok(Author::from(&name.parse::<User>()?));
         }
     }
@@ -90,18 +93,25 @@ fn unavailable(reason: impl std::fmt::Display) -> CliError {
 }
 
 /// Runs loginctl for the users or sessions in `names`, and returns its output.
-async fn loginctl(command: &[&str], names: &str) -> Result<String, CliError> {
-    let words = command.iter().copied().chain(["--"]).chain(names.split_whitespace());
-    let args: Vec<OsString> = words.map(OsString::from).collect();
+async fn run_loginctl(command: &[&str], names: &str) -> Result<String, CliError> {
+    let args: Vec<OsString> = command
+        .iter()
+        .copied()
+        .chain(["--"])
+        .chain(names.split_whitespace())
+        .map(OsString::from)
+        .collect();
     let [merged, split] = LOGINCTL.map(Path::new);
     let path = if split.exists() && !merged.exists() { split } else { merged };
 
-    let output = Program { path, deadline: LOGIND_TIMEOUT }.run(&args, &[]).await;
-    Ok(String::from_utf8_lossy(&output.map_err(unavailable)?).into_owned())
+    let output =
+        Program { path, deadline: LOGIND_TIMEOUT }.run(&args, &[]).await.map_err(unavailable)?;
+    Ok(String::from_utf8_lossy(&output).into_owned())
 }
 
 /// Returns the login of a process of `uid`, given its `/proc/PID/cgroup`. Only the first unit below
-/// the slices counts, because a user names the control groups below the user's service manager.
+/// the slices is trusted: below their own service manager, users can create control groups with any
+/// name, including that of a session.
 fn login_of(groups: &str, uid: u32) -> Option<Login<'_>> {
     groups.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -116,18 +126,19 @@ fn login_of(groups: &str, uid: u32) -> Option<Login<'_>> {
     })
 }
 
-/// Returns the user's name if loginctl describes an active session of `uid` at a seat. Comparing
-/// the user also defeats the reuse of the client's process id by another user's process.
+/// Returns the user's name if loginctl describes an active session of `uid` at a seat. The
+/// session's user is compared with `uid`, because the client's process id may since have been
+/// reused by another user's process.
 fn name_at_seat(session: &str, uid: u32) -> Option<&str> {
-    let value =
+    let value_of =
         |name: &str| session.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-    let is_at_seat = value("User")?.parse() == Ok(uid)
-        && !value("Seat")?.is_empty()
-        && value("Remote")? == "no"
-        && SEAT_CLASSES.contains(&value("Class")?)
+    let is_at_seat = value_of("User")?.parse() == Ok(uid)
+        && !value_of("Seat")?.is_empty()
+        && value_of("Remote")? == "no"
+        && SEAT_CLASSES.contains(&value_of("Class")?)
         // A session is `online` after a switch to another user, and `closing` after its logout.
-        && value("State")? == "active";
-    value("Name").filter(|_| is_at_seat)
+        && value_of("State")? == "active";
+    if is_at_seat { value_of("Name") } else { None }
 }
 
 #[cfg(test)]

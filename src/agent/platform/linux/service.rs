@@ -17,16 +17,18 @@ const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 
 /// Returns true if this process's root directory is not that of the running system.
 pub(crate) fn is_chroot() -> bool {
-    let inode =
+    let inode_of =
         |path: &str| std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
-    let has_other_root = match (inode("/"), inode("/proc/1/root")) {
+    let has_other_root = match (inode_of("/"), inode_of("/proc/1/root")) {
         (Ok(own_root), Ok(init_root)) => own_root != init_root,
-        // A container may hide its first process, whereas a bare chroot has no /proc at all.
+        // Only a missing path indicates a chroot, because a bare chroot has no /proc. Any other
+        // error may come from a container that hides its first process.
         (_, Err(error)) | (Err(error), _) => error.kind() == io::ErrorKind::NotFound,
     };
 
-    // An installer may also give the chroot its own process ids, together with the installer's
-    // /run.
+    // An installer may give the chroot its own process ids, so that process 1 has the same root.
+    // Such a chroot is recognised by the installer's /run, which says that systemd runs although
+    // process 1 is not systemd.
     let init = std::fs::read_to_string("/proc/1/comm").unwrap_or_default();
     has_other_root || (Path::new(SYSTEMD_RUNTIME_DIR).exists() && init.trim() != "systemd")
 }
@@ -39,7 +41,7 @@ pub(crate) fn enable_service() -> Result<bool, CliError> {
         None => false,
     };
 
-    systemctl("enable")?;
+    run_systemctl("enable")?;
     Ok(has_changed)
 }
 
@@ -48,15 +50,17 @@ pub(crate) fn start_service(restart: bool) -> Result<bool, CliError> {
     if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
         return Ok(false);
     }
-    systemctl(if restart { "restart" } else { "start" })
+    run_systemctl(if restart { "restart" } else { "start" })
 }
 
 /// Writes the proxy settings for the service, which inherits no variables from a shell. Returns
 /// false if the file had these settings already.
-fn save_proxy(ProxySettings { url, no_proxy }: &ProxySettings) -> Result<bool, CliError> {
+fn save_proxy(proxy: &ProxySettings) -> Result<bool, CliError> {
     // systemd takes everything between double quotes literally, except for these escapes.
-    let quoted = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"");
-    let text = format!("HTTPS_PROXY=\"{}\"\nNO_PROXY=\"{}\"\n", quoted(url), quoted(no_proxy));
+    let escape_for_quotes = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"");
+    let url = escape_for_quotes(&proxy.url);
+    let no_proxy = escape_for_quotes(&proxy.no_proxy);
+    let text = format!("HTTPS_PROXY=\"{url}\"\nNO_PROXY=\"{no_proxy}\"\n");
     if std::fs::read(ENVIRONMENT_FILE).is_ok_and(|saved| saved == text.as_bytes()) {
         return Ok(false);
     }
@@ -67,7 +71,7 @@ fn save_proxy(ProxySettings { url, no_proxy }: &ProxySettings) -> Result<bool, C
 }
 
 /// Applies a `systemctl` command to the unit. Returns false on a system without systemd.
-fn systemctl(verb: &str) -> Result<bool, CliError> {
+fn run_systemctl(verb: &str) -> Result<bool, CliError> {
     let mut command = Command::new("systemctl");
     if is_chroot() {
         command.env("SYSTEMD_OFFLINE", "1");

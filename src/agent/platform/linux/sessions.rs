@@ -27,21 +27,27 @@ const LOGINCTL_TIMEOUT: Duration = Duration::from_secs(5);
 const LOGIN_DEFS: [&str; 2] = ["/etc/login.defs", "/usr/etc/login.defs"];
 /// The first UID of a person if login.defs does not define it.
 const DEFAULT_UID_MIN: u32 = 1000;
-/// System accounts above `UID_MIN`: root, systemd's range for greeters, and `nobody`. `UID_MAX` is
-/// not a limit, because directory users have higher UIDs.
+/// The UIDs that never belong to a person, whatever `UID_MIN` is: root, systemd's range for
+/// greeters, and `nobody`. `UID_MAX` is not used as an upper limit, because directory users have
+/// higher UIDs.
 const SYSTEM_UIDS: [RangeInclusive<u32>; 3] = [0..=0, 60_578..=60_705, 65_534..=65_535];
-/// The session classes of a person's login, unlike `greeter`, `background` or `manager`.
+/// The session classes that belong to a person's login. Classes such as `greeter`, `background` and
+/// `manager` do not.
 const USER_CLASSES: [&str; 2] = ["user", "user-light"];
 
 /// Returns the sessions of people at a seat of this machine.
 pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
     let mut sessions = Vec::new();
-    let listed = sessions_in(Path::new(SESSIONS_DIR), uid_min()?).map_err(with_context)?;
+    let listed = read_sessions(Path::new(SESSIONS_DIR), uid_min()?).map_err(with_context)?;
     for (id, mut session) in listed {
         if session.is_active {
-            match timeouts::call(LOGINCTL, LOGINCTL_TIMEOUT, move || hints(&id)).await {
-                Ok(hints) => (session.is_active, session.input_marker) = hints,
-                // Otherwise a broken D-Bus would leave every user without self-service.
+            match timeouts::call(LOGINCTL, LOGINCTL_TIMEOUT, move || read_hints(&id)).await {
+                Ok(hints) => {
+                    session.is_active = hints.is_active;
+                    session.input_marker = hints.input_marker;
+                }
+                // If loginctl fails, the session still counts as active. Otherwise a broken D-Bus
+                // would leave every user without self-service.
                 Err(error) => session.lock_error = Some(format!("{LOGINCTL} failed: {error}")),
             }
         }
@@ -51,27 +57,36 @@ pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
     Ok(sessions)
 }
 
-/// Returns whether a session is neither locked nor idle, and its input marker.
+/// What logind reports about the use of a session.
+struct Hints {
+    /// Whether the session is neither locked nor idle.
+    is_active: bool,
+    input_marker: String,
+}
+
+/// Asks logind whether a session is in use, and builds its input marker.
 ///
-/// `IdleSinceHint` is the time of the last input on a text console, and that of the last change
-/// between idle and busy on a desktop. The marker includes the wake-ups, because no observation
-/// sees the lock between closing and opening the lid.
-fn hints(id: &str) -> io::Result<(bool, String)> {
+/// On a text console, `IdleSinceHint` is the time of the last input. On a desktop, it is the time
+/// of the last change between idle and busy. The marker also includes the number of wake-ups,
+/// because the agent cannot observe the lock while the machine sleeps with its lid closed.
+fn read_hints(id: &str) -> io::Result<Hints> {
     let args = ["show-session", "-pLockedHint", "-pIdleHint", "-pIdleSinceHint", id];
     let mut command = Command::new(LOGINCTL);
-    // loginctl would report its exit status to the service manager, which logs a warning for that.
+    // `NOTIFY_SOCKET` is removed, because loginctl would otherwise report its exit status to the
+    // service manager, which logs a warning for that.
     let output = command.args(args).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).output()?;
 
     let text = String::from_utf8_lossy(&output.stdout);
-    let value = |name| text.lines().find_map(|line| line.strip_prefix(name));
-    let Some(locked) = value("LockedHint=") else {
+    let value_of = |name| text.lines().find_map(|line| line.strip_prefix(name));
+    let Some(locked) = value_of("LockedHint=") else {
         let error = String::from_utf8_lossy(output.stderr.trim_ascii());
         return Err(io::Error::other(error.into_owned()));
     };
 
     let wake_ups = read_text(Path::new(WAKE_UPS))?.unwrap_or_default();
-    let marker = format!("{} {wake_ups}", value("IdleSinceHint=").unwrap_or_default());
-    Ok((locked == "no" && value("IdleHint=") != Some("yes"), marker))
+    let input_marker = format!("{} {wake_ups}", value_of("IdleSinceHint=").unwrap_or_default());
+    let is_active = locked == "no" && value_of("IdleHint=") != Some("yes");
+    Ok(Hints { is_active, input_marker })
 }
 
 fn with_context(error: io::Error) -> io::Error {
@@ -93,8 +108,11 @@ fn read_text(path: &Path) -> io::Result<Option<String>> {
 /// processes of such a session.
 pub(crate) fn session_has_ended() -> bool {
     let Some(id) = std::env::var_os("XDG_SESSION_ID") else { return false };
-    let session = read_text(&Path::new(SESSIONS_DIR).join(id));
-    session.is_ok_and(|text| text.is_none_or(|text| text.contains("\nSTATE=closing")))
+    match read_text(&Path::new(SESSIONS_DIR).join(id)) {
+        Ok(Some(text)) => text.contains("\nSTATE=closing"),
+        Ok(None) => true,
+        Err(_) => false,
+    }
 }
 
 /// Returns true if a user id is a person's, and not that of a system account.
@@ -114,22 +132,27 @@ pub(super) fn uid_min() -> io::Result<u32> {
 fn parse_uid_min(login_defs: &str) -> Option<u32> {
     login_defs.lines().rev().find_map(|line| {
         let mut words = line.split_whitespace();
-        words.next().filter(|name| *name == "UID_MIN").and(words.next())?.parse().ok()
+        if words.next()? != "UID_MIN" {
+            return None;
+        }
+        words.next()?.parse().ok()
     })
 }
 
 /// Returns the console sessions with their ids.
-fn sessions_in(dir: &Path, uid_min: u32) -> io::Result<Vec<(String, ConsoleSession)>> {
+fn read_sessions(dir: &Path, uid_min: u32) -> io::Result<Vec<(String, ConsoleSession)>> {
     let mut sessions = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        // Other names are temporary files, and FIFOs, on which a read would block.
+        // Session ids are alphanumeric. Entries with other names are temporary files or FIFOs, and
+        // reading a FIFO would block.
         if entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_alphanumeric) {
             // The file is missing if the session has just ended.
-            let text = read_text(&entry.path())?;
-            let session = text.and_then(|text| console_session(&text, uid_min));
-            let id = entry.file_name().to_string_lossy().into_owned();
-            sessions.extend(session.map(|session| (id, session)));
+            let Some(text) = read_text(&entry.path())? else { continue };
+            if let Some(session) = parse_console_session(&text, uid_min) {
+                let id = entry.file_name().to_string_lossy().into_owned();
+                sessions.push((id, session));
+            }
         }
     }
 
@@ -138,24 +161,24 @@ fn sessions_in(dir: &Path, uid_min: u32) -> io::Result<Vec<(String, ConsoleSessi
 
 /// Parses a session file. Returns `None` unless a person has logged in at a seat: the sessions of
 /// SSH, cron and sudo have no seat.
-fn console_session(text: &str, uid_min: u32) -> Option<ConsoleSession> {
-    let value =
+fn parse_console_session(text: &str, uid_min: u32) -> Option<ConsoleSession> {
+    let value_of =
         |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
 
-    let uid: u32 = value("UID")?.parse().ok()?;
+    let uid: u32 = value_of("UID")?.parse().ok()?;
     let is_person = is_person(uid, uid_min);
-    let is_console = value("SEAT").is_some_and(|seat| !seat.is_empty())
-        && value("REMOTE") != Some("1")
-        && USER_CLASSES.contains(&value("CLASS")?);
+    let is_console = value_of("SEAT").is_some_and(|seat| !seat.is_empty())
+        && value_of("REMOTE") != Some("1")
+        && USER_CLASSES.contains(&value_of("CLASS")?);
     if !(is_person && is_console) {
         return None;
     }
 
-    let micros = value("REALTIME").and_then(|micros| micros.parse::<u64>().ok());
+    let micros = value_of("REALTIME").and_then(|micros| micros.parse::<u64>().ok());
     let started = micros.map(|micros| Timestamp::from_millis(micros / 1000));
     // A session is "closing" after the logout for as long as any of its processes runs.
-    let is_active = value("ACTIVE") != Some("0") && value("STATE") != Some("closing");
-    let user = unquote(value("USER")?).parse().ok()?;
+    let is_active = value_of("ACTIVE") != Some("0") && value_of("STATE") != Some("closing");
+    let user = unquote(value_of("USER")?).parse().ok()?;
     Some(ConsoleSession { user, started, is_active, input_marker: String::new(), lock_error: None })
 }
 
@@ -165,12 +188,16 @@ fn unquote(value: &str) -> String {
         return value.to_owned();
     };
 
+    let mut unquoted = String::new();
     let mut chars = quoted.chars();
-    let next_char = || match chars.next()? {
-        '\\' => chars.next(),
-        letter => Some(letter),
-    };
-    std::iter::from_fn(next_char).collect()
+    while let Some(letter) = chars.next() {
+        if letter != '\\' {
+            unquoted.push(letter);
+        } else if let Some(escaped) = chars.next() {
+            unquoted.push(escaped);
+        }
+    }
+    unquoted
 }
 
 /// A subscription to changes of logind's sessions. It uses no CPU time while nothing changes.
@@ -185,7 +212,8 @@ impl SessionMonitor {
         let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         // logind renames each new version of a session file into place.
         inotify::add_watch(&events, dir, WatchFlags::MOVED_TO | WatchFlags::DELETE)?;
-        // An inotify descriptor is polled and read like a pipe, and `AsyncFd` needs unsafe code.
+        // tokio's pipe `Receiver` is used because `AsyncFd` would need unsafe code. This works
+        // because an inotify descriptor is polled and read like a pipe.
         Receiver::from_owned_fd_unchecked(events).map(Self)
     }
 
@@ -195,8 +223,9 @@ impl SessionMonitor {
         loop {
             self.0.readable().await?;
             match self.0.try_read(&mut events) {
+                Ok(_) => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                read => return read.map(drop),
+                Err(error) => return Err(error),
             }
         }
     }
@@ -214,25 +243,28 @@ mod tests {
 
     #[test]
     fn only_people_at_a_seat_count() {
-        let user = |from: &str, to: &str| {
-            console_session(&SESSION.replace(from, to), 1000)
+        let user_after_replacing = |from: &str, to: &str| {
+            parse_console_session(&SESSION.replace(from, to), 1000)
                 .map(|session| session.user.to_string())
         };
 
-        let started = console_session(SESSION, 1000).unwrap().started;
+        let started = parse_console_session(SESSION, 1000).unwrap().started;
         assert_eq!(started, Some(Timestamp::from_millis(1_700_000_000_123)));
-        assert_eq!(user("=1000", "=1543201107").unwrap(), "ivan");
-        assert_eq!(user("ivan", "ivan@corp.example").unwrap(), r"corp.example\ivan");
+        assert_eq!(user_after_replacing("=1000", "=1543201107").unwrap(), "ivan");
+        assert_eq!(
+            user_after_replacing("ivan", "ivan@corp.example").unwrap(),
+            r"corp.example\ivan"
+        );
 
         for name in [r"CORP\ivan", r#""CORP\\ivan""#] {
-            assert_eq!(user("ivan", name).unwrap(), r"CORP\ivan");
+            assert_eq!(user_after_replacing("ivan", name).unwrap(), r"CORP\ivan");
         }
         for uid in ["=0", "=999", "=60578", "=65534"] {
-            assert_eq!(user("=1000", uid), None, "{uid}");
+            assert_eq!(user_after_replacing("=1000", uid), None, "{uid}");
         }
 
         for (from, to) in [("=user", "=greeter"), ("SEAT=seat0\n", ""), ("REMOTE=0", "REMOTE=1")] {
-            assert_eq!(user(from, to), None, "{from}");
+            assert_eq!(user_after_replacing(from, to), None, "{from}");
         }
 
         assert_eq!(parse_uid_min("#UID_MIN 1\nSYS_UID_MIN 2\nUID_MIN\t\t 500\n"), Some(500));
@@ -240,7 +272,7 @@ mod tests {
 
     #[test]
     fn session_in_the_background_or_after_the_logout_is_not_active() {
-        let is_active = |text: &str| console_session(text, 1000).unwrap().is_active;
+        let is_active = |text: &str| parse_console_session(text, 1000).unwrap().is_active;
         assert!(is_active(&format!("{SESSION}STATE=active\n")));
         assert!(!is_active(&format!("{SESSION}STATE=closing\n")));
         assert!(!is_active(&SESSION.replace("ACTIVE=1", "ACTIVE=0")));
@@ -255,6 +287,6 @@ mod tests {
             StdFs.write_atomically(&dir.path().join(name), SESSION.as_bytes()).unwrap();
         }
         monitor.changed().await.unwrap();
-        assert_eq!(sessions_in(dir.path(), 1000).unwrap().len(), 1);
+        assert_eq!(read_sessions(dir.path(), 1000).unwrap().len(), 1);
     }
 }

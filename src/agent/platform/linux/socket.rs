@@ -27,24 +27,24 @@ impl Listener {
 /// Binds the agent's control socket, replacing a stale socket file. Fails if another agent is
 /// listening on it.
 pub(crate) async fn listen(path: &Path) -> Result<Listener, CliError> {
-    let failed = |error: io::Error| CliError::failed(format!("{}: {error}", path.display()));
+    let socket_error = |error: io::Error| CliError::failed(format!("{}: {error}", path.display()));
     if UnixStream::connect(path).await.is_ok() {
         let problem = format!("another agent answers at {}", path.display());
         return Err(CliError::new(Exit::Conflict, problem));
     }
 
     if !parent(path).exists() {
-        create_private_dir(parent(path)).map_err(failed)?;
+        create_private_dir(parent(path)).map_err(socket_error)?;
     }
     match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(socket_error(error)),
         Ok(()) | Err(_) => {}
     }
 
-    let listener = UnixListener::bind(path).map_err(failed)?;
+    let listener = UnixListener::bind(path).map_err(socket_error)?;
     // A client that connects before the mode is set is still subject to the user id check.
     let private = std::fs::Permissions::from_mode(0o600);
-    std::fs::set_permissions(path, private).map_err(failed)?;
+    std::fs::set_permissions(path, private).map_err(socket_error)?;
     Ok(Listener(listener))
 }
 
@@ -58,8 +58,10 @@ pub(crate) async fn listen_for_users(path: &Path) -> Result<Listener, CliError> 
 
     set_mode(path, 0o666)?;
 
-    // The unit's RuntimeDirectoryMode also applies to cryptsetup's lock directory, which must stay
-    // private. Any directory but the default one is the administrator's, and keeps its mode.
+    // Users must be able to traverse the socket's directory. The unit's RuntimeDirectoryMode cannot
+    // grant that, because it also applies to cryptsetup's lock directory, which must stay private.
+    // Only the default directory is changed: any other was chosen by the administrator and keeps
+    // its mode.
     if parent(path) == parent(Path::new(super::SOCKET)) {
         set_mode(parent(path), 0o711)?;
     }
@@ -73,7 +75,8 @@ pub(crate) fn peer(stream: &Stream) -> Option<Peer> {
     if is_authorised(stream) {
         return Some(Peer::Administrator);
     }
-    is_person(stream.peer_cred().ok()?.uid(), uid_min().ok()?).then_some(Peer::User)
+    let uid = stream.peer_cred().ok()?.uid();
+    is_person(uid, uid_min().ok()?).then_some(Peer::User)
 }
 
 pub(crate) async fn connect(path: &Path) -> io::Result<Stream> {

@@ -15,9 +15,12 @@ pub fn may_set_pin<E>(
     session: u32,
     has_group: impl Fn(&str) -> Result<bool, E>,
 ) -> Result<bool, E> {
+    if has_group(ADMINISTRATORS)? {
+        return Ok(true);
+    }
+
     let [interactive, console] = CONSOLE_GROUPS;
-    Ok(has_group(ADMINISTRATORS)?
-        || session != SERVICE_SESSION && has_group(interactive)? && has_group(console)?)
+    Ok(session != SERVICE_SESSION && has_group(interactive)? && has_group(console)?)
 }
 
 /// An account of Entra ID that is logged on.
@@ -35,11 +38,19 @@ pub struct EntraAccount {
 /// exactly one of the logged-on `accounts` has that name.
 pub fn unique_name(console: &User, accounts: &[EntraAccount]) -> Option<User> {
     let name = console.name().to_lowercase();
-    let mut named = accounts.iter().filter(|account| account.name.to_lowercase() == name);
-    let account = named.next().filter(|_| named.next().is_none())?;
+    let mut matches = accounts.iter().filter(|account| account.name.to_lowercase() == name);
+    let account = matches.next()?;
+    if matches.next().is_some() {
+        return None;
+    }
 
-    let upn = account.upn.as_deref().filter(|upn| upn.contains('@'));
-    upn.and_then(|upn| upn.parse().ok()).or_else(|| User::new(console.domain(), &account.sid).ok())
+    if let Some(upn) = &account.upn
+        && upn.contains('@')
+        && let Ok(user) = upn.parse::<User>()
+    {
+        return Some(user);
+    }
+    User::new(console.domain(), &account.sid).ok()
 }
 
 #[cfg(test)]

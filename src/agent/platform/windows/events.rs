@@ -89,8 +89,8 @@ pub struct Event {
     pub text: String,
 }
 
-/// Compares the status after each reconciliation round with the previous one, so that a lasting
-/// condition causes one entry.
+/// Compares the status after each reconciliation round with the previous status, so that a lasting
+/// condition is logged only once.
 #[derive(Debug)]
 pub struct EventTracker {
     previous: Status,
@@ -119,11 +119,13 @@ impl EventTracker {
 
         let has_response = status.served_at_ms != self.previous.served_at_ms;
         if let Some(error) = unreachable {
-            if self.is_reachable.replace(false) != Some(false) {
+            if self.is_reachable != Some(false) {
                 events.push(EventKind::ServersUnreachable.with(error));
             }
-        } else if has_response && self.is_reachable.replace(true) != Some(true) {
+            self.is_reachable = Some(false);
+        } else if has_response && self.is_reachable != Some(true) {
             events.push(EventKind::ServersReachable.with("a Holdfast server has responded"));
+            self.is_reachable = Some(true);
         }
 
         if report_was_due || (self.previous.spool.report && !status.spool.report) {
@@ -135,9 +137,9 @@ impl EventTracker {
             self.observe_protection(volume, &mut events);
         }
 
-        let known = &self.previous.faults;
+        let known_faults = &self.previous.faults;
         for fault in &status.faults {
-            if !known.iter().any(|old| old.of == fault.of && old.what == fault.what) {
+            if !known_faults.iter().any(|old| old.of == fault.of && old.what == fault.what) {
                 events.push(EventKind::Fault.with(format!("{}: {}", fault.of, fault.what)));
             }
         }
@@ -161,8 +163,13 @@ impl EventTracker {
     }
 
     fn observe_protection(&self, volume: &VolumeStatus, events: &mut Vec<Event>) {
-        let old = self.previous.volumes.iter().find(|old| old.path == volume.path);
-        let old = old.filter(|old| old.status == volume.status);
+        // `old` is `None` if the volume is new or its protection status has changed.
+        let old = self
+            .previous
+            .volumes
+            .iter()
+            .find(|old| old.path == volume.path)
+            .filter(|old| old.status == volume.status);
         let text = format!("{}: {}", volume.path.display(), volume.summary);
 
         match volume.status {
@@ -185,8 +192,11 @@ impl EventTracker {
 /// Returns the volume's id and its verified key, unless that key is still waiting for delivery.
 fn escrowed_key(status: &Status, volume: &VolumeStatus) -> Option<(VolumeId, ProtectorId)> {
     let (id, key) = volume.volume_id.zip(volume.key_id)?;
-    let mut spooled = status.spool.keys.iter();
-    let is_spooled = spooled.any(|entry| entry.volume_id == id && entry.version == volume.version);
+    let is_spooled = status
+        .spool
+        .keys
+        .iter()
+        .any(|entry| entry.volume_id == id && entry.version == volume.version);
     (!is_spooled).then_some((id, key))
 }
 
@@ -228,7 +238,7 @@ mod tests {
         status.served_at_ms = Some(1);
         assert_eq!(ids(tracker.observe(&status, false, None)), [19, 3]);
 
-        status.fault(Component::Report, Some("refused".to_owned()), SystemClock.now());
+        status.set_fault(Component::Report, Some("refused".to_owned()), SystemClock.now());
         assert_eq!(ids(tracker.observe(&status, true, None)), [4, 102]);
         assert!(tracker.observe(&status, false, None).is_empty());
     }
@@ -270,12 +280,18 @@ mod tests {
     #[test]
     fn message_table_and_manual_list_every_id() {
         let source = include_str!("events.rs").split_once("pub enum EventKind {").unwrap().1;
-        let variants = source.split_once('}').unwrap().0.lines();
-        let ids: Vec<_> =
-            variants.filter_map(|line| line.split_once(" = ")?.1.strip_suffix(',')).collect();
+        let ids: Vec<_> = source
+            .split_once('}')
+            .unwrap()
+            .0
+            .lines()
+            .filter_map(|line| line.split_once(" = ")?.1.strip_suffix(','))
+            .collect();
 
-        let table = include_str!("../../../../deploy/windows/events.mc").lines();
-        let table: Vec<_> = table.filter_map(|line| line.strip_prefix("MessageId=")).collect();
+        let table: Vec<_> = include_str!("../../../../deploy/windows/events.mc")
+            .lines()
+            .filter_map(|line| line.strip_prefix("MessageId="))
+            .collect();
         assert_eq!(ids, table);
 
         let manual = include_str!("../../../../docs/install/windows-fleet.md");

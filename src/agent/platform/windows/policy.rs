@@ -34,40 +34,23 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Reads the settings with `value`, which returns the registry value of a name. Other values
-    /// are ignored, so that a newer template does not stop older agents.
+    /// Reads the settings through `value`, which looks up a registry value by its name. Values with
+    /// unknown names are ignored, so that a newer template does not stop older agents.
     pub fn read(
         value: impl Fn(&'static str) -> Result<Option<RegistryValue>, ConfigError>,
     ) -> Result<Self, ConfigError> {
-        let text = |name| match value(name)? {
-            None => Ok(None),
-            Some(RegistryValue::Text(text)) => Ok(non_blank(&text)),
-            Some(_) => Err(wrong_type(name, "REG_SZ")),
-        };
-        let lines = |name| match value(name)? {
-            None => Ok(None),
-            Some(RegistryValue::Lines(lines)) => {
-                Ok(Some(lines.iter().filter_map(|line| non_blank(line)).collect::<Vec<_>>()))
-            }
-            Some(_) => Err(wrong_type(name, "REG_MULTI_SZ")),
-        };
-        let number = |name| match value(name)? {
-            None => Ok(None),
-            Some(RegistryValue::Number(number)) => Ok(Some(u64::from(number))),
-            Some(_) => Err(wrong_type(name, "REG_DWORD")),
-        };
-
         let mut layer = Layer {
-            servers: lines("servers")?,
-            token_file: text("token_file")?.map(Into::into),
-            volumes: lines("volumes")?.map(|paths| paths.into_iter().map(Into::into).collect()),
+            servers: read_lines(&value, "servers")?,
+            token_file: read_text(&value, "token_file")?.map(Into::into),
+            volumes: read_lines(&value, "volumes")?
+                .map(|paths| paths.into_iter().map(Into::into).collect()),
             ..Layer::default()
         };
-        layer.report.every_s = number("report.every_s")?;
-        layer.report.jitter_s = number("report.jitter_s")?;
-        layer.keys.rotate_after_days = number("keys.rotate_after_days")?;
+        layer.report.every_s = read_number(&value, "report.every_s")?;
+        layer.report.jitter_s = read_number(&value, "report.jitter_s")?;
+        layer.keys.rotate_after_days = read_number(&value, "keys.rotate_after_days")?;
 
-        let node_ca = lines("node_ca")?.map(|lines| lines.join("\n") + "\n");
+        let node_ca = read_lines(&value, "node_ca")?.map(|lines| lines.join("\n") + "\n");
         if let Some(pem) = &node_ca {
             Authority::from_pem("node", pem.as_bytes())
                 .map_err(|error| invalid_setting("node_ca", format!(r"in HKLM\{KEY}: {error}")))?;
@@ -77,8 +60,41 @@ impl Policy {
     }
 }
 
+/// A function that returns the registry value of a name.
+type Lookup<'a> = &'a dyn Fn(&'static str) -> Result<Option<RegistryValue>, ConfigError>;
+
+/// Reads a `REG_SZ` setting, which counts as unset if it is blank.
+fn read_text(value: Lookup<'_>, name: &'static str) -> Result<Option<String>, ConfigError> {
+    match value(name)? {
+        None => Ok(None),
+        Some(RegistryValue::Text(text)) => Ok(non_blank(&text)),
+        Some(_) => Err(wrong_type(name, "REG_SZ")),
+    }
+}
+
+/// Reads a `REG_MULTI_SZ` setting without its blank lines.
+fn read_lines(value: Lookup<'_>, name: &'static str) -> Result<Option<Vec<String>>, ConfigError> {
+    match value(name)? {
+        None => Ok(None),
+        Some(RegistryValue::Lines(lines)) => {
+            Ok(Some(lines.iter().filter_map(|line| non_blank(line)).collect()))
+        }
+        Some(_) => Err(wrong_type(name, "REG_MULTI_SZ")),
+    }
+}
+
+/// Reads a `REG_DWORD` setting.
+fn read_number(value: Lookup<'_>, name: &'static str) -> Result<Option<u64>, ConfigError> {
+    match value(name)? {
+        None => Ok(None),
+        Some(RegistryValue::Number(number)) => Ok(Some(u64::from(number))),
+        Some(_) => Err(wrong_type(name, "REG_DWORD")),
+    }
+}
+
 fn non_blank(text: &str) -> Option<String> {
-    Some(text.trim()).filter(|text| !text.is_empty()).map(str::to_owned)
+    let text = text.trim();
+    (!text.is_empty()).then(|| text.to_owned())
 }
 
 fn wrong_type(name: &'static str, expected: &str) -> ConfigError {
@@ -119,13 +135,15 @@ mod tests {
     }
 
     fn elements(admx: &str) -> Vec<Element<'_>> {
-        let tags = between(admx, "<", ">").into_iter().filter(|tag| tag.contains(" valueName="));
-        tags.map(|tag| Element {
-            kind: tag.split(' ').next().unwrap(),
-            name: attribute(tag, "valueName"),
-            tag,
-        })
-        .collect()
+        between(admx, "<", ">")
+            .into_iter()
+            .filter(|tag| tag.contains(" valueName="))
+            .map(|tag| Element {
+                kind: tag.split(' ').next().unwrap(),
+                name: attribute(tag, "valueName"),
+                tag,
+            })
+            .collect()
     }
 
     fn only(name: &str, value: &RegistryValue) -> Result<Policy, ConfigError> {
@@ -153,7 +171,7 @@ mod tests {
     fn each_field_of_the_template_sets_its_key_with_the_agents_type_and_limits() {
         let (_dir, base) = config();
         let pem = std::fs::read_to_string(&base.node_ca).unwrap();
-        let effective = |name, value| {
+        let effective_value_of = |name, value| {
             let file: Layer = toml::from_str(&base.to_toml().unwrap()).unwrap();
             let config = Config::from_layer(only(name, &value)?.layer.over(file))?;
             let config = serde_json::to_value(config).unwrap();
@@ -182,33 +200,37 @@ mod tests {
                     let [min, max] = ["minValue", "maxValue"]
                         .map(|limit| attribute(tag, limit).parse::<u32>().unwrap());
                     for inside in [min, max] {
-                        let actual = effective(name, RegistryValue::Number(inside)).unwrap();
+                        let actual =
+                            effective_value_of(name, RegistryValue::Number(inside)).unwrap();
                         assert_eq!(actual, inside.to_string(), "{name}");
                     }
                     for outside in [min.wrapping_sub(1), max + 1] {
-                        assert!(effective(name, RegistryValue::Number(outside)).is_err(), "{name}");
+                        assert!(
+                            effective_value_of(name, RegistryValue::Number(outside)).is_err(),
+                            "{name}"
+                        );
                     }
                     continue;
                 }
                 other => panic!("the agent reads no {other} element"),
             };
-            assert!(effective(name, value).unwrap().contains(example), "{name}");
+            assert!(effective_value_of(name, value).unwrap().contains(example), "{name}");
         }
     }
 
     #[test]
     fn language_file_has_exactly_the_texts_and_controls_of_the_template() {
-        let set = |items: Vec<&'static str>| items.into_iter().collect::<BTreeSet<_>>();
+        let to_set = |items: Vec<&'static str>| items.into_iter().collect::<BTreeSet<_>>();
 
         for kind in ["string", "presentation"] {
-            let used = set(between(ADMX, &format!("$({kind}."), ")"));
-            assert_eq!(used, set(between(ADML, &format!("<{kind} id=\""), "\"")));
+            let used = to_set(between(ADMX, &format!("$({kind}."), ")"));
+            assert_eq!(used, to_set(between(ADML, &format!("<{kind} id=\""), "\"")));
         }
 
         for policy in between(ADMX, "<policy ", "</policy>") {
             let id = *between(policy, "$(presentation.", ")").first().unwrap();
-            let controls = between(ADML, &format!("<presentation id=\"{id}\">"), "</presentation>");
-            let controls = controls.concat();
+            let controls =
+                between(ADML, &format!("<presentation id=\"{id}\">"), "</presentation>").concat();
             assert_eq!(controls.matches(" refId=").count(), elements(policy).len(), "{id}");
 
             for Element { kind, tag, .. } in elements(policy) {

@@ -60,7 +60,8 @@ pub(crate) const fn enable_service() -> Result<bool, CliError> {
 }
 
 pub(crate) fn provider(_: &Config) -> Provider {
-    // The agent does not start if the machine cannot be queried.
+    // A failed query needs no handling here, because the agent does not start at all if the machine
+    // cannot be queried.
     let has_tpm = machine().ok().and_then(|machine| machine.has_tpm) != Some(false);
     BitLocker::new(Wmi::default(), BitLockerOptions { has_tpm, ..BitLockerOptions::default() })
 }
@@ -86,8 +87,8 @@ pub(crate) fn names_volume(path: &Path) -> bool {
 }
 
 pub(crate) fn volume_path(path: &Path) -> io::Result<PathBuf> {
-    let invalid = || io::Error::new(io::ErrorKind::InvalidInput, format!("must be {VOLUME}"));
-    names::volume_path(path).ok_or_else(invalid)
+    names::volume_path(path)
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("must be {VOLUME}")))
 }
 
 pub(crate) fn persistent_name(_: &Path, id: Option<VolumeId>) -> Option<PathBuf> {
@@ -112,8 +113,12 @@ pub(crate) struct ShutdownSignal {
 
 impl ShutdownSignal {
     pub(crate) fn new() -> Result<Self, CliError> {
-        let failed = |error: io::Error| CliError::failed(format!("catching signals: {error}"));
-        Ok(Self { interrupt: ctrl_c().map_err(failed)?, close: ctrl_close().map_err(failed)? })
+        let signal_error =
+            |error: io::Error| CliError::failed(format!("catching signals: {error}"));
+        Ok(Self {
+            interrupt: ctrl_c().map_err(signal_error)?,
+            close: ctrl_close().map_err(signal_error)?,
+        })
     }
 
     pub(crate) async fn wait(&mut self) {

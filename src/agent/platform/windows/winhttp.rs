@@ -18,7 +18,7 @@ pub struct DamagedSetting;
 /// list has wildcards that `NO_PROXY` lacks, so the result lists the matching hosts of `servers`
 /// (each `host:port`) instead.
 pub fn proxy(setting: &[u8], servers: &[String]) -> Result<Option<ProxySettings>, DamagedSetting> {
-    // A format version and a change counter precede the flags.
+    // Skip the first 8 bytes, which hold a format version and a change counter. The flags follow.
     let mut rest = setting.get(8..).ok_or(DamagedSetting)?;
     if take_number(&mut rest)? & USES_PROXY == 0 {
         return Ok(None);
@@ -26,18 +26,20 @@ pub fn proxy(setting: &[u8], servers: &[String]) -> Result<Option<ProxySettings>
 
     let proxies = take_text(&mut rest)?;
     let bypass = take_text(&mut rest)?;
-    let for_https = entries(&proxies).find_map(|entry| entry.strip_prefix("https="));
-    let Some(proxy) = for_https.or_else(|| entries(&proxies).find(|entry| !entry.contains('=')))
-    else {
-        return Ok(None);
-    };
+    let proxy = entries(&proxies)
+        .find_map(|entry| entry.strip_prefix("https="))
+        .or_else(|| entries(&proxies).find(|entry| !entry.contains('=')));
+    let Some(proxy) = proxy else { return Ok(None) };
 
     let proxy = proxy.trim_start_matches("http://").trim_end_matches('/');
     let has_port = proxy.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     let url = if has_port { proxy.to_owned() } else { format!("{proxy}:80") };
 
-    let hosts = servers.iter().filter_map(|server| Some(server.rsplit_once(':')?.0));
-    let direct: Vec<_> = hosts.filter(|host| is_bypassed(&bypass, host)).collect();
+    let direct: Vec<_> = servers
+        .iter()
+        .filter_map(|server| Some(server.rsplit_once(':')?.0))
+        .filter(|host| is_bypassed(&bypass, host))
+        .collect();
     Ok(Some(ProxySettings { url, no_proxy: direct.join(",") }))
 }
 
@@ -47,7 +49,7 @@ fn take_number(rest: &mut &[u8]) -> Result<u32, DamagedSetting> {
     Ok(u32::from_le_bytes(*bytes))
 }
 
-/// Takes a string that follows its length, and returns it in lower case.
+/// Takes a length-prefixed string from the front of `rest`, and returns it in lower case.
 fn take_text(rest: &mut &[u8]) -> Result<String, DamagedSetting> {
     let length = usize::try_from(take_number(rest)?).map_err(|_| DamagedSetting)?;
     let (bytes, tail) = rest.split_at_checked(length).ok_or(DamagedSetting)?;
@@ -69,12 +71,19 @@ fn is_bypassed(bypass: &str, host: &str) -> bool {
 
 /// Returns true if `text` matches `pattern`, in which `*` matches any characters.
 fn matches_wildcards(pattern: &str, text: &str) -> bool {
+    // The first part must be a prefix and the last part a suffix. The parts between them must occur
+    // in order.
     let mut parts = pattern.split('*');
-    let Some(rest) = text.strip_prefix(parts.next().unwrap_or_default()) else { return false };
+
+    // The first part always exists, because `split` yields at least one.
+    let Some(mut rest) = text.strip_prefix(parts.next().unwrap_or_default()) else { return false };
     let Some(last) = parts.next_back() else { return rest.is_empty() };
 
-    let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
-    rest.is_some_and(|rest| rest.ends_with(last))
+    for part in parts {
+        let Some((_, tail)) = rest.split_once(part) else { return false };
+        rest = tail;
+    }
+    rest.ends_with(last)
 }
 
 #[cfg(test)]

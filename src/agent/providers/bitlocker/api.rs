@@ -49,8 +49,9 @@ fn has_no_files(error: &std::io::Error) -> bool {
 /// Every method may block for seconds. It fails with the errors documented for the WMI method of
 /// the same name, or if WMI itself fails.
 ///
-/// The methods that make data depend on a key take an [`EscrowedKey`], which Windows never sees.
-/// They cannot be called without a receipt.
+/// The methods that make the data depend on a recovery key take an [`EscrowedKey`]. It is not
+/// passed to Windows: it only ensures that these methods cannot be called without an escrow
+/// receipt.
 pub trait EncryptableVolumes: Send + Sync + 'static {
     /// Returns all instances of the class.
     fn instances(&self) -> Result<Vec<Instance>, BitLockerError>;

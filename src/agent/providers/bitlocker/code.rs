@@ -12,16 +12,23 @@ use std::time::Duration;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Code(u32);
 
+/// The description of a known code.
+struct Description {
+    /// Microsoft's name for the code.
+    name: &'static str,
+    /// What the code means for the agent.
+    meaning: &'static str,
+}
+
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $value:literal, $means:literal;)*) => {
         impl Code {
             $($(#[$doc])* pub const $name: Self = Self($value);)*
 
-            /// Returns Microsoft's name for the code and its meaning for the agent, if the code is
-            /// known.
-            const fn known(self) -> Option<(&'static str, &'static str)> {
+            /// Returns the description of the code, if the code is known.
+            const fn description(self) -> Option<Description> {
                 match self.0 {
-                    $($value => Some((stringify!($name), $means)),)*
+                    $($value => Some(Description { name: stringify!($name), meaning: $means }),)*
                     _ => None,
                 }
             }
@@ -203,8 +210,10 @@ impl Code {
 
 impl fmt::Display for Code {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.known() {
-            Some((name, means)) => write!(f, "{means} ({name}, {:#010X})", self.0),
+        match self.description() {
+            Some(Description { name, meaning }) => {
+                write!(f, "{meaning} ({name}, {:#010X})", self.0)
+            }
             None => write!(f, "Windows returned error {:#010X}", self.0),
         }
     }

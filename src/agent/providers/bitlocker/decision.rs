@@ -59,10 +59,12 @@ fn blocked(reason: &str) -> Action {
 
 /// Returns true if the machine cannot start without a PIN.
 pub(super) fn asks_for_pin(protectors: &[ProtectorInfo]) -> bool {
-    let bypasses = |protector: &ProtectorInfo| {
-        protector.is_tpm_only() || protector.has_startup_key() && !protector.has_pin()
-    };
-    protectors.iter().any(ProtectorInfo::has_pin) && !protectors.iter().any(bypasses)
+    protectors.iter().any(ProtectorInfo::has_pin) && !protectors.iter().any(bypasses_pin)
+}
+
+/// Returns true if the machine starts with this protector and no PIN.
+fn bypasses_pin(protector: &ProtectorInfo) -> bool {
+    protector.is_tpm_only() || (protector.has_startup_key() && !protector.has_pin())
 }
 
 /// The inputs of the decision for one volume.
@@ -74,14 +76,14 @@ pub(super) struct Decision<'a, W> {
 }
 
 impl<W: EncryptableVolumes> Decision<'_, W> {
-    pub(super) fn action(&self) -> Result<Action, VolumeError> {
+    pub(super) fn decide_action(&self) -> Result<Action, VolumeError> {
         let state = self.drive.state()?;
         let is_recovery_only = self.protectors.iter().all(|protector| protector.is_for_recovery);
 
         match state {
             VolumeState::Plain { blocker: Some(blocker) } => Ok(blocked(&blocker.to_string())),
             VolumeState::Plain { blocker: None } => {
-                self.if_permitted(Change::Encrypt, Self::for_plain)
+                self.if_permitted(Change::Encrypt, Self::decide_for_plain)
             }
             VolumeState::Encrypting(progress) => match self.drive.conversion_status()? {
                 ConversionStatus::Encrypting { paused: true, .. } => {
@@ -90,12 +92,14 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
                 _ => Ok(Action::None(Enforcement::Encrypting(progress))),
             },
             VolumeState::Suspended if self.demands.history.was_protected() => {
-                self.if_permitted(Change::RestoreProtection, Self::for_suspended)
+                self.if_permitted(Change::RestoreProtection, Self::decide_for_suspended)
             }
-            VolumeState::Suspended => self.if_permitted(Change::Encrypt, Self::for_suspended),
+            VolumeState::Suspended => {
+                self.if_permitted(Change::Encrypt, Self::decide_for_suspended)
+            }
             VolumeState::Locked if is_recovery_only => Ok(blocked(LOCKED)),
             VolumeState::Protected if is_recovery_only => {
-                self.if_permitted(Change::RestoreProtection, Self::for_recovery_only)
+                self.if_permitted(Change::RestoreProtection, Self::decide_for_recovery_only)
             }
             VolumeState::Protected if self.lacks_pin()? => {
                 self.if_permitted(Change::AddRequiredPin, Self::ask_for_pin)
@@ -104,7 +108,8 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         }
     }
 
-    /// Decides with `next` if the change is permitted. Every action passes through here.
+    /// Calls `next` to decide if the change is permitted, and otherwise returns the refusal as the
+    /// reason for waiting. Every action that changes the volume passes through this check.
     fn if_permitted(
         &self,
         change: Change,
@@ -117,7 +122,7 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         }
     }
 
-    fn for_recovery_only(&self) -> Result<Action, VolumeError> {
+    fn decide_for_recovery_only(&self) -> Result<Action, VolumeError> {
         let Demands { rules, history, now, is_current, .. } = self.demands;
         if self.needs_password() {
             return Ok(blocked(NEEDS_PASSWORD));
@@ -131,6 +136,8 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
             return Ok(blocked(UNKNOWN_METHOD));
         }
 
+        // If the volume became recovery-only after Windows last started, an administrator may have
+        // forced a recovery, so the repair waits for a restart.
         if history.recovery_only_for(*now) <= self.uptime()? {
             return Ok(blocked(RECOVERY_ONLY));
         }
@@ -138,7 +145,8 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
             return self.ask_for_pin();
         }
 
-        // The servers refuse the report of a lost device, whose recovery was forced for a reason.
+        // Repair only after the servers have accepted a report. They refuse the reports of a device
+        // that is marked as lost, and such a device must stay in recovery.
         self.unless_held_back(if *is_current { Action::AddUnlock } else { blocked(RECOVERY_ONLY) })
     }
 
@@ -146,12 +154,18 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         self.drive.with_context("read the Windows boot time", self.drive.windows.uptime())
     }
 
-    fn for_plain(&self) -> Result<Action, VolumeError> {
+    fn is_restart_pending(&self) -> Result<bool, VolumeError> {
+        self.drive
+            .with_context("check for a pending restart", self.drive.windows.is_restart_pending())
+    }
+
+    fn decide_for_plain(&self) -> Result<Action, VolumeError> {
         let Some(method) = self.drive.encryption_method(&self.demands.rules)? else {
             return Ok(blocked(WEAK_CIPHER));
         };
 
-        // During the grace period, the encryption would not start without the PIN either.
+        // Ask for the PIN before the encryption if Group Policy requires one. Do the same during
+        // the grace period, when the encryption starts only once the user has set the PIN.
         if self.lacks_pin()? && (self.demands.may_postpone() || self.is_tpm_alone_forbidden()?) {
             return self.ask_for_pin();
         }
@@ -164,14 +178,15 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         self.unless_held_back(Action::Encrypt(method))
     }
 
-    fn for_suspended(&self) -> Result<Action, VolumeError> {
+    fn decide_for_suspended(&self) -> Result<Action, VolumeError> {
         let history = &self.demands.history;
         if self.restarts_until_resumed()? > 0 {
             return Ok(blocked(SUSPENDED_FOR_RESTARTS));
         }
 
-        // The TPM alone protects better than a clear key, so the PIN usually follows later. A
-        // protected volume that has lost its unlock method may have had a PIN.
+        // Usually protection is turned on first and the PIN is added later, because the TPM alone
+        // is safer than a clear key. There are two exceptions: a formerly protected volume has lost
+        // its unlock method, which may have included a PIN; or Group Policy forbids the TPM alone.
         let needs_pin_first = if history.was_protected() {
             !self.has_regular_unlock()
         } else {
@@ -181,13 +196,16 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
             return self.ask_for_pin();
         }
 
+        // Leave a suspension in place until Windows has restarted since it began, or until
+        // `SUSPENSION_LIMIT` has passed.
         if history.was_protected()
             && history.suspended_for(self.demands.now) <= self.uptime()?.min(SUSPENSION_LIMIT)
         {
             return Ok(blocked(SUSPENDED));
         }
 
-        // The TPM alone would be a way around the secret that the volume had.
+        // The volume used to need a secret or a token. Adding the TPM alone would bypass that, so a
+        // PIN is required.
         if (history.had_secret() || history.had_token())
             && !self.has_regular_unlock()
             && self.is_system()
@@ -205,9 +223,9 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
             return Ok(blocked(NEEDS_PASSWORD));
         }
 
-        // Turning protection on seals the key to the present state of the firmware.
-        let pending = || self.drive.windows.is_restart_pending();
-        if self.is_system() && self.drive.with_context("check for a pending restart", pending())? {
+        // Turning protection on seals the key to the present state of the firmware. A pending
+        // restart may install a firmware update, which would then lock the user out.
+        if self.is_system() && self.is_restart_pending()? {
             return Ok(blocked(RESTART_PENDING));
         }
 
@@ -275,7 +293,8 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         }
 
         match self.drive.windows.get_suspend_count(self.drive.name()) {
-            // The result for a volume that was never protected is not documented.
+            // Microsoft does not document the result for a volume that was never protected, so any
+            // permanent error is treated as "no suspend count".
             Err(BitLockerError::Code(code)) if !code.is_transient() => Ok(0),
             count => self.drive.with_context("read its suspend count", count),
         }

@@ -6,14 +6,19 @@ use holdfast_core::domain::{VolumeId, VolumeKind};
 
 use super::api::{Conversion, EncryptableVolumes, Instance};
 use super::code::{BitLockerError, Code};
-use super::names::guid;
-use super::own::{ProtectorInfo, protectors};
+use super::names::parse_guid;
+use super::own::{ProtectorInfo, list_protectors};
 use crate::VolumeError;
 use crate::volume::{EncryptionBlocker, Progress, Slots, Unsupported, Volume, VolumeState};
 
 /// `VolumeType` values of the operating system volume and of a removable volume.
 const SYSTEM: u32 = 0;
 const REMOVABLE: u32 = 2;
+
+/// The result of `GetProtectionStatus` if protection is off.
+const PROTECTION_OFF: u32 = 0;
+/// The result of `GetLockStatus` for a locked volume.
+const LOCKED: u32 = 1;
 
 /// Whether a volume is decrypted, encrypted or in transition, as returned by `GetConversionStatus`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,8 +71,10 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
             is_match(&instance.device_id) || instance.drive_letter.as_deref().is_some_and(is_match)
         });
 
-        let gone = || VolumeError::Unreachable { path: path.to_owned() };
-        matching.map(|instance| Self::new(windows, instance)).ok_or_else(gone)
+        match matching {
+            Some(instance) => Ok(Self::new(windows, instance)),
+            None => Err(VolumeError::Unreachable { path: path.to_owned() }),
+        }
     }
 
     /// Returns the `DeviceID` that identifies the volume in WMI calls.
@@ -93,8 +100,9 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
     /// volume has this GUID too.
     pub(super) fn id(&self) -> Result<VolumeId, VolumeError> {
         let device = &self.instance.device_id;
-        let garbled = || BitLockerError::UnexpectedResponse(format!("{device:?} for a volume"));
-        self.with_context("determine the volume id", guid(device).ok_or_else(garbled))
+        let id = parse_guid(device)
+            .ok_or_else(|| BitLockerError::UnexpectedResponse(format!("{device:?} for a volume")));
+        self.with_context("determine the volume id", id)
     }
 
     pub(super) const fn kind(&self) -> VolumeKind {
@@ -106,17 +114,20 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
     }
 
     pub(super) fn conversion_status(&self) -> Result<ConversionStatus, VolumeError> {
-        let conversion = self.windows.get_conversion_status(self.name());
-        self.with_context("read its encryption status", conversion.and_then(ConversionStatus::of))
+        let status = self.windows.get_conversion_status(self.name()).and_then(ConversionStatus::of);
+        self.with_context("read its encryption status", status)
     }
 
     pub(super) fn protectors(&self) -> Result<Vec<ProtectorInfo>, VolumeError> {
-        let mut protectors =
-            self.with_context("list its key protectors", protectors(self.windows, self.name()))?;
+        let mut protectors = self
+            .with_context("list its key protectors", list_protectors(self.windows, self.name()))?;
 
+        // A protector that cannot unlock this kind of volume in daily use counts as a recovery
+        // protector.
         for protector in &mut protectors {
             protector.is_for_recovery |= match self.kind() {
-                // Windows does not start with a smart card.
+                // Windows cannot boot with a smart card, so a certificate serves only for recovery
+                // here.
                 VolumeKind::OperatingSystem => protector.is_certificate(),
                 VolumeKind::FixedData => {
                     protector.is_external_key() && !self.unlocks_automatically()?
@@ -139,18 +150,20 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
     /// Returns true if protection is off, that is, the volume's key is stored on it in the clear.
     fn is_protection_off(&self) -> Result<bool, VolumeError> {
         let status = self.windows.get_protection_status(self.name());
-        Ok(self.with_context("read its protection status", status)? == 0)
+        Ok(self.with_context("read its protection status", status)? == PROTECTION_OFF)
     }
 
     pub(super) fn is_locked(&self) -> Result<bool, VolumeError> {
         let status = self.windows.get_lock_status(self.name());
-        Ok(self.with_context("read its lock status", status)? == 1)
+        Ok(self.with_context("read its lock status", status)? == LOCKED)
     }
 
     pub(super) fn progress(&self, percentage: u32) -> Progress {
+        // The total is at least 100, so that the percentage survives the division below even if the
+        // capacity is unknown.
         let total = self.instance.capacity.unwrap_or(0).max(100);
-        // The percentage is rounded, so 0 may mean some progress. An encryption that has started
-        // must report more than zero bytes.
+        // The percentage is rounded, so 0 does not prove that nothing is encrypted. At least one
+        // byte is reported, because zero bytes would mean that the encryption has not begun.
         let done = total / 100 * u64::from(percentage.min(100));
         Progress { done: done.max(1), total }
     }
@@ -175,17 +188,17 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
     /// that only Windows knows (file system, Group Policy) are reported when the encryption is
     /// attempted.
     fn blocker(&self) -> Result<Option<EncryptionBlocker>, VolumeError> {
-        Ok(match self.kind() {
-            VolumeKind::RemovableData => Some(EncryptionBlocker::Removable),
-            _ if self.instance.drive_letter.is_none() => Some(EncryptionBlocker::NoDriveLetter),
-            VolumeKind::FixedData
-                if !self.system_is_protected()?
-                    && !self.protectors()?.iter().any(ProtectorInfo::is_regular_unlock) =>
-            {
-                Some(EncryptionBlocker::SystemFirst)
-            }
-            VolumeKind::FixedData | VolumeKind::OperatingSystem => None,
-        })
+        if self.kind() == VolumeKind::RemovableData {
+            return Ok(Some(EncryptionBlocker::Removable));
+        }
+        if self.instance.drive_letter.is_none() {
+            return Ok(Some(EncryptionBlocker::NoDriveLetter));
+        }
+
+        let waits_for_system = self.kind() == VolumeKind::FixedData
+            && !self.system_is_protected()?
+            && !self.protectors()?.iter().any(ProtectorInfo::is_regular_unlock);
+        Ok(waits_for_system.then_some(EncryptionBlocker::SystemFirst))
     }
 
     /// Returns true if the operating system volume is protected or being encrypted. A data volume
@@ -193,11 +206,12 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
     /// (`EnableAutoUnlock`, `FVE_E_OS_NOT_PROTECTED`).
     fn system_is_protected(&self) -> Result<bool, VolumeError> {
         let instances = self.with_context("find the Windows volume", self.windows.instances())?;
-        let system = instances.into_iter().find(|instance| instance.volume_type == SYSTEM);
-        let Some(system) = system.map(|instance| Drive::new(self.windows, instance)) else {
+        let Some(instance) = instances.into_iter().find(|instance| instance.volume_type == SYSTEM)
+        else {
             return Ok(false);
         };
 
+        let system = Drive::new(self.windows, instance);
         Ok(matches!(system.conversion_status()?, ConversionStatus::Encrypting { .. })
             || !system.is_protection_off()?)
     }
@@ -205,18 +219,21 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
     pub(super) fn describe(&self) -> Result<Volume, VolumeError> {
         let protectors = self.protectors()?;
         let method = self.windows.get_encryption_method(self.name());
-        let (cipher, key_bits) = cipher(self.with_context("read its cipher", method)?);
-        let letter = self.instance.drive_letter.iter();
+        let cipher = Cipher::of(self.with_context("read its cipher", method)?);
+        let mount_points = match &self.instance.drive_letter {
+            Some(letter) => vec![PathBuf::from(format!("{letter}\\"))],
+            None => Vec::new(),
+        };
 
         Ok(Volume {
             path: self.path.clone(),
             id: Some(self.id()?),
             kind: self.kind(),
             bytes: self.instance.capacity.unwrap_or(0),
-            mount_points: letter.map(|letter| PathBuf::from(format!("{letter}\\"))).collect(),
+            mount_points,
             state: self.state()?,
-            cipher: cipher.map(str::to_owned),
-            key_bits,
+            cipher: cipher.name.map(str::to_owned),
+            key_bits: cipher.key_bits,
             protectors: protectors.iter().map(ProtectorInfo::describe).collect(),
             findings: Vec::new(),
             volume_key_hash: None,
@@ -247,18 +264,28 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
     }
 }
 
-/// Returns the cipher and key length for a result of `GetEncryptionMethod`.
-const fn cipher(method: u32) -> (Option<&'static str>, Option<u32>) {
-    match method {
-        0 => (None, None),
-        1 => (Some("AES-CBC with diffuser"), Some(128)),
-        2 => (Some("AES-CBC with diffuser"), Some(256)),
-        3 => (Some("AES-CBC"), Some(128)),
-        4 => (Some("AES-CBC"), Some(256)),
-        5 => (Some("the drive's own"), None),
-        6 => (Some("XTS-AES"), Some(128)),
-        7 => (Some("XTS-AES"), Some(256)),
-        _ => (Some("unknown"), None),
+/// The cipher of a volume.
+struct Cipher {
+    /// The name of the cipher; `None` if the volume is not encrypted.
+    name: Option<&'static str>,
+    /// The key length, if it is known.
+    key_bits: Option<u32>,
+}
+
+impl Cipher {
+    /// Returns the cipher for a result of `GetEncryptionMethod`.
+    const fn of(method: u32) -> Self {
+        match method {
+            0 => Self { name: None, key_bits: None },
+            1 => Self { name: Some("AES-CBC with diffuser"), key_bits: Some(128) },
+            2 => Self { name: Some("AES-CBC with diffuser"), key_bits: Some(256) },
+            3 => Self { name: Some("AES-CBC"), key_bits: Some(128) },
+            4 => Self { name: Some("AES-CBC"), key_bits: Some(256) },
+            5 => Self { name: Some("the drive's own"), key_bits: None },
+            6 => Self { name: Some("XTS-AES"), key_bits: Some(128) },
+            7 => Self { name: Some("XTS-AES"), key_bits: Some(256) },
+            _ => Self { name: Some("unknown"), key_bits: None },
+        }
     }
 }
 

@@ -18,11 +18,16 @@ const MAX_PIN_DIGITS: u32 = 20;
 
 /// Returns true if the digits repeat a shorter group, or count up or down.
 fn is_guessable(pin: &[u8]) -> bool {
-    let pairs = |distance| pin.iter().zip(pin.iter().skip(distance));
-    let repeats = |period| pairs(period).all(|(digit, other)| digit == other);
-    let counts = |step: u8| pairs(1).all(|(digit, next)| (digit % 10 + step) % 10 == next % 10);
+    let pairs_at_distance = |distance| pin.iter().zip(pin.iter().skip(distance));
+    let repeats = (1..=pin.len() / 2)
+        .any(|period| pairs_at_distance(period).all(|(digit, other)| digit == other));
 
-    (1..=pin.len() / 2).any(repeats) || counts(1) || counts(9)
+    // `% 10` maps the ASCII digits to ten consecutive values that wrap around. A step of 1
+    // therefore counts up, and a step of 9 counts down.
+    let counts_in_steps_of =
+        |step: u8| pairs_at_distance(1).all(|(digit, next)| (digit % 10 + step) % 10 == next % 10);
+
+    repeats || counts_in_steps_of(1) || counts_in_steps_of(9)
 }
 
 impl<W: EncryptableVolumes> Drive<'_, W> {
@@ -50,7 +55,8 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         demands: &Demands,
         has_tpm: bool,
     ) -> Result<Action, VolumeError> {
-        Decision { drive: self, protectors: &self.protectors_with(key)?, demands, has_tpm }.action()
+        Decision { drive: self, protectors: &self.protectors_with(key)?, demands, has_tpm }
+            .decide_action()
     }
 
     /// Performs the next action that the policy requires.
@@ -65,15 +71,16 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             Action::Encrypt(method) => {
                 self.add_regular_unlock()?;
                 self.start_encryption(key, method, &demands.rules)?;
-                // This takes effect when the encryption is complete, also without the agent.
+                // Protection is enabled now, so that Windows turns it on as soon as the encryption
+                // is complete, even if the agent is not running then.
                 self.enable_protection(key)?;
 
                 tracing::info!(path = %self.path().display(), "started the encryption");
                 Ok(Enforcement::Encrypting(self.progress(0)))
             }
             Action::Resume(progress) => {
-                let resumed = self.windows.resume_conversion(self.name(), key);
-                self.with_context("resume its encryption", resumed)?;
+                let result = self.windows.resume_conversion(self.name(), key);
+                self.with_context("resume its encryption", result)?;
                 Ok(Enforcement::Encrypting(progress))
             }
             Action::AddUnlock => {
@@ -86,7 +93,8 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
                 self.enable_protection(key)?;
                 tracing::info!(path = %self.path().display(), "turned protection on");
 
-                // A required PIN is asked for now, and not only in the next round.
+                // Decide again, so that a required PIN is requested now instead of in the next
+                // round.
                 Ok(match self.decide(key, demands, has_tpm)? {
                     Action::None(result) => result,
                     _ => Enforcement::Done,
@@ -103,29 +111,29 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     ) -> Result<(), VolumeError> {
         let enforced = self.enforced_flags()?;
         let preferred = if rules.used_space_only == Some(true) { USED_SPACE_ONLY } else { FULL };
-        let encrypt = |flags| self.windows.encrypt(self.name(), method, flags, key);
+        let encrypt_with_flags = |flags| self.windows.encrypt(self.name(), method, flags, key);
 
-        let mut begun = encrypt(enforced.unwrap_or(preferred));
+        let mut result = encrypt_with_flags(enforced.unwrap_or(preferred));
         let thin_disk_error = Err(Code::FVE_E_FULL_ENCRYPTION_NOT_ALLOWED_ON_TP_STORAGE.into());
-        if begun == thin_disk_error {
+        if result == thin_disk_error {
             if enforced.is_some() {
-                return self.with_context("begin to encrypt", begun);
+                return self.with_context("begin to encrypt", result);
             }
-            begun = encrypt(USED_SPACE_ONLY);
+            result = encrypt_with_flags(USED_SPACE_ONLY);
         }
 
-        self.with_backup_context("begin to encrypt", begun)
+        self.with_backup_context("begin to encrypt", result)
     }
 
     fn enable_protection(&self, key: &EscrowedKey) -> Result<(), VolumeError> {
-        let enabled = self.windows.enable_key_protectors(self.name(), key);
-        self.with_backup_context("turn its protection on", enabled)
+        let result = self.windows.enable_key_protectors(self.name(), key);
+        self.with_backup_context("turn its protection on", result)
     }
 
     /// Replaces the TPM protector with TPM and PIN, but only while a PIN is required and missing.
     /// If this is interrupted, the machine still starts with the TPM alone, and the user is asked
-    /// again. An effective PIN is changed only while a disclosed key waits for that, and only by a
-    /// user who has typed a recovery password.
+    /// again. A PIN that is already in effect can be changed only while the rotation of a disclosed
+    /// key waits for a new PIN, and only if the user has typed a recovery password.
     pub(super) fn set_pin(
         &self,
         key: &EscrowedKey,
@@ -146,10 +154,12 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         let minimum = self.min_pin_digits()?;
         let has_length = u32::try_from(pin.len())
             .is_ok_and(|digits| (minimum..=MAX_PIN_DIGITS).contains(&digits));
-        // Other characters depend on the keyboard layout, which is always US before Windows starts.
-        let is_valid = has_length && pin.iter().all(u8::is_ascii_digit);
-        let pin = std::str::from_utf8(pin).ok().filter(|_| is_valid);
-        let pin = pin.ok_or(VolumeError::InvalidPin(minimum))?;
+        // Only digits are accepted. The keyboard layout is always US before Windows starts, so
+        // other characters might be on different keys there.
+        if !has_length || !pin.iter().all(u8::is_ascii_digit) {
+            return Err(VolumeError::InvalidPin(minimum));
+        }
+        let pin = std::str::from_utf8(pin).map_err(|_| VolumeError::InvalidPin(minimum))?;
 
         if is_guessable(pin.as_bytes()) {
             return Err(VolumeError::GuessablePin);
@@ -158,17 +168,19 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         self.allow_pin()?;
         if may_change {
             for protector in protectors.iter().filter(|protector| protector.has_pin()) {
-                let changed = self.windows.change_pin(self.name(), &protector.id, pin);
-                self.with_context("change the PIN", changed)?;
+                let result = self.windows.change_pin(self.name(), &protector.id, pin);
+                self.with_context("change the PIN", result)?;
             }
             return Ok(());
         }
 
-        // A volume has at most one PIN. An earlier one was not asked for, so it may be forgotten.
+        // A volume can have only one PIN protector, so any earlier one is removed first. It cannot
+        // be reused: the machine did not ask for that PIN at startup, so the user may have
+        // forgotten it.
         self.delete_protectors(ProtectorInfo::has_pin)?;
-        let added =
+        let result =
             self.windows.protect_key_with_tpm_and_pin(self.name(), REGULAR_UNLOCK_NAME, pin);
-        self.with_context("add a PIN", added)?;
+        self.with_context("add a PIN", result)?;
 
         if !self.protectors()?.iter().any(ProtectorInfo::has_pin) {
             let missing = BitLockerError::UnexpectedResponse("no protector for the new PIN".into());
@@ -184,12 +196,11 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     }
 
     fn delete_protectors(&self, is_match: fn(&ProtectorInfo) -> bool) -> Result<(), VolumeError> {
-        self.protectors()?.iter().filter(|protector| is_match(protector)).try_for_each(
-            |protector| {
-                let deleted = self.windows.delete_key_protector(self.name(), &protector.id);
-                self.with_context("remove the earlier TPM protector", deleted)
-            },
-        )
+        for protector in self.protectors()?.into_iter().filter(is_match) {
+            let result = self.windows.delete_key_protector(self.name(), &protector.id);
+            self.with_context("remove the earlier TPM protector", result)?;
+        }
+        Ok(())
     }
 
     /// Lets the machine unlock the volume automatically: the operating system volume with the TPM,
@@ -208,8 +219,8 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         }
 
         match self.windows.protect_key_with_tpm(self.name(), REGULAR_UNLOCK_NAME) {
-            Err(BitLockerError::Code(Code::FVE_E_PROTECTOR_EXISTS)) => Ok(()),
-            added => self.with_context("add a TPM protector", added).map(drop),
+            Ok(_) | Err(BitLockerError::Code(Code::FVE_E_PROTECTOR_EXISTS)) => Ok(()),
+            Err(fault) => self.with_context("add a TPM protector", Err(fault)),
         }
     }
 
@@ -219,13 +230,13 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         let id = match protectors.iter().find(|protector| protector.is_external_key()) {
             Some(external) => external.id.clone(),
             None => {
-                let added =
+                let result =
                     self.windows.protect_key_with_external_key(self.name(), REGULAR_UNLOCK_NAME);
-                self.with_context("add a key that unlocks it automatically", added)?
+                self.with_context("add a key that unlocks it automatically", result)?
             }
         };
 
-        let enabled = self.windows.enable_auto_unlock(self.name(), &id);
-        self.with_context("enable automatic unlocking", enabled)
+        let result = self.windows.enable_auto_unlock(self.name(), &id);
+        self.with_context("enable automatic unlocking", result)
     }
 }

@@ -17,25 +17,34 @@ struct ReadableRoot {
     names: Result<Vec<String>, String>,
 }
 
+impl ReadableRoot {
+    /// Lists the root directory of `drive`, which `volume` describes.
+    fn list<W: EncryptableVolumes>(drive: &Drive<'_, W>, volume: &Volume) -> Self {
+        let names = match drive.windows.root_file_names(drive.name()) {
+            Ok(names) => Ok(names.iter().map(|name| name.to_uppercase()).collect()),
+            Err(error) => Err(error.to_string()),
+        };
+        Self { volume: volume.path.display().to_string(), names }
+    }
+}
+
 /// Records the findings of all volumes. `volumes` describes `drives`, in the same order.
 pub(super) fn examine<W: EncryptableVolumes>(drives: &[Drive<'_, W>], volumes: &mut [Volume]) {
-    // A volume with an exposed key exposes the keys that are stored on it.
+    // An exposed volume also exposes the keys that are stored on it, which can expose further
+    // volumes. Repeat until a pass finds no new readable volume.
     loop {
-        let readable =
-            drives.iter().zip(&*volumes).filter(|(_, volume)| volume.is_readable_without_secret());
-        let list = |(drive, volume): (&Drive<'_, W>, &Volume)| ReadableRoot {
-            volume: volume.path.display().to_string(),
-            names: match drive.windows.root_file_names(drive.name()) {
-                Ok(names) => Ok(names.iter().map(|name| name.to_uppercase()).collect()),
-                Err(error) => Err(error.to_string()),
-            },
-        };
-        let roots: Vec<_> = readable.map(list).collect();
+        let roots: Vec<_> = drives
+            .iter()
+            .zip(&*volumes)
+            .filter(|(_, volume)| volume.is_readable_without_secret())
+            .map(|(drive, volume)| ReadableRoot::list(drive, volume))
+            .collect();
 
         let system =
             volumes.iter().find(|volume| volume.kind == VolumeKind::OperatingSystem).cloned();
         for (drive, volume) in drives.iter().zip(&mut *volumes) {
-            // A further finding would hide the cause behind its effect.
+            // Skip a volume that is already readable. Keys stored on it would be reported as
+            // further findings, which would obscure the original cause.
             if volume.depends_on_unlock_methods()
                 && !volume.is_readable_without_secret()
                 && let Err(error) = examine_volume(drive, volume, system.as_ref(), &roots)
@@ -45,9 +54,9 @@ pub(super) fn examine<W: EncryptableVolumes>(drives: &[Drive<'_, W>], volumes: &
             }
         }
 
-        if volumes.iter().filter(|volume| volume.is_readable_without_secret()).count()
-            == roots.len()
-        {
+        let readable_count =
+            volumes.iter().filter(|volume| volume.is_readable_without_secret()).count();
+        if readable_count == roots.len() {
             return;
         }
     }
@@ -64,12 +73,10 @@ fn examine_volume<W: EncryptableVolumes>(
     let protectors = drive.protectors()?;
     let has_external_key = protectors.iter().any(|protector| protector.is_external_key());
     let is_data = volume.kind != VolumeKind::OperatingSystem;
-    let is_doubtful = |system: &&Volume| {
-        system.is_readable_without_secret() || matches!(system.state, VolumeState::Unknown(_))
-    };
     if has_external_key
         && is_data
-        && let Some(system) = system.filter(is_doubtful)
+        && let Some(system) = system
+        && (system.is_readable_without_secret() || matches!(system.state, VolumeState::Unknown(_)))
         && drive.unlocks_automatically()?
     {
         volume.add_finding(auto_unlock_finding(system));
@@ -78,21 +85,22 @@ fn examine_volume<W: EncryptableVolumes>(
     for protector in &protectors {
         // Windows names the file of a key or a recovery password after the protector's id.
         let id = protector.id.trim_matches(['{', '}']).to_uppercase();
-        let described = protector.describe();
+        let description = protector.describe();
         let needs_file = protector.has_startup_key() || (protector.is_external_key() && !is_data);
 
         for root in roots {
             let root_volume = &root.volume;
             match root.names.as_ref().map(|names| names.iter().find(|name| name.contains(&id))) {
                 Ok(Some(_)) if protector.has_startup_key() => {
-                    // The startup key adds nothing to the protector's other factors.
+                    // The startup key file is readable, so it gives no protection. The protector is
+                    // reported with only its remaining factors.
                     let rest = if protector.has_pin() {
                         ProtectorType::TpmPin
                     } else {
                         ProtectorType::Tpm
                     };
                     for listed in &mut volume.protectors {
-                        if listed.identity == described.identity {
+                        if listed.identity == description.identity {
                             listed.kind = rest.clone();
                         }
                     }

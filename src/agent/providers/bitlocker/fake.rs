@@ -68,20 +68,22 @@ impl FakeVolume {
         self.conversion.status != 0 || !self.protectors.is_empty()
     }
 
-    fn unlocked(&mut self) -> Result<&mut Self, BitLockerError> {
+    fn require_unlocked(&mut self) -> Result<&mut Self, BitLockerError> {
         if self.locked { Err(Code::FVE_E_LOCKED_VOLUME.into()) } else { Ok(self) }
     }
 
-    fn active(&mut self) -> Result<&mut Self, BitLockerError> {
+    fn require_active(&mut self) -> Result<&mut Self, BitLockerError> {
         if self.has_metadata() { Ok(self) } else { Err(Code::FVE_E_NOT_ACTIVATED.into()) }
     }
 
     fn protector(&self, id: &str) -> Result<&FakeProtector, BitLockerError> {
-        let protector = self.protectors.iter().find(|protector| protector.id == id);
-        protector.ok_or(BitLockerError::Code(Code::E_INVALIDARG))
+        self.protectors
+            .iter()
+            .find(|protector| protector.id == id)
+            .ok_or(BitLockerError::Code(Code::E_INVALIDARG))
     }
 
-    fn add(&mut self, protector: FakeProtector) -> String {
+    fn add_protector(&mut self, protector: FakeProtector) -> String {
         let id = protector.id.clone();
         self.protectors.push(protector);
         id
@@ -93,9 +95,11 @@ impl FakeVolume {
 
     /// Returns the recovery passwords that unlock the volume.
     pub fn passwords(&self) -> Vec<&str> {
-        let passwords =
-            self.protectors.iter().filter(|protector| protector.kind == NUMERICAL_PASSWORD);
-        passwords.map(|protector| protector.password.as_str()).collect()
+        self.protectors
+            .iter()
+            .filter(|protector| protector.kind == NUMERICAL_PASSWORD)
+            .map(|protector| protector.password.as_str())
+            .collect()
     }
 }
 
@@ -191,9 +195,9 @@ impl FakeWindows {
     /// the agent's knowledge.
     pub fn with<T>(&self, letter: &str, act: impl FnOnce(&mut FakeVolume) -> T) -> T {
         let mut machine = self.0.lock();
-        let is_match =
-            |volume: &&mut FakeVolume| volume.instance.drive_letter.as_deref() == Some(letter);
-        match machine.volumes.iter_mut().find(is_match) {
+        match machine.volumes.iter_mut().find(|volume: &&mut FakeVolume| {
+            volume.instance.drive_letter.as_deref() == Some(letter)
+        }) {
             Some(volume) => act(volume),
             None => panic!("there is no {letter}"),
         }
@@ -203,7 +207,7 @@ impl FakeWindows {
         self.0.lock().policy.get(name).copied()
     }
 
-    fn enter(&self, method: &'static str) -> Result<(), BitLockerError> {
+    fn inject_faults(&self, method: &'static str) -> Result<(), BitLockerError> {
         let hangs = self.0.lock().hangs.take();
         if let Some(hangs) = hangs {
             assert!(hangs.recv().is_err(), "it ends when the sender is dropped");
@@ -219,21 +223,24 @@ impl FakeWindows {
         }
     }
 
-    fn access<T>(
+    fn access_volume<T>(
         &self,
         method: &'static str,
         volume: &str,
         act: impl FnOnce(&mut FakeVolume) -> Result<T, BitLockerError>,
     ) -> Result<T, BitLockerError> {
-        self.enter(method)?;
+        self.inject_faults(method)?;
 
         let mut machine = self.0.lock();
-        let is_match = |candidate: &&mut FakeVolume| candidate.instance.device_id == volume;
-        let gone = || BitLockerError::Wmi("0x80041002, not found".to_owned());
-        act(machine.volumes.iter_mut().find(is_match).ok_or_else(gone)?)
+        let volume = machine
+            .volumes
+            .iter_mut()
+            .find(|candidate| candidate.instance.device_id == volume)
+            .ok_or_else(|| BitLockerError::Wmi("0x80041002, not found".to_owned()))?;
+        act(volume)
     }
 
-    fn change<T>(
+    fn change_volume<T>(
         &self,
         method: &'static str,
         volume: &str,
@@ -248,7 +255,7 @@ impl FakeWindows {
             }
         }
 
-        let output = self.access(method, volume, act)?;
+        let output = self.access_volume(method, volume, act)?;
         self.0.lock().changes.push(method);
         Ok(output)
     }

@@ -32,23 +32,23 @@ const METHODS: [(u32, CipherStrength); 4] = [
 ];
 
 impl<W: EncryptableVolumes> Drive<'_, W> {
-    fn setting(&self, name: &str) -> Result<Option<u32>, VolumeError> {
+    fn read_setting(&self, name: &str) -> Result<Option<u32>, VolumeError> {
         self.with_context("read Group Policy", self.windows.policy_value(name))
     }
 
     /// Returns the variant of a setting for this kind of volume. The agent encrypts no removable
     /// volume, so those count as fixed.
-    fn setting_for(&self, system: &str, data: &str) -> Result<Option<u32>, VolumeError> {
-        self.setting(if self.kind() == VolumeKind::OperatingSystem { system } else { data })
+    fn read_setting_for(&self, system: &str, data: &str) -> Result<Option<u32>, VolumeError> {
+        self.read_setting(if self.kind() == VolumeKind::OperatingSystem { system } else { data })
     }
 
     /// Returns the `EncryptionMethod` for `Encrypt`; `None` if Group Policy selects a cipher that
-    /// is weaker than `rules` permit. Windows chooses if every choice meets the rules, because a
-    /// given method can turn off hardware acceleration.
+    /// is weaker than `rules` permit. If every cipher that Windows could choose meets the rules,
+    /// the choice is left to Windows, because naming a method can turn off hardware acceleration.
     pub(super) fn encryption_method(&self, rules: &Rules) -> Result<Option<u32>, VolumeError> {
         let Some(required) = rules.cipher else { return Ok(Some(UNSPECIFIED_METHOD)) };
         let selected =
-            self.setting_for("EncryptionMethodWithXtsOs", "EncryptionMethodWithXtsFdv")?;
+            self.read_setting_for("EncryptionMethodWithXtsOs", "EncryptionMethodWithXtsFdv")?;
 
         // Unless Group Policy selects a cipher, Windows uses XTS-AES with either key size.
         let choices = METHODS.into_iter().filter(|(method, cipher)| match selected {
@@ -63,18 +63,19 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         Ok(Some(if may_choose { UNSPECIFIED_METHOD } else { method }))
     }
 
-    /// Returns true if Group Policy may make Windows choose the drive's own encryption, or the
-    /// cipher of a setting from before XTS-AES.
+    /// Returns true if Group Policy may make Windows choose either the drive's own encryption, or a
+    /// cipher from a legacy setting that predates XTS-AES.
     fn may_choose_other_cipher(&self, has_xts_setting: bool) -> Result<bool, VolumeError> {
-        let hardware = self.setting_for("OSHardwareEncryption", "FDVHardwareEncryption")?;
-        let legacy =
-            self.setting("EncryptionMethodNoDiffuser")?.or(self.setting("EncryptionMethod")?);
+        let hardware = self.read_setting_for("OSHardwareEncryption", "FDVHardwareEncryption")?;
+        let legacy = self
+            .read_setting("EncryptionMethodNoDiffuser")?
+            .or(self.read_setting("EncryptionMethod")?);
         Ok(hardware == Some(ENABLED) || (legacy.is_some() && !has_xts_setting))
     }
 
     /// Returns the `EncryptionFlags` that Group Policy enforces, if it does.
     pub(super) fn enforced_flags(&self) -> Result<Option<u32>, VolumeError> {
-        Ok(match self.setting_for("OSEncryptionType", "FDVEncryptionType")? {
+        Ok(match self.read_setting_for("OSEncryptionType", "FDVEncryptionType")? {
             Some(1) => Some(FULL),
             Some(2) => Some(USED_SPACE_ONLY),
             _ => None,
@@ -84,20 +85,20 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     /// Returns true if Group Policy requires a PIN, or leaves no other startup option that the
     /// agent can set up.
     pub(super) fn windows_requires_pin(&self) -> Result<bool, VolumeError> {
-        if self.setting("UseAdvancedStartup")? != Some(ENABLED) {
+        if self.read_setting("UseAdvancedStartup")? != Some(ENABLED) {
             return Ok(false);
         }
 
-        Ok(match self.setting("UseTPMPIN")? {
+        Ok(match self.read_setting("UseTPMPIN")? {
             Some(REQUIRED) => true,
-            Some(ALLOWED) => self.setting("UseTPM")? == Some(FORBIDDEN),
+            Some(ALLOWED) => self.read_setting("UseTPM")? == Some(FORBIDDEN),
             _ => false,
         })
     }
 
     /// Fails with the code that Windows would return if Group Policy forbids a PIN.
     pub(super) fn check_pin_is_allowed(&self) -> Result<(), VolumeError> {
-        if [self.setting("UseAdvancedStartup")?, self.setting("UseTPMPIN")?]
+        if [self.read_setting("UseAdvancedStartup")?, self.read_setting("UseTPMPIN")?]
             .contains(&Some(FORBIDDEN))
         {
             let forbidden = Code::FVE_E_POLICY_STARTUP_PIN_NOT_ALLOWED;
@@ -107,27 +108,32 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         Ok(())
     }
 
-    /// Allows all startup options if they are not configured, because Windows then refuses a PIN.
-    /// A configured value is never changed.
+    /// Allows all startup options if Group Policy does not configure them, because Windows refuses
+    /// a PIN while they are unconfigured. A configured value is never changed.
     pub(super) fn allow_pin(&self) -> Result<(), VolumeError> {
-        if self.setting("UseAdvancedStartup")?.is_some() {
+        if self.read_setting("UseAdvancedStartup")?.is_some() {
             return Ok(());
         }
 
-        let options =
-            ["UseTPM", "UseTPMPIN", "UseTPMKey", "UseTPMKeyPIN"].map(|name| (name, ALLOWED));
-        for (name, value) in options.into_iter().chain([("UseAdvancedStartup", ENABLED)]) {
-            if self.setting(name)?.is_none() {
-                self.with_context("allow a PIN", self.windows.set_policy_value(name, value))?;
-            }
+        for name in ["UseTPM", "UseTPMPIN", "UseTPMKey", "UseTPMKeyPIN"] {
+            self.set_startup_default(name, ALLOWED)?;
+        }
+        self.set_startup_default("UseAdvancedStartup", ENABLED)
+    }
+
+    /// Sets a startup option, unless it is configured.
+    fn set_startup_default(&self, name: &str, value: u32) -> Result<(), VolumeError> {
+        if self.read_setting(name)?.is_some() {
+            return Ok(());
         }
 
-        Ok(())
+        let result = self.windows.set_policy_value(name, value);
+        self.with_context("allow a PIN", result)
     }
 
     /// Returns the minimum length of a PIN that Group Policy sets; 0 if it sets none.
     pub(super) fn minimum_pin_length(&self) -> Result<u32, VolumeError> {
-        Ok(self.setting("MinimumPIN")?.unwrap_or_default())
+        Ok(self.read_setting("MinimumPIN")?.unwrap_or_default())
     }
 
     /// Fails with the code that Windows would return if a data volume needs automatic unlocking,
@@ -138,8 +144,8 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     ) -> Result<(), VolumeError> {
         if self.kind() == VolumeKind::FixedData
             && !protectors.iter().any(ProtectorInfo::is_regular_unlock)
-            && self.setting("FDVRecovery")? == Some(ENABLED)
-            && self.setting("FDVRecoveryKey")? == Some(FORBIDDEN)
+            && self.read_setting("FDVRecovery")? == Some(ENABLED)
+            && self.read_setting("FDVRecoveryKey")? == Some(FORBIDDEN)
         {
             let forbidden = Code::FVE_E_POLICY_RECOVERY_KEY_NOT_ALLOWED;
             return self.with_context("enable automatic unlocking", Err(forbidden.into()));
@@ -148,8 +154,9 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         Ok(())
     }
 
-    /// Like [`Drive::with_context`], for a call that Windows refuses until the key is backed up to
-    /// the directory. The code of that refusal depends on why the backup failed.
+    /// Like [`Drive::with_context`], for a call that Windows may refuse until the key is backed up
+    /// to the directory. Windows has no single code for that refusal, so while Group Policy
+    /// requires a backup, any permanent error except a locked volume is attributed to it.
     pub(super) fn with_backup_context<T>(
         &self,
         operation: &'static str,
@@ -168,8 +175,10 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     }
 
     fn needs_backup(&self) -> Result<bool, VolumeError> {
-        let required =
-            self.setting_for("OSRequireActiveDirectoryBackup", "FDVRequireActiveDirectoryBackup")?;
+        let required = self.read_setting_for(
+            "OSRequireActiveDirectoryBackup",
+            "FDVRequireActiveDirectoryBackup",
+        )?;
         Ok(required == Some(ENABLED))
     }
 }

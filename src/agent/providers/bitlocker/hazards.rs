@@ -16,7 +16,8 @@ const ENCRYPTION_DRIVERS: [(&str, &str); 5] = [
     ("PGPwded", "Symantec Drive Encryption"),
 ];
 /// The start type of a driver that the boot loader loads (`SERVICE_BOOT_START`). VeraCrypt's driver
-/// gets it only for system encryption, so container files do not count.
+/// has this start type only for system encryption, so a VeraCrypt that is used only for container
+/// files is not a hazard.
 const BOOT_START: u32 = 0;
 /// The values of `MSFT_Disk.BusType` of disks that other machines may need to read.
 const DETACHABLE_BUSES: [(u16, &str); 4] =
@@ -36,19 +37,19 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
 
     fn find_hazard(&self, kind: HazardKind) -> Result<Option<Refusal>, VolumeError> {
         Ok(match kind {
-            HazardKind::OtherProduct => self.other_product()?.map(Refusal::OtherProduct),
+            HazardKind::OtherProduct => self.find_other_product()?.map(Refusal::OtherProduct),
             HazardKind::SecondWindows => {
                 self.holds_second_windows()?.then_some(Refusal::SecondWindows)
             }
             HazardKind::Server => self
                 .with_context("read the edition of Windows", self.windows.is_server())?
                 .then_some(Refusal::Server),
-            HazardKind::Detachable => self.detachable_disk()?.map(Refusal::Detachable),
+            HazardKind::Detachable => self.find_detachable_disk()?.map(Refusal::Detachable),
         })
     }
 
     /// Returns the name of another product that encrypts disks of the machine.
-    fn other_product(&self) -> Result<Option<&'static str>, VolumeError> {
+    fn find_other_product(&self) -> Result<Option<&'static str>, VolumeError> {
         for (driver, product) in ENCRYPTION_DRIVERS {
             let start = self.windows.driver_start_type(driver);
             if self.with_context("check for other disk encryption", start)? == Some(BOOT_START) {
@@ -60,15 +61,18 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     }
 
     /// Returns the kind of the disk if the volume counts as fixed, but can be detached.
-    fn detachable_disk(&self) -> Result<Option<&'static str>, VolumeError> {
-        // A removable volume keeps the password with which other machines unlock it.
+    fn find_detachable_disk(&self) -> Result<Option<&'static str>, VolumeError> {
+        // Being detachable is no hazard for a removable volume, because it keeps the password with
+        // which other machines unlock it.
         if self.kind() == VolumeKind::RemovableData {
             return Ok(None);
         }
 
         let bus = self.with_context("identify its disk", self.windows.bus_type(self.name()))?;
-        let detachable = DETACHABLE_BUSES.into_iter().find(|(number, _)| Some(*number) == bus);
-        Ok(detachable.map(|(_, kind)| kind))
+        Ok(DETACHABLE_BUSES
+            .into_iter()
+            .find(|(number, _)| Some(*number) == bus)
+            .map(|(_, kind)| kind))
     }
 
     /// Returns true if an unlocked data volume has an installation of Windows.
@@ -77,7 +81,8 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             return Ok(false);
         }
 
-        let has_hive = self.windows.has_file(self.name(), SYSTEM_HIVE);
-        has_hive.map_err(|error| VolumeError::io("check the volume for another Windows", error))
+        self.windows
+            .has_file(self.name(), SYSTEM_HIVE)
+            .map_err(|error| VolumeError::io("check the volume for another Windows", error))
     }
 }

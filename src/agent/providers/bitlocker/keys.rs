@@ -36,18 +36,20 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             self.check_auto_unlock_is_allowed(&protectors)?;
         }
 
-        let mut own_names = protectors.iter().filter_map(|protector| protector.own);
-        let leftover = own_names.rfind(|name| name.version == version && !taken.contains(&name.id));
+        let leftover = protectors
+            .iter()
+            .filter_map(|protector| protector.own)
+            .rfind(|name| name.version == version && !taken.contains(&name.id));
         let (name, key) = match leftover {
-            Some(name) => (name, self.key_of(&protectors, name.id)?),
-            None => self.add(version)?,
+            Some(name) => (name, self.read_own_key(&protectors, name.id)?),
+            None => self.add_key(version)?,
         };
 
-        let package = if is_plain { None } else { self.package(name.id)? };
+        let package = if is_plain { None } else { self.read_key_package(name.id)? };
         Ok(NewKey { name, key, package })
     }
 
-    fn add(&self, version: KeyVersion) -> Result<(KeyName, RecoveryKey), VolumeError> {
+    fn add_key(&self, version: KeyVersion) -> Result<(KeyName, RecoveryKey), VolumeError> {
         let key = RecoveryKey::generate(KIND, &mut system_rng());
         let valid = self.windows.is_numerical_password_valid(self.name(), key.expose_secret());
         if !self.with_context("validate a recovery key", valid)? {
@@ -56,15 +58,15 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             return self.with_context("add a recovery key", Err(fault));
         }
 
-        let added = self.windows.protect_key_with_numerical_password(
+        let result = self.windows.protect_key_with_numerical_password(
             self.name(),
             &friendly_name(version),
             key.expose_secret(),
         );
-        let text = self.with_backup_context("add a recovery key", added)?;
+        let text = self.with_backup_context("add a recovery key", result)?;
         let Some(id) = protector_id(&text) else {
-            let deleted = self.windows.delete_key_protector(self.name(), &text);
-            self.with_context("remove a recovery key that has no id", deleted)?;
+            let result = self.windows.delete_key_protector(self.name(), &text);
+            self.with_context("remove a recovery key that has no id", result)?;
             // According to the method's documentation, this happens on a self-encrypting drive that
             // BitLocker does not manage yet.
             let fault = BitLockerError::UnexpectedResponse(format!(
@@ -73,7 +75,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             return self.with_context("add a recovery key", Err(fault));
         };
 
-        if self.key_of(&self.protectors()?, id)? != key {
+        if self.read_own_key(&self.protectors()?, id)? != key {
             return Err(VolumeError::VerificationFailed { id, path: self.path().to_owned() });
         }
 
@@ -83,7 +85,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     /// Returns the key package, if available. A package helps only in rare cases, so failing to get
     /// it must not leave a volume without a key. A package from before the encryption would be
     /// useless: the cipher, and therefore the key, is chosen when the encryption starts.
-    fn package(&self, id: ProtectorId) -> Result<Option<Secret>, VolumeError> {
+    fn read_key_package(&self, id: ProtectorId) -> Result<Option<Secret>, VolumeError> {
         let protectors = self.protectors()?;
         let protector = self.own_protector(&protectors, id)?;
 
@@ -123,32 +125,33 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             .ok_or_else(|| VolumeError::NotAgentKey { id, path: self.path().to_owned() })
     }
 
-    fn key_of(
+    fn read_own_key(
         &self,
         protectors: &[ProtectorInfo],
         id: ProtectorId,
     ) -> Result<RecoveryKey, VolumeError> {
-        self.read(self.own_protector(protectors, id)?, id)
+        self.read_password(self.own_protector(protectors, id)?, id)
     }
 
     /// Returns the recovery password with this id, whichever tool has added it.
-    fn password(&self, id: ProtectorId) -> Result<ProtectorInfo, VolumeError> {
-        let password =
-            self.protectors()?.into_iter().find(|protector| protector.password_id() == Some(id));
-        password.ok_or_else(|| VolumeError::NotAgentKey { id, path: self.path().to_owned() })
+    fn find_password(&self, id: ProtectorId) -> Result<ProtectorInfo, VolumeError> {
+        self.protectors()?
+            .into_iter()
+            .find(|protector| protector.password_id() == Some(id))
+            .ok_or_else(|| VolumeError::NotAgentKey { id, path: self.path().to_owned() })
     }
 
     pub(super) fn read_foreign(&self, id: ProtectorId) -> Result<RecoveryKey, VolumeError> {
-        self.read(&self.password(id)?, id)
+        self.read_password(&self.find_password(id)?, id)
     }
 
     /// Checks that a user has typed one of the volume's recovery passwords. The comparison takes
     /// constant time, because the attempts are not limited.
     pub(super) fn check_password(&self, typed: &RecoveryKey) -> Result<(), VolumeError> {
-        let secret = |key: &RecoveryKey| Secret::new(key.expose_secret().as_bytes().to_vec());
+        let to_secret = |key: &RecoveryKey| Secret::new(key.expose_secret().as_bytes().to_vec());
         for protector in self.protectors()? {
             if let Some(id) = protector.password_id()
-                && secret(&self.read(&protector, id)?).is_same(&secret(typed))
+                && to_secret(&self.read_password(&protector, id)?).is_same(&to_secret(typed))
             {
                 return Ok(());
             }
@@ -163,27 +166,30 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         id: ProtectorId,
         own_key: &EscrowedKey,
     ) -> Result<(), VolumeError> {
-        self.key_of(&self.protectors_with(own_key)?, own_key.protector())?;
+        // The result is not needed: reading the key proves that it is still on the volume.
+        self.read_own_key(&self.protectors_with(own_key)?, own_key.protector())?;
 
-        let deleted = self.windows.delete_key_protector(self.name(), &self.password(id)?.id);
-        self.with_context("remove a foreign recovery password", deleted)
+        let result = self.windows.delete_key_protector(self.name(), &self.find_password(id)?.id);
+        self.with_context("remove a foreign recovery password", result)
     }
 
-    fn read(&self, protector: &ProtectorInfo, id: ProtectorId) -> Result<RecoveryKey, VolumeError> {
-        let read = self.windows.get_key_protector_numerical_password(self.name(), &protector.id);
-        let text = match read {
-            // The protector was removed after the protectors were listed.
-            Err(BitLockerError::Code(Code::E_INVALIDARG | Code::FVE_E_NOT_ACTIVATED)) => {
-                return Err(VolumeError::NotAgentKey { id, path: self.path().to_owned() });
-            }
-            read => self.with_context("read a recovery key back", read)?,
-        };
+    fn read_password(
+        &self,
+        protector: &ProtectorInfo,
+        id: ProtectorId,
+    ) -> Result<RecoveryKey, VolumeError> {
+        let text =
+            match self.windows.get_key_protector_numerical_password(self.name(), &protector.id) {
+                // The protector was removed after the protectors were listed.
+                Err(BitLockerError::Code(Code::E_INVALIDARG | Code::FVE_E_NOT_ACTIVATED)) => {
+                    return Err(VolumeError::NotAgentKey { id, path: self.path().to_owned() });
+                }
+                result => self.with_context("read a recovery key back", result)?,
+            };
 
-        let key = RecoveryKey::parse(KIND, &text);
-        self.with_context(
-            "read a recovery key back",
-            key.map_err(|error| BitLockerError::UnexpectedResponse(error.to_string())),
-        )
+        let key = RecoveryKey::parse(KIND, &text)
+            .map_err(|error| BitLockerError::UnexpectedResponse(error.to_string()));
+        self.with_context("read a recovery key back", key)
     }
 
     /// Verifies the key by comparing it with the password that Windows stores for this protector.
@@ -199,7 +205,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             return Err(VolumeError::NotAgentKey { id: name.id, path: self.path().to_owned() });
         }
 
-        if self.key_of(&protectors, name.id)? != *key {
+        if self.read_own_key(&protectors, name.id)? != *key {
             return Err(VolumeError::VerificationFailed {
                 id: name.id,
                 path: self.path().to_owned(),
@@ -223,29 +229,29 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         Ok(Fingerprint::new(hash.finalize().into()))
     }
 
-    pub(super) fn remove(
+    pub(super) fn remove_old_key(
         &self,
         old: ProtectorId,
         verification: &KeyVerification,
         key: &RecoveryKey,
     ) -> Result<(), VolumeError> {
-        let refused =
+        let refusal_error =
             |reason| VolumeError::RemovalRefused { id: old, path: self.path().to_owned(), reason };
         if verification.key().id == old {
-            return Err(refused("it is the verified key itself"));
+            return Err(refusal_error("it is the verified key itself"));
         }
         if verification.volume() != self.id()? {
-            return Err(refused("the verified key belongs to another volume"));
+            return Err(refusal_error("the verified key belongs to another volume"));
         }
         if self.verify_key(key, verification.key())? != *verification {
-            return Err(refused("the volume has changed since the other key was verified"));
+            return Err(refusal_error("the volume has changed since the other key was verified"));
         }
 
-        match self.windows.delete_key_protector(self.name(), &self.password(old)?.id) {
+        match self.windows.delete_key_protector(self.name(), &self.find_password(old)?.id) {
             Err(BitLockerError::Code(Code::FVE_E_KEY_REQUIRED)) => {
-                Err(refused("it is the last one"))
+                Err(refusal_error("it is the last one"))
             }
-            deleted => self.with_context("remove a recovery key", deleted),
+            result => self.with_context("remove a recovery key", result),
         }
     }
 }

@@ -15,7 +15,7 @@ pub fn volume_path(name: &Path) -> Option<PathBuf> {
         [letter, b':'] if letter.is_ascii_alphabetic() => {
             Some(format!("{}:", char::from(letter.to_ascii_uppercase())).into())
         }
-        _ => guid(text).map(persistent_name),
+        _ => parse_guid(text).map(persistent_name),
     }
 }
 
@@ -27,13 +27,15 @@ pub fn persistent_name(id: VolumeId) -> PathBuf {
 /// Returns the path of the volume that has this drive letter or GUID path.
 pub fn path_of(name: &Path, volumes: &[Volume]) -> Option<PathBuf> {
     let path = volume_path(name)?;
-    let id = path.to_str().and_then(guid);
-    let is_match = |volume: &&Volume| volume.path == path || id.is_some() && volume.id == id;
-    volumes.iter().find(is_match).map(|volume| volume.path.clone())
+    let id = path.to_str().and_then(parse_guid);
+    volumes
+        .iter()
+        .find(|volume| volume.path == path || (id.is_some() && volume.id == id))
+        .map(|volume| volume.path.clone())
 }
 
 /// Parses the GUID in `\\?\Volume{GUID}\`.
-pub(super) fn guid(path: &str) -> Option<VolumeId> {
+pub(super) fn parse_guid(path: &str) -> Option<VolumeId> {
     let (guid, rest) = path.strip_prefix(r"\\?\Volume{")?.split_once('}')?;
     if matches!(rest, "" | r"\") { guid.parse().ok() } else { None }
 }

@@ -85,15 +85,25 @@ impl ProtectorInfo {
 
     /// Returns the id of a recovery password; `None` for any other protector.
     pub(super) fn password_id(&self) -> Option<ProtectorId> {
-        protector_id(&self.id).filter(|_| self.kind == kind::NUMERICAL_PASSWORD)
+        if self.kind == kind::NUMERICAL_PASSWORD { protector_id(&self.id) } else { None }
     }
 
     pub(super) fn describe(&self) -> Protector {
-        let foreign = self.password_id().filter(|_| self.own.is_none());
-        let kind = match self.kind {
-            _ if self.is_for_recovery => {
-                foreign.map_or(ProtectorType::RecoveryKey, ProtectorType::RecoveryPassword)
-            }
+        let identity = Some(Fingerprint::new(Sha256::digest(&self.id).into()));
+        let own = self.own.map(|name| AgentKey { name, status: KeyStatus::Present });
+        Protector { kind: self.protector_type(), own, slot: None, identity }
+    }
+
+    /// Returns the type under which the protector is reported.
+    fn protector_type(&self) -> ProtectorType {
+        if self.is_for_recovery {
+            return match self.password_id() {
+                Some(id) if self.own.is_none() => ProtectorType::RecoveryPassword(id),
+                _ => ProtectorType::RecoveryKey,
+            };
+        }
+
+        match self.kind {
             kind::TPM => ProtectorType::Tpm,
             kind::EXTERNAL_KEY => ProtectorType::ExternalKey,
             kind::TPM_AND_PIN => ProtectorType::TpmPin,
@@ -104,11 +114,7 @@ impl ProtectorInfo {
             kind::TPM_CERTIFICATE => ProtectorType::Network,
             kind::SID => ProtectorType::Other("account or group".to_owned()),
             unknown => ProtectorType::Other(format!("type {unknown}")),
-        };
-
-        let identity = Some(Fingerprint::new(Sha256::digest(&self.id).into()));
-        let own = self.own.map(|name| AgentKey { name, status: KeyStatus::Present });
-        Protector { kind, own, slot: None, identity }
+        }
     }
 }
 
@@ -117,7 +123,7 @@ pub(super) fn friendly_name(version: KeyVersion) -> String {
     format!("{RECOVERY_KEY_NAME_PREFIX}{version}")
 }
 
-fn version(name: &str) -> Option<KeyVersion> {
+fn parse_version(name: &str) -> Option<KeyVersion> {
     let version = KeyVersion::new(name.strip_prefix(RECOVERY_KEY_NAME_PREFIX)?.parse().ok()?);
     // `+3` and `03` also parse as numbers, but the agent never writes them.
     (friendly_name(version) == name).then_some(version)
@@ -130,7 +136,7 @@ pub(super) fn protector_id(text: &str) -> Option<ProtectorId> {
 
 /// Returns all protectors of a volume. Other programs may add and remove protectors concurrently;
 /// one that has disappeared is skipped.
-pub(super) fn protectors(
+pub(super) fn list_protectors(
     windows: &impl EncryptableVolumes,
     volume: &str,
 ) -> Result<Vec<ProtectorInfo>, BitLockerError> {
@@ -141,11 +147,8 @@ pub(super) fn protectors(
 
     let mut protectors = Vec::with_capacity(ids.len());
     for id in ids {
-        match read_protector(windows, volume, &id) {
-            Ok((kind, own)) => {
-                let is_for_recovery = kind == kind::NUMERICAL_PASSWORD;
-                protectors.push(ProtectorInfo { id, kind, own, is_for_recovery });
-            }
+        match read_protector(windows, volume, id) {
+            Ok(protector) => protectors.push(protector),
             Err(BitLockerError::Code(
                 Code::E_INVALIDARG | Code::FVE_E_PROTECTOR_NOT_FOUND | Code::FVE_E_NOT_ACTIVATED,
             )) => {}
@@ -159,16 +162,17 @@ pub(super) fn protectors(
 fn read_protector(
     windows: &impl EncryptableVolumes,
     volume: &str,
-    id: &str,
-) -> Result<(u32, Option<KeyName>), BitLockerError> {
-    let kind = windows.get_key_protector_type(volume, id)?;
+    id: String,
+) -> Result<ProtectorInfo, BitLockerError> {
+    let kind = windows.get_key_protector_type(volume, &id)?;
     if kind != kind::NUMERICAL_PASSWORD {
-        return Ok((kind, None));
+        return Ok(ProtectorInfo { id, kind, own: None, is_for_recovery: false });
     }
 
-    let name = windows.get_key_protector_friendly_name(volume, id)?;
-    let own = version(&name).zip(protector_id(id)).map(|(version, id)| KeyName { id, version });
-    Ok((kind, own))
+    let name = windows.get_key_protector_friendly_name(volume, &id)?;
+    let own =
+        parse_version(&name).zip(protector_id(&id)).map(|(version, id)| KeyName { id, version });
+    Ok(ProtectorInfo { id, kind, own, is_for_recovery: true })
 }
 
 #[cfg(test)]
@@ -178,7 +182,7 @@ mod tests {
     #[test]
     fn only_the_exact_friendly_name_marks_an_agent_key() {
         let third = KeyVersion::new(3);
-        assert_eq!(version(&friendly_name(third)), Some(third));
+        assert_eq!(parse_version(&friendly_name(third)), Some(third));
 
         for other in [
             "",
@@ -187,7 +191,7 @@ mod tests {
             "Holdfast recovery key, version 03",
             "Holdfast recovery key, version +3",
         ] {
-            assert_eq!(version(other), None, "{other}");
+            assert_eq!(parse_version(other), None, "{other}");
         }
     }
 

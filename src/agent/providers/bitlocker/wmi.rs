@@ -1,8 +1,8 @@
 //! The implementation of [`EncryptableVolumes`] that calls this machine's WMI.
 //!
-//! Compiled only for Windows, and tested only under Wine (`tests/wine`). It contains nothing but
-//! method and parameter names. WMI makes copies of a recovery password in this process's memory
-//! that are never zeroised.
+//! Compiled only for Windows, and tested only under Wine (`tests/wine`). It therefore contains no
+//! logic, only method and parameter names. Note that WMI copies a recovery password within this
+//! process's memory, and never zeroises those copies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +33,7 @@ const STORAGE_NAMESPACE: &str = r"ROOT\Microsoft\Windows\Storage";
 const NOT_FOUND: u32 = 0x8007_0002;
 
 /// Returns the result of a registry call, or `None` if the key or value does not exist.
-fn registry<T>(
+fn unless_missing<T>(
     name: &str,
     result: windows_registry::Result<T>,
 ) -> Result<Option<T>, BitLockerError> {
@@ -159,8 +159,7 @@ impl Wmi {
         method: &str,
         arguments: impl IntoIterator<Item = (&'static str, Variant)>,
     ) -> Result<OutParams, BitLockerError> {
-        let known = self.paths.lock().get(volume).cloned();
-        let path = known.ok_or_else(|| {
+        let path = self.paths.lock().get(volume).cloned().ok_or_else(|| {
             BitLockerError::UnexpectedResponse("a volume that WMI has not listed".into())
         })?;
 
@@ -173,66 +172,74 @@ impl Wmi {
             }
         }
 
-        let answer = connection.exec_method(&path, method, parameters.as_ref())?;
-        let answer = OutParams(answer.ok_or_else(|| wrong_type("ReturnValue"))?);
+        let answer = connection
+            .exec_method(&path, method, parameters.as_ref())?
+            .map(OutParams)
+            .ok_or_else(|| wrong_type("ReturnValue"))?;
         match answer.number("ReturnValue")? {
             0 => Ok(answer),
             code => Err(Code::new(code).into()),
         }
     }
 
-    fn ask(&self, volume: &str, method: &str, out: &str) -> Result<u32, BitLockerError> {
+    fn query_number(&self, volume: &str, method: &str, out: &str) -> Result<u32, BitLockerError> {
         self.call(volume, method, [])?.number(out)
     }
 
-    fn act(
+    fn call_without_output(
         &self,
         volume: &str,
         method: &str,
         arguments: impl IntoIterator<Item = (&'static str, Variant)>,
     ) -> Result<(), BitLockerError> {
-        self.call(volume, method, arguments).map(drop)
+        self.call(volume, method, arguments)?;
+        Ok(())
     }
 
-    fn of_protector(
+    fn call_for_protector(
         &self,
         volume: &str,
         method: &str,
         protector: &str,
     ) -> Result<OutParams, BitLockerError> {
-        self.call(volume, method, [id(protector)])
+        self.call(volume, method, [protector_id_argument(protector)])
     }
 }
 
-fn id(protector: &str) -> (&'static str, Variant) {
+fn protector_id_argument(protector: &str) -> (&'static str, Variant) {
     ("VolumeKeyProtectorID", Variant::String(protector.to_owned()))
 }
 
-fn name(friendly_name: &str) -> (&'static str, Variant) {
+fn friendly_name_argument(friendly_name: &str) -> (&'static str, Variant) {
     ("FriendlyName", Variant::String(friendly_name.to_owned()))
 }
 
-fn numerical(password: &str) -> (&'static str, Variant) {
+fn password_argument(password: &str) -> (&'static str, Variant) {
     ("NumericalPassword", Variant::String(password.to_owned()))
 }
 
 impl EncryptableVolumes for Wmi {
     fn instances(&self) -> Result<Vec<Instance>, BitLockerError> {
         let volumes: Vec<EncryptableVolume> = connect()?.query()?;
-        let sizes: Vec<Volume> = WMIConnection::new()?.query()?;
-        let sizes: BTreeMap<_, _> =
-            sizes.into_iter().map(|volume| (volume.device_id, volume.capacity)).collect();
+        let sizes: BTreeMap<_, _> = WMIConnection::new()?
+            .query::<Volume>()?
+            .into_iter()
+            .map(|volume| (volume.device_id, volume.capacity))
+            .collect();
 
-        let paths = volumes.iter().map(|volume| (volume.device_id.clone(), volume.path.clone()));
-        *self.paths.lock() = paths.collect();
+        *self.paths.lock() =
+            volumes.iter().map(|volume| (volume.device_id.clone(), volume.path.clone())).collect();
 
-        let instance = |volume: EncryptableVolume| Instance {
-            capacity: sizes.get(&volume.device_id).copied().flatten(),
-            device_id: volume.device_id,
-            drive_letter: volume.drive_letter.filter(|letter| !letter.is_empty()),
-            volume_type: volume.volume_type,
-        };
-        Ok(volumes.into_iter().map(instance).collect())
+        let mut instances = Vec::new();
+        for volume in volumes {
+            instances.push(Instance {
+                capacity: sizes.get(&volume.device_id).copied().flatten(),
+                device_id: volume.device_id,
+                drive_letter: volume.drive_letter.filter(|letter| !letter.is_empty()),
+                volume_type: volume.volume_type,
+            });
+        }
+        Ok(instances)
     }
 
     fn uptime(&self) -> Result<Duration, BitLockerError> {
@@ -243,36 +250,38 @@ impl EncryptableVolumes for Wmi {
     }
 
     fn policy_value(&self, name: &str) -> Result<Option<u32>, BitLockerError> {
-        registry(name, LOCAL_MACHINE.open(POLICY_KEY).and_then(|key| key.get_u32(name)))
+        unless_missing(name, LOCAL_MACHINE.open(POLICY_KEY).and_then(|key| key.get_u32(name)))
     }
 
     fn set_policy_value(&self, name: &str, value: u32) -> Result<(), BitLockerError> {
-        let set = LOCAL_MACHINE.create(POLICY_KEY).and_then(|key| key.set_u32(name, value));
-        set.map_err(|error| BitLockerError::Registry(format!("{name}: {error}")))
+        LOCAL_MACHINE
+            .create(POLICY_KEY)
+            .and_then(|key| key.set_u32(name, value))
+            .map_err(|error| BitLockerError::Registry(format!("{name}: {error}")))
     }
 
     fn is_restart_pending(&self) -> Result<bool, BitLockerError> {
-        let [update, servicing] = RESTART_KEYS.map(|key| registry(key, LOCAL_MACHINE.open(key)));
+        let [update, servicing] =
+            RESTART_KEYS.map(|key| unless_missing(key, LOCAL_MACHINE.open(key)));
         Ok(update?.is_some() || servicing?.is_some())
     }
 
     fn is_server(&self) -> Result<bool, BitLockerError> {
         let product = LOCAL_MACHINE.open(PRODUCT_KEY).and_then(|key| key.get_string("ProductType"));
-        Ok(registry("ProductType", product)?
+        Ok(unless_missing("ProductType", product)?
             .is_some_and(|product_type| !product_type.eq_ignore_ascii_case("WinNT")))
     }
 
     fn driver_start_type(&self, driver: &str) -> Result<Option<u32>, BitLockerError> {
         let key = LOCAL_MACHINE.open(format!(r"{SERVICES_KEY}\{driver}"));
-        registry(driver, key.and_then(|key| key.get_u32("Start")))
+        unless_missing(driver, key.and_then(|key| key.get_u32("Start")))
     }
 
     fn bus_type(&self, volume: &str) -> Result<Option<u16>, BitLockerError> {
         let storage = WMIConnection::with_namespace_path(STORAGE_NAMESPACE)?;
-        let has_volume = |partition: &Partition| {
+        let partition = storage.query::<Partition>()?.into_iter().find(|partition: &Partition| {
             partition.paths.iter().flatten().any(|path| path.eq_ignore_ascii_case(volume))
-        };
-        let partition = storage.query::<Partition>()?.into_iter().find(has_volume);
+        });
         let Some(number) = partition.and_then(|partition| partition.disk) else { return Ok(None) };
 
         let disk = storage.query::<Disk>()?.into_iter().find(|disk| disk.number == Some(number));
@@ -280,7 +289,7 @@ impl EncryptableVolumes for Wmi {
     }
 
     fn get_lock_status(&self, volume: &str) -> Result<u32, BitLockerError> {
-        self.ask(volume, "GetLockStatus", "LockStatus")
+        self.query_number(volume, "GetLockStatus", "LockStatus")
     }
 
     fn get_conversion_status(&self, volume: &str) -> Result<Conversion, BitLockerError> {
@@ -290,15 +299,15 @@ impl EncryptableVolumes for Wmi {
     }
 
     fn get_protection_status(&self, volume: &str) -> Result<u32, BitLockerError> {
-        self.ask(volume, "GetProtectionStatus", "ProtectionStatus")
+        self.query_number(volume, "GetProtectionStatus", "ProtectionStatus")
     }
 
     fn get_encryption_method(&self, volume: &str) -> Result<u32, BitLockerError> {
-        self.ask(volume, "GetEncryptionMethod", "EncryptionMethod")
+        self.query_number(volume, "GetEncryptionMethod", "EncryptionMethod")
     }
 
     fn get_suspend_count(&self, volume: &str) -> Result<u32, BitLockerError> {
-        self.ask(volume, "GetSuspendCount", "SuspendCount")
+        self.query_number(volume, "GetSuspendCount", "SuspendCount")
     }
 
     fn get_key_protectors(&self, volume: &str) -> Result<Vec<String>, BitLockerError> {
@@ -309,15 +318,17 @@ impl EncryptableVolumes for Wmi {
             _ => return Err(wrong_type("VolumeKeyProtectorID")),
         };
 
-        let text = |id| match id {
-            Variant::String(id) => Ok(id),
-            _ => Err(wrong_type("VolumeKeyProtectorID")),
-        };
-        ids.into_iter().map(text).collect()
+        ids.into_iter()
+            .map(|id| match id {
+                Variant::String(id) => Ok(id),
+                _ => Err(wrong_type("VolumeKeyProtectorID")),
+            })
+            .collect()
     }
 
     fn get_key_protector_type(&self, volume: &str, protector: &str) -> Result<u32, BitLockerError> {
-        self.of_protector(volume, "GetKeyProtectorType", protector)?.number("KeyProtectorType")
+        self.call_for_protector(volume, "GetKeyProtectorType", protector)?
+            .number("KeyProtectorType")
     }
 
     fn get_key_protector_friendly_name(
@@ -325,7 +336,8 @@ impl EncryptableVolumes for Wmi {
         volume: &str,
         protector: &str,
     ) -> Result<String, BitLockerError> {
-        self.of_protector(volume, "GetKeyProtectorFriendlyName", protector)?.text("FriendlyName")
+        self.call_for_protector(volume, "GetKeyProtectorFriendlyName", protector)?
+            .text("FriendlyName")
     }
 
     fn get_key_protector_numerical_password(
@@ -333,21 +345,23 @@ impl EncryptableVolumes for Wmi {
         volume: &str,
         protector: &str,
     ) -> Result<Zeroizing<String>, BitLockerError> {
-        let answer = self.of_protector(volume, "GetKeyProtectorNumericalPassword", protector)?;
+        let answer =
+            self.call_for_protector(volume, "GetKeyProtectorNumericalPassword", protector)?;
         answer.text("NumericalPassword").map(Zeroizing::new)
     }
 
     fn get_key_package(&self, volume: &str, protector: &str) -> Result<Secret, BitLockerError> {
-        let answer = self.of_protector(volume, "GetKeyPackage", protector)?;
+        let answer = self.call_for_protector(volume, "GetKeyPackage", protector)?;
         let Variant::Array(bytes) = answer.get("KeyPackage")? else {
             return Err(wrong_type("KeyPackage"));
         };
 
-        let byte = |byte| match byte {
-            Variant::UI1(byte) => Ok(byte),
-            _ => Err(wrong_type("KeyPackage")),
-        };
-        bytes.into_iter().map(byte).collect::<Result<_, _>>().map(Secret::new)
+        let mut package = Vec::with_capacity(bytes.len());
+        for byte in bytes {
+            let Variant::UI1(byte) = byte else { return Err(wrong_type("KeyPackage")) };
+            package.push(byte);
+        }
+        Ok(Secret::new(package))
     }
 
     fn is_numerical_password_valid(
@@ -355,7 +369,8 @@ impl EncryptableVolumes for Wmi {
         volume: &str,
         password: &str,
     ) -> Result<bool, BitLockerError> {
-        let answer = self.call(volume, "IsNumericalPasswordValid", [numerical(password)])?;
+        let answer =
+            self.call(volume, "IsNumericalPasswordValid", [password_argument(password)])?;
         answer.flag("IsNumericalPasswordValid")
     }
 
@@ -365,7 +380,7 @@ impl EncryptableVolumes for Wmi {
         friendly_name: &str,
         password: &str,
     ) -> Result<String, BitLockerError> {
-        let arguments = [name(friendly_name), numerical(password)];
+        let arguments = [friendly_name_argument(friendly_name), password_argument(password)];
         let answer = self.call(volume, "ProtectKeyWithNumericalPassword", arguments)?;
         answer.text("VolumeKeyProtectorID")
     }
@@ -375,7 +390,8 @@ impl EncryptableVolumes for Wmi {
         volume: &str,
         friendly_name: &str,
     ) -> Result<String, BitLockerError> {
-        let answer = self.call(volume, "ProtectKeyWithTPM", [name(friendly_name)])?;
+        let answer =
+            self.call(volume, "ProtectKeyWithTPM", [friendly_name_argument(friendly_name)])?;
         answer.text("VolumeKeyProtectorID")
     }
 
@@ -385,12 +401,17 @@ impl EncryptableVolumes for Wmi {
         friendly_name: &str,
         pin: &str,
     ) -> Result<String, BitLockerError> {
-        let arguments = [name(friendly_name), ("PIN", Variant::String(pin.to_owned()))];
+        let arguments =
+            [friendly_name_argument(friendly_name), ("PIN", Variant::String(pin.to_owned()))];
         self.call(volume, "ProtectKeyWithTPMAndPIN", arguments)?.text("VolumeKeyProtectorID")
     }
 
     fn change_pin(&self, volume: &str, protector: &str, pin: &str) -> Result<(), BitLockerError> {
-        self.act(volume, "ChangePIN", [id(protector), ("NewPIN", Variant::String(pin.to_owned()))])
+        self.call_without_output(
+            volume,
+            "ChangePIN",
+            [protector_id_argument(protector), ("NewPIN", Variant::String(pin.to_owned()))],
+        )
     }
 
     fn protect_key_with_external_key(
@@ -398,7 +419,11 @@ impl EncryptableVolumes for Wmi {
         volume: &str,
         friendly_name: &str,
     ) -> Result<String, BitLockerError> {
-        let answer = self.call(volume, "ProtectKeyWithExternalKey", [name(friendly_name)])?;
+        let answer = self.call(
+            volume,
+            "ProtectKeyWithExternalKey",
+            [friendly_name_argument(friendly_name)],
+        )?;
         answer.text("VolumeKeyProtectorID")
     }
 
@@ -407,11 +432,11 @@ impl EncryptableVolumes for Wmi {
     }
 
     fn enable_auto_unlock(&self, volume: &str, protector: &str) -> Result<(), BitLockerError> {
-        self.act(volume, "EnableAutoUnlock", [id(protector)])
+        self.call_without_output(volume, "EnableAutoUnlock", [protector_id_argument(protector)])
     }
 
     fn delete_key_protector(&self, volume: &str, protector: &str) -> Result<(), BitLockerError> {
-        self.act(volume, "DeleteKeyProtector", [id(protector)])
+        self.call_without_output(volume, "DeleteKeyProtector", [protector_id_argument(protector)])
     }
 
     fn encrypt(
@@ -422,14 +447,18 @@ impl EncryptableVolumes for Wmi {
         _: &EscrowedKey,
     ) -> Result<(), BitLockerError> {
         let method = ("EncryptionMethod", Variant::UI4(method));
-        self.act(volume, "Encrypt", [method, ("EncryptionFlags", Variant::UI4(flags))])
+        self.call_without_output(
+            volume,
+            "Encrypt",
+            [method, ("EncryptionFlags", Variant::UI4(flags))],
+        )
     }
 
     fn resume_conversion(&self, volume: &str, _: &EscrowedKey) -> Result<(), BitLockerError> {
-        self.act(volume, "ResumeConversion", [])
+        self.call_without_output(volume, "ResumeConversion", [])
     }
 
     fn enable_key_protectors(&self, volume: &str, _: &EscrowedKey) -> Result<(), BitLockerError> {
-        self.act(volume, "EnableKeyProtectors", [])
+        self.call_without_output(volume, "EnableKeyProtectors", [])
     }
 }

@@ -21,7 +21,7 @@ use crate::VolumeError;
 const CHUNK_BYTES: u64 = 1024 * 1024;
 
 impl Luks2 {
-    pub(super) async fn abandon(&self, path: &Path) -> Result<(), VolumeError> {
+    pub(super) async fn roll_back_encryption(&self, path: &Path) -> Result<(), VolumeError> {
         self.recover_attempts(path).await?;
         let volume = self.read_volume(path).await?;
         if self.tool.is_encrypting(volume.id)? {
@@ -35,13 +35,16 @@ impl Luks2 {
             return Err(VolumeError::WrongState { path, is });
         };
 
-        let opened = path.clone();
-        let probe = move || file_system_at(&File::open(opened)?, head.offset);
-        let file_system = self.blocking(&path, probe).await?;
+        let owned_path = path.clone();
+        let file_system = self
+            .run_blocking(&path, move || file_system_at(&File::open(owned_path)?, head.offset))
+            .await?;
         let Some(file_system) = file_system else {
             return Err(VolumeError::Damaged { path });
         };
 
+        // Record the intent first, so that a copy that is interrupted can be completed after a
+        // restart.
         let intent = IntentRecord {
             path: path.clone(),
             file_system: hex::encode(file_system.uuid),
@@ -63,30 +66,30 @@ impl Luks2 {
         head: MovedHead,
         is_file: bool,
     ) -> Result<(), VolumeError> {
-        let opened = path.to_owned();
-        let busy = path.to_owned();
-        let copied = self.blocking(path, move || copy_back(&opened, head, is_file)).await;
-        copied.map_err(|error| match error {
-            VolumeError::Io { source, .. } if source.kind() == io::ErrorKind::ResourceBusy => {
-                VolumeError::Busy { path: busy }
+        let owned_path = path.to_owned();
+        match self.run_blocking(path, move || copy_back(&owned_path, head, is_file)).await {
+            Err(VolumeError::Io { source, .. }) if source.kind() == io::ErrorKind::ResourceBusy => {
+                Err(VolumeError::Busy { path: path.to_owned() })
             }
-            other => other,
-        })
+            result => result,
+        }
     }
 }
 
 /// Returns the location of the moved start of the data, if nothing is encrypted yet.
 fn moved_head_if_unencrypted(volume: &Luks2Volume) -> Result<MovedHead, VolumeError> {
-    let wrong = |is| VolumeError::WrongState { path: volume.disk.path.clone(), is };
+    let wrong_state_error = |is| VolumeError::WrongState { path: volume.disk.path.clone(), is };
     if volume.metadata.conversion() != Some(Conversion::Encryption) {
-        return Err(wrong("not being encrypted"));
+        return Err(wrong_state_error("not being encrypted"));
     }
     if !volume.disk.users.is_empty() {
         return Err(VolumeError::Busy { path: volume.disk.path.clone() });
     }
 
-    let head = volume.metadata.moved_head().filter(|_| volume.metadata.is_all_plain());
-    head.ok_or_else(|| wrong("encrypted in part"))
+    match volume.metadata.moved_head() {
+        Some(head) if volume.metadata.is_all_plain() => Ok(head),
+        _ => Err(wrong_state_error("encrypted in part")),
+    }
 }
 
 /// Copies from the end to the start, so that the header is overwritten last: if the copy is
@@ -96,6 +99,8 @@ fn copy_back(path: &Path, head: MovedHead, is_file: bool) -> io::Result<()> {
     options.read(true).write(true);
     if !is_file {
         // Open a block device exclusively, which fails if it is mounted or mapped.
+
+        // The fallback is unreachable, because `O_EXCL` fits in an `i32`.
         options.custom_flags(i32::try_from(rustix::fs::OFlags::EXCL.bits()).unwrap_or(0));
     }
     let volume = options.open(path)?;
@@ -110,6 +115,7 @@ fn copy_back(path: &Path, head: MovedHead, is_file: bool) -> io::Result<()> {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
 
+        // The chunk at offset 0 overwrites the header, so all other chunks must be on disk first.
         if offset == 0 {
             volume.sync_data()?;
         }

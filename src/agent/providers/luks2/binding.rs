@@ -1,13 +1,14 @@
 //! Adds, tests and removes the key slots and tokens of network unlock.
 //!
-//! A placeholder token announces the slot, the slot is added with a marker, and the clevis token
-//! replaces the placeholder. A removal starts with the slot. The header therefore explains the slot
-//! after an interruption at any point.
+//! A binding is added in three steps: a placeholder token announces the slot, the slot is added
+//! with a marker, and the clevis token replaces the placeholder. On removal, the slot goes first
+//! and the token last. After an interruption at any point, a token therefore still identifies the
+//! slot as the agent's.
 
 mod boot;
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use holdfast_core::crypto::system_rng;
 use holdfast_core::crypto::tang::Point;
@@ -26,17 +27,18 @@ use crate::VolumeError;
 use crate::volume::UnlockSecret;
 use crate::volume::binding::Binding;
 
-/// The type of the placeholder. Some programs decrypt a clevis token even if it has no slot.
+/// The token type of the placeholder. It is not `clevis`, because some programs decrypt a clevis
+/// token even if it has no slot.
 const PLACEHOLDER_TYPE: &str = "holdfast-binding";
 /// The generator of P-256 (SEC 1, in hexadecimal), which substitutes for a binding's public key
 /// when a token is measured.
 const SAMPLE_KEY: &str = "036b17d1f2e12c4247f8bce6e563a440f277037d812deb33a0f4a13945d898c296";
-/// A slot number with the most digits.
+/// A slot number with the maximum number of digits, used when a token is measured.
 const SAMPLE_SLOT: u8 = 29;
 /// Number of key slots, and of tokens, that a binding leaves free for the rotation of keys.
 const RESERVED_SLOTS: u8 = 2;
-/// Bytes of the JSON area that a binding leaves free: the slot and the token of one key, because
-/// the recovery key and the admin key are replaced one after the other.
+/// Bytes of the JSON area that a binding leaves free. Space for the slot and the token of one key
+/// is enough, because the recovery key and the admin key are replaced one after the other.
 const RESERVED_BYTES: usize = 512;
 /// The files that show that a host is a Holdfast server: its configuration, its data, and systemd's
 /// link for the running unit.
@@ -55,41 +57,62 @@ pub(super) struct StoredBinding {
 
 /// Returns the id from which the marker of a binding's slot is derived.
 fn marker_id(id: BindingId) -> ProtectorId {
+    // The fallback is unreachable, because a binding id is longer than a protector id.
     ProtectorId::from_bytes(id.as_bytes().first_chunk().copied().unwrap_or_default())
 }
 
 /// Returns the bindings that an agent has written. If another program has changed the token or the
 /// slot, both count as foreign, because the slot may now hold a user's secret.
-pub(super) fn stored(metadata: &Metadata) -> Vec<StoredBinding> {
-    let read = |(number, token): (&u8, &Token)| {
-        let fields = token.rest.get("holdfast")?;
-        let id: BindingId = fields.get("binding_id")?.as_str()?.parse().ok()?;
-        let is_own = |slot: &u8| {
-            let mut others = metadata.tokens().iter().filter(|(other, _)| *other != number);
-            metadata.keyslots().get(slot).is_some_and(|keyslot| has_marker(keyslot, marker_id(id)))
-                && others.all(|(_, other)| other.slots().all(|used| used != *slot))
-        };
-        let urls = || TokenUrls::read(token.rest.get("jwe")?, id);
+pub(super) fn read_bindings(metadata: &Metadata) -> Vec<StoredBinding> {
+    metadata
+        .tokens()
+        .iter()
+        .filter_map(|(number, token)| read_binding(metadata, *number, token))
+        .collect()
+}
 
-        let (slot, urls) = match (token.kind.as_str(), metadata.slots_of(*number).as_slice()) {
-            (PLACEHOLDER_TYPE, []) => {
-                (u8::try_from(fields.get("slot")?.as_u64()?).ok().filter(is_own), None)
-            }
-            ("clevis", []) => (None, None),
-            ("clevis", [slot]) if is_own(slot) => (Some(*slot), Some(urls()?)),
-            _ => return None,
-        };
-        Some(StoredBinding { binding: Binding { id, urls }, token: *number, slot })
+/// Returns the binding in the token with this number; `None` if the token is foreign.
+fn read_binding(metadata: &Metadata, number: u8, token: &Token) -> Option<StoredBinding> {
+    let fields = token.rest.get("holdfast")?;
+    let id: BindingId = fields.get("binding_id")?.as_str()?.parse().ok()?;
+
+    let (slot, urls) = match (token.kind.as_str(), metadata.slots_of(number).as_slice()) {
+        (PLACEHOLDER_TYPE, []) => {
+            let slot = u8::try_from(fields.get("slot")?.as_u64()?)
+                .ok()
+                .filter(|slot| is_own_slot(metadata, *slot, number, id));
+            (slot, None)
+        }
+        ("clevis", []) => (None, None),
+        ("clevis", [slot]) if is_own_slot(metadata, *slot, number, id) => {
+            let urls = TokenUrls::read(token.rest.get("jwe")?, id)?;
+            (Some(*slot), Some(urls))
+        }
+        _ => return None,
     };
+    Some(StoredBinding { binding: Binding { id, urls }, token: number, slot })
+}
 
-    metadata.tokens().iter().filter_map(read).collect()
+/// Returns true if a slot has the marker of a binding, and no token but `own_token` uses it.
+fn is_own_slot(metadata: &Metadata, slot: u8, own_token: u8, id: BindingId) -> bool {
+    let is_marked =
+        metadata.keyslots().get(&slot).is_some_and(|keyslot| has_marker(keyslot, marker_id(id)));
+    let is_shared = metadata
+        .tokens()
+        .iter()
+        .any(|(number, token)| *number != own_token && token.slots().any(|used| used == slot));
+    is_marked && !is_shared
 }
 
 /// Generates a printable passphrase of 256 bits, and the clevis token that contains it.
-fn generate(key: &Point, urls: &TokenUrls, slot: u8) -> Result<(RecoveryKey, Value), VolumeError> {
+fn generate_passphrase_and_token(
+    key: &Point,
+    urls: &TokenUrls,
+    slot: u8,
+) -> Result<(RecoveryKey, Value), VolumeError> {
     let passphrase = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
-    let jwe = token::encrypt(passphrase.expose_secret().as_bytes(), key, urls, &mut system_rng());
-    let jwe = jwe.map_err(|error| VolumeError::io("the clevis token", io::Error::other(error)))?;
+    let jwe = token::encrypt(passphrase.expose_secret().as_bytes(), key, urls, &mut system_rng())
+        .map_err(|error| VolumeError::io("the clevis token", io::Error::other(error)))?;
 
     let slots = [slot.to_string()];
     let fields = json!({ "binding_id": key.thumbprint().to_string() });
@@ -101,9 +124,21 @@ fn generate(key: &Point, urls: &TokenUrls, slot: u8) -> Result<(RecoveryKey, Val
 fn token_bytes(urls: &TokenUrls) -> Result<usize, VolumeError> {
     let key = Point::from_sec1(&hex::decode(SAMPLE_KEY).unwrap_or_default())
         .map_err(|error| VolumeError::io("the clevis token", io::Error::other(error)))?;
-    let (_, token) = generate(&key, urls, SAMPLE_SLOT)?;
+    let (_, token) = generate_passphrase_and_token(&key, urls, SAMPLE_SLOT)?;
 
     Ok(token.to_string().len())
+}
+
+/// Returns true if any of the files exists, even as a dangling symbolic link.
+fn any_exists(files: &[PathBuf]) -> io::Result<bool> {
+    for file in files {
+        match file.symlink_metadata() {
+            Ok(_) => return Ok(true),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(false)
 }
 
 impl Luks2Volume {
@@ -116,7 +151,7 @@ impl Luks2Volume {
 
         let placement = self.find_placement(token_bytes(urls)? + RESERVED_BYTES)?;
         let path = self.disk.path.clone();
-        if self.metadata.free_slots().0 <= RESERVED_SLOTS {
+        if self.metadata.free_slots().count <= RESERVED_SLOTS {
             Err(VolumeError::NoFreeSlot { path })
         } else if self.metadata.free_tokens().count() <= usize::from(RESERVED_SLOTS) {
             Err(VolumeError::NoFreeToken { path })
@@ -126,23 +161,15 @@ impl Luks2Volume {
     }
 
     fn binding(&self, id: BindingId) -> Option<StoredBinding> {
-        stored(&self.metadata).into_iter().find(|stored| stored.binding.id == id)
+        read_bindings(&self.metadata).into_iter().find(|stored| stored.binding.id == id)
     }
 }
 
 impl Luks2 {
     pub(super) async fn has_server_files(&self) -> Result<bool, VolumeError> {
         let files = SERVER_FILES.map(|file| self.options.root.join(file));
-        let find = move || {
-            for file in files {
-                match file.symlink_metadata() {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    metadata => return metadata.map(|_| true),
-                }
-            }
-            Ok(false)
-        };
-        self.quick_read(Path::new("the files of a Holdfast server"), find).await
+        self.quick_read(Path::new("the files of a Holdfast server"), move || any_exists(&files))
+            .await
     }
 
     pub(super) async fn bind(
@@ -155,17 +182,20 @@ impl Luks2 {
         let path = &volume.disk.path;
         let id = key.thumbprint();
         let KeyPlacement { slot, token: number } = volume.place_binding(urls)?;
-        let (passphrase, token) = generate(key, urls, slot)?;
+        let (passphrase, token) = generate_passphrase_and_token(key, urls, slot)?;
 
         let fields = json!({ "binding_id": id.to_string(), "slot": slot });
         let placeholder = json!({ "type": PLACEHOLDER_TYPE, "keyslots": [], "holdfast": fields });
-        self.tool.write_token(path, number, &placeholder, false).await?;
+        let replace = false;
+        self.tool.write_token(path, number, &placeholder, replace).await?;
 
         let new = NewSlot { slot, iterations: marker_iterations(marker_id(id)) };
         self.tool.add_key(path, unlock, passphrase.expose_secret().as_bytes(), Some(&new)).await?;
-        // Clevis names no slot, so cryptsetup would first run the costly derivation of the user's.
+        // Clevis does not tell cryptsetup which slot to use. Without a priority, cryptsetup would
+        // first try the user's slot, whose key derivation is slow.
         self.tool.prefer_slot(path, slot).await?;
-        self.tool.write_token(path, number, &token, true).await
+        let replace = true;
+        self.tool.write_token(path, number, &token, replace).await
     }
 
     pub(super) async fn unbind(
@@ -173,7 +203,7 @@ impl Luks2 {
         volume: &Luks2Volume,
         id: BindingId,
     ) -> Result<(), VolumeError> {
-        volume.not_converting()?;
+        volume.ensure_not_converting()?;
         let path = &volume.disk.path;
         let Some(StoredBinding { token, slot, .. }) = volume.binding(id) else { return Ok(()) };
 
@@ -194,8 +224,10 @@ impl Luks2 {
         id: BindingId,
     ) -> Result<(), VolumeError> {
         let path = &volume.disk.path;
-        let gone = || VolumeError::WrongState { path: path.clone(), is: "no longer bound" };
-        let slot = volume.binding(id).and_then(|stored| stored.slot).ok_or_else(gone)?;
+        let slot = volume
+            .binding(id)
+            .and_then(|stored| stored.slot)
+            .ok_or_else(|| VolumeError::WrongState { path: path.clone(), is: "no longer bound" })?;
 
         let secret = clevis_passphrase(path, slot).await.map_err(|reason| {
             let context =
@@ -226,7 +258,7 @@ mod tests {
         // This is twice the generator, so that the key differs from the sample.
         let point = "037cf27b188d034f7e8a52380304b51ac3c08969e277f21b35a60b48fc47669978";
         let key = Point::from_sec1(&hex::decode(point).unwrap()).unwrap();
-        (key.thumbprint(), generate(&key, urls, 29).unwrap().1)
+        (key.thumbprint(), generate_passphrase_and_token(&key, urls, 29).unwrap().1)
     }
 
     /// Returns the slot of the token's binding, and whether the binding is complete.
@@ -239,7 +271,7 @@ mod tests {
             "config": { "json_size": "12288", "keyslots_size": "0" },
         });
 
-        let binding = stored(&Metadata::parse(header.to_string().as_bytes()).unwrap()).pop();
+        let binding = read_bindings(&Metadata::parse(header.to_string().as_bytes()).unwrap()).pop();
         binding.map(|stored| (stored.slot, stored.binding.urls.is_some()))
     }
 

@@ -22,26 +22,34 @@ pub(super) fn metadata_offset(first_sector: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*first_sector.get(176..)?.first_chunk()?))
 }
 
-fn word(bytes: &[u8], offset: usize) -> Option<usize> {
+fn read_u16(bytes: &[u8], offset: usize) -> Option<usize> {
     Some(u16::from_le_bytes(*bytes.get(offset..)?.first_chunk()?).into())
 }
 
 /// Returns whether the volume is completely encrypted and has no clear key; `None` if the metadata
 /// is malformed.
 pub(super) fn is_protected(block: &[u8]) -> Option<bool> {
-    let metadata = block.get(BLOCK_HEADER_BYTES..).filter(|_| block.starts_with(MAGIC))?;
-    let mut entries = metadata.get(METADATA_HEADER_BYTES..word(metadata, 0)?)?;
+    if !block.starts_with(MAGIC) {
+        return None;
+    }
+
+    let metadata = block.get(BLOCK_HEADER_BYTES..)?;
+
+    // The metadata header and each entry start with their own size.
+    let mut entries = metadata.get(METADATA_HEADER_BYTES..read_u16(metadata, 0)?)?;
 
     let mut protectors = vec![];
     while !entries.is_empty() {
-        let (entry, rest) = entries.split_at_checked(word(entries, 0)?)?;
-        if word(entry, 2)? == PROTECTOR_ENTRY {
-            protectors.push(word(entry, 34)?);
+        let (entry, rest) = entries.split_at_checked(read_u16(entries, 0)?)?;
+
+        // An entry has its type at offset 2. A protector entry has its protector type at offset 34.
+        if read_u16(entry, 2)? == PROTECTOR_ENTRY {
+            protectors.push(read_u16(entry, 34)?);
         }
         entries = rest;
     }
 
-    let present_and_next_state = [word(block, 12)?, word(block, 14)?];
+    let present_and_next_state = [read_u16(block, 12)?, read_u16(block, 14)?];
     Some(
         present_and_next_state == [ENCRYPTED; 2]
             && !protectors.is_empty()

@@ -26,24 +26,40 @@ struct BootMount {
     point: PathBuf,
 }
 
-fn boot_mounts(fstab: &Path) -> io::Result<Vec<BootMount>> {
+impl BootMount {
+    /// Parses a line of fstab; `None` unless it is mounted at boot.
+    fn parse(line: &str) -> Option<Self> {
+        let mut fields = line.split_whitespace();
+        let source = fields.next().filter(|source| !source.starts_with('#'))?.to_owned();
+        let point = fields.next()?.replace("\\040", " ").into();
+        let options = fields.nth(1).unwrap_or_default();
+
+        let is_deferred =
+            options.split(',').any(|option| matches!(option, "noauto" | "x-systemd.automount"));
+        (!is_deferred).then_some(Self { source, point })
+    }
+}
+
+/// A volume that the boot needs. The order of the fields is the sort order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NeededVolume<'a> {
+    stage: Stage,
+    /// The position of the volume's entry in crypttab; `usize::MAX` if it has none.
+    line: usize,
+    mount_points: &'a [PathBuf],
+    id: VolumeId,
+}
+
+fn read_boot_mounts(fstab: &Path) -> io::Result<Vec<BootMount>> {
     let table = match std::fs::read(fstab) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         read => read?,
     };
 
-    let mount = |line: &str| {
-        let mut fields = line.split_whitespace();
-        let source = fields.next().filter(|source| !source.starts_with('#'))?.to_owned();
-        let point = fields.next()?.replace("\\040", " ").into();
-        let mut options = fields.nth(1).unwrap_or_default().split(',');
-        let is_deferred = options.any(|option| matches!(option, "noauto" | "x-systemd.automount"));
-        (!is_deferred).then_some(BootMount { source, point })
-    };
-    Ok(String::from_utf8_lossy(&table).lines().filter_map(mount).collect())
+    Ok(String::from_utf8_lossy(&table).lines().filter_map(BootMount::parse).collect())
 }
 
-fn or_empty<T>(path: &Path, table: io::Result<Vec<T>>) -> Vec<T> {
+fn warn_and_ignore_error<T>(path: &Path, table: io::Result<Vec<T>>) -> Vec<T> {
     table.unwrap_or_else(|error| {
         tracing::warn!(
             path = %path.display(),
@@ -58,24 +74,26 @@ fn or_empty<T>(path: &Path, table: io::Result<Vec<T>>) -> Vec<T> {
 
 /// Returns true if the volume holds a part of the system, whatever unlocks it.
 fn holds_system(volume: &Volume) -> bool {
-    let is_system = |mount_point: &PathBuf| {
-        crypttab::SYSTEM_MOUNT_POINTS.iter().any(|directory| mount_point == Path::new(directory))
-            || mount_point.starts_with(ZFS_KEY_STORE)
-    };
-    volume.kind == VolumeKind::OperatingSystem || volume.mount_points.iter().any(is_system)
+    volume.kind == VolumeKind::OperatingSystem
+        || volume.mount_points.iter().any(|mount_point| {
+            crypttab::SYSTEM_MOUNT_POINTS
+                .iter()
+                .any(|directory| mount_point == Path::new(directory))
+                || mount_point.starts_with(ZFS_KEY_STORE)
+        })
 }
 
 fn stage(volume: &Volume, entry: Option<&Entry>) -> Stage {
-    let holds = |directory: &str| {
+    let is_mounted_at = |directory: &str| {
         volume.mount_points.iter().any(|mount_point| mount_point == Path::new(directory))
     };
-    let has = |option| entry.is_some_and(|entry| entry.option(option).is_some());
+    let has_option = |option| entry.is_some_and(|entry| entry.option(option).is_some());
 
     if volume.kind == VolumeKind::OperatingSystem {
         Stage::Root
-    } else if holds("/boot") {
+    } else if is_mounted_at("/boot") {
         Stage::BootLoader
-    } else if holds("/usr") || has("initramfs") || has("x-initrd.attach") {
+    } else if is_mounted_at("/usr") || has_option("initramfs") || has_option("x-initrd.attach") {
         Stage::Initramfs
     } else {
         Stage::System
@@ -86,8 +104,8 @@ fn stage(volume: &Volume, entry: Option<&Entry>) -> Stage {
 /// fstab is read from the directory of `table`.
 pub(super) fn of(table: &Path, volumes: &[Volume]) -> Vec<VolumeId> {
     let fstab = table.with_file_name("fstab");
-    let entries = or_empty(table, crypttab::read(table));
-    let mounts = or_empty(&fstab, boot_mounts(&fstab));
+    let entries = warn_and_ignore_error(table, crypttab::read(table));
+    let mounts = warn_and_ignore_error(&fstab, read_boot_mounts(&fstab));
 
     let mut needed = Vec::new();
     for volume in volumes {
@@ -95,14 +113,15 @@ pub(super) fn of(table: &Path, volumes: &[Volume]) -> Vec<VolumeId> {
         let line = entries.iter().position(|entry| entry.is_for(&volume.path, volume.id));
         let entry = line.and_then(|line| entries.get(line));
 
-        // A removable disk is a part of the boot only if the boot waits for it.
+        // A removable disk with `nofail` is not needed, because the boot does not wait for it.
         let is_unlocked = entry.is_some_and(|entry| {
             let is_optional =
                 volume.kind == VolumeKind::RemovableData && entry.option("nofail").is_some();
             entry.option("noauto").is_none() && !is_optional
         });
 
-        // A mount at boot pulls in its mapping in spite of `noauto` in crypttab.
+        // If fstab mounts the volume at boot, the boot unlocks it even if its crypttab entry says
+        // `noauto`.
         let is_mounted = mounts.iter().any(|mount| {
             let mapping = mount.source.strip_prefix("/dev/mapper/");
             volume.mount_points.contains(&mount.point)
@@ -110,13 +129,17 @@ pub(super) fn of(table: &Path, volumes: &[Volume]) -> Vec<VolumeId> {
         });
 
         if holds_system(volume) || is_unlocked || is_mounted {
-            let line = line.unwrap_or(usize::MAX);
-            needed.push((stage(volume, entry), line, &volume.mount_points, id));
+            needed.push(NeededVolume {
+                stage: stage(volume, entry),
+                line: line.unwrap_or(usize::MAX),
+                mount_points: &volume.mount_points,
+                id,
+            });
         }
     }
 
     needed.sort();
-    needed.into_iter().map(|(.., id)| id).collect()
+    needed.into_iter().map(|volume| volume.id).collect()
 }
 
 #[cfg(test)]

@@ -50,31 +50,53 @@ impl Entry {
             return id.is_some() && uuid.to_lowercase().parse().ok() == id;
         }
 
-        let resolve = |(tag, dir): &(&str, &str)| {
-            self.source.strip_prefix(tag).map(|value| Path::new(dir).join(value))
-        };
-        let source = TAGS.iter().find_map(resolve).unwrap_or_else(|| self.source.clone().into());
-        access(&source, Path::canonicalize).is_ok_and(|source| source == path)
+        access(&self.source_path(), Path::canonicalize).is_ok_and(|source| source == path)
+    }
+
+    /// Returns the path of the source, which is a symbolic link if the source is one of [`TAGS`].
+    fn source_path(&self) -> PathBuf {
+        for (tag, dir) in TAGS {
+            if let Some(value) = self.source.strip_prefix(tag) {
+                return Path::new(dir).join(value);
+            }
+        }
+        PathBuf::from(&self.source)
     }
 
     /// Returns an option's value, which is empty for a flag; `None` if the option is absent.
     pub(super) fn option(&self, name: &str) -> Option<&str> {
-        let mut options =
-            self.options.iter().map(|option| option.split_once('=').unwrap_or((option, "")));
-        options.find(|(key, _)| *key == name).map(|(_, value)| value)
+        self.options
+            .iter()
+            .map(|option| option.split_once('=').unwrap_or((option, "")))
+            .find(|(key, _)| *key == name)
+            .map(|(_, value)| value)
+    }
+
+    /// Returns the value of a numeric option, or 0 if the option is absent.
+    fn numeric_option(&self, name: &str) -> io::Result<u64> {
+        match self.option(name) {
+            Some(value) => value.parse::<u64>().map_err(io::Error::other),
+            None => Ok(0),
+        }
     }
 
     /// Returns the key file with which the entry unlocks its volume, if it has one.
     pub(super) fn key_file(&self) -> Option<PathBuf> {
-        let mut usual =
-            KEY_DIRS.iter().map(|dir| Path::new(dir).join(format!("{}.key", self.name)));
-        self.key_file.clone().or_else(|| usual.find(|file| file.exists()))
+        if let Some(file) = &self.key_file {
+            return Some(file.clone());
+        }
+
+        KEY_DIRS
+            .iter()
+            .map(|dir| Path::new(dir).join(format!("{}.key", self.name)))
+            .find(|file| file.exists())
     }
 
     /// Reads the entry's key; `None` if it has none. Fails if it has one that the agent cannot
     /// read, such as a file on a USB stick or the output of a script.
     pub(super) fn key(&self) -> io::Result<Option<UnlockSecret>> {
-        // Calamares names cat as the keyscript, which only prints the key file.
+        // The output of a keyscript is unknown, except for cat: the Calamares installer uses it as
+        // the keyscript, and it only prints the key file.
         if self
             .option("keyscript")
             .is_some_and(|script| !["/bin/cat", "/usr/bin/cat"].contains(&script))
@@ -83,10 +105,13 @@ impl Entry {
         }
 
         let Some(path) = self.key_file() else { return Ok(None) };
-        let number = |name| self.option(name).map_or(Ok(0), str::parse::<u64>);
-        let number = |name| number(name).map_err(io::Error::other);
-        let offset = number("keyfile-offset")?;
-        let size = Some(number("keyfile-size")?).filter(|size| *size > 0).unwrap_or(u64::MAX);
+        let offset = self.numeric_option("keyfile-offset")?;
+
+        // A size of 0, which is also the default, means the whole file.
+        let size = match self.numeric_option("keyfile-size")? {
+            0 => u64::MAX,
+            size => size,
+        };
 
         access(&path, move |path| {
             // Opening a FIFO would block, and a device such as /dev/urandom has no end.
@@ -116,24 +141,29 @@ pub(super) fn read(crypttab: &Path) -> io::Result<Vec<Entry>> {
     }
 }
 
-/// Returns the names of the mappings that get a new random key at each boot. An unreadable table
-/// vouches for no mapping; [`system_volumes`] logs that fault.
+/// Returns the names of the mappings that get a new random key at each boot. If crypttab is
+/// unreadable, the list is empty; [`system_volumes`] logs that error.
 pub(super) fn random_keys(crypttab: &Path) -> Vec<String> {
-    let is_random = |file: &Path| ["/dev/urandom", "/dev/random"].map(Path::new).contains(&file);
-    let entries = read(crypttab).unwrap_or_default().into_iter();
-    entries
+    read(crypttab)
+        .unwrap_or_default()
+        .into_iter()
         .filter(|entry| entry.key_file.as_deref().is_some_and(is_random))
         .map(|entry| entry.name)
         .collect()
 }
 
+fn is_random(file: &Path) -> bool {
+    ["/dev/urandom", "/dev/random"].map(Path::new).contains(&file)
+}
+
 /// Returns true if any entry unlocks its volume with this file.
 pub(super) fn names_key_file(crypttab: &Path, file: &Path) -> io::Result<bool> {
     let file = file.canonicalize()?;
-    for named in read(crypttab)?.iter().filter_map(Entry::key_file) {
-        match access(&named, Path::canonicalize) {
-            Ok(named) if named == file => return Ok(true),
-            // A name that cannot be resolved now may lead to the file.
+    for key_file in read(crypttab)?.iter().filter_map(Entry::key_file) {
+        match access(&key_file, Path::canonicalize) {
+            Ok(key_file) if key_file == file => return Ok(true),
+            // A path on a mount that does not respond might still refer to `file`, so the answer is
+            // unknown.
             Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
             Ok(_) | Err(_) => {}
         }
@@ -151,29 +181,29 @@ fn is_system_directory(path: &Path) -> bool {
     SYSTEM_MOUNT_POINTS.map(Path::new).contains(&path)
 }
 
+fn is_home_directory(path: &Path) -> bool {
+    path.parent().is_some_and(|parent| ["/home", "/var/home"].map(Path::new).contains(&parent))
+}
+
 /// Returns true if a volume holds a part of the system, or the home directory of a user.
 pub(super) fn holds_system_directory(volume: &Volume) -> bool {
-    let is_home = |mount_point: &Path| {
-        ["/home", "/var/home"]
-            .map(|directory| Some(Path::new(directory)))
-            .contains(&mount_point.parent())
-    };
     volume
         .mount_points
         .iter()
-        .any(|mount_point| is_system_directory(mount_point) || is_home(mount_point))
+        .any(|mount_point| is_system_directory(mount_point) || is_home_directory(mount_point))
 }
 
 /// Returns true if crypttab lists a volume or its image file, or cannot be read.
 pub(super) fn lists(crypttab: &Path, volume: &Volume, file: Option<&Path>) -> bool {
-    let is_match = |entry: &Entry| {
+    let Ok(entries) = read(crypttab) else { return true };
+    entries.iter().any(|entry| {
         entry.is_for(&volume.path, volume.id) || file.is_some_and(|file| entry.is_for(file, None))
-    };
-    read(crypttab).ok().is_none_or(|entries| entries.iter().any(is_match))
+    })
 }
 
-/// Returns the paths of the LUKS volumes that the system uses or unlocks at boot. crypttab is
-/// only one way to unlock a volume, beside the kernel command line, ZFS, Stratis and others.
+/// Returns the paths of the LUKS volumes that the system uses or unlocks at boot. Volumes that
+/// crypttab does not list are considered too, because the kernel command line, ZFS, Stratis and
+/// others can also unlock a volume.
 pub(super) fn system_volumes(crypttab: &Path, volumes: &[Volume]) -> Vec<PathBuf> {
     let entries = read(crypttab).unwrap_or_else(|error| {
         tracing::warn!(
@@ -185,32 +215,49 @@ pub(super) fn system_volumes(crypttab: &Path, volumes: &[Volume]) -> Vec<PathBuf
         Vec::new()
     });
 
-    let is_system = |volume: &&Volume| {
-        let points = &volume.mount_points;
-        let is_open =
-            volume.state == VolumeState::Protected || points.iter().any(|at| at.has_root());
-        let is_fixed = volume.kind != VolumeKind::RemovableData;
-        let is_of_desktop = |at: &PathBuf| DESKTOP_MOUNT_DIRS.iter().any(|dir| at.starts_with(dir));
-        // Such a volume may be another system's, which a user or an administrator has only opened.
-        let may_be_foreign = (!points.is_empty() && points.iter().all(is_of_desktop))
-            || volume.protectors.iter().any(|protector| protector.own.is_some());
-        let unlocks = |entry: &Entry| {
-            entry.option("noauto").is_none() && entry.is_for(&volume.path, volume.id)
-        };
+    volumes
+        .iter()
+        .filter(|volume| {
+            !volume.is_foreign && is_luks(volume) && is_system_volume(volume, &entries)
+        })
+        .map(|volume| volume.path.clone())
+        .collect()
+}
 
-        volume.kind == VolumeKind::OperatingSystem
-            || points.iter().any(|at| is_system_directory(at))
-            || ((is_fixed || is_open) && entries.iter().any(unlocks))
-            || (is_fixed && is_open && !may_be_foreign)
-    };
+/// Returns true for a LUKS volume. Unsupported and damaged volumes are included, so that the status
+/// shows why the agent cannot protect them.
+fn is_luks(volume: &Volume) -> bool {
+    volume.id.is_some()
+        || matches!(volume.state, VolumeState::Unsupported(_) | VolumeState::Damaged)
+}
 
-    // A LUKS volume that the agent cannot protect is included, so that the status shows why.
-    let is_luks = |volume: &&Volume| {
-        volume.id.is_some()
-            || matches!(volume.state, VolumeState::Unsupported(_) | VolumeState::Damaged)
-    };
-    let local = volumes.iter().filter(|volume| !volume.is_foreign);
-    local.filter(is_luks).filter(is_system).map(|volume| volume.path.clone()).collect()
+/// Returns true if the system uses a volume, or unlocks it at boot with one of `entries`.
+fn is_system_volume(volume: &Volume, entries: &[Entry]) -> bool {
+    let points = &volume.mount_points;
+    if volume.kind == VolumeKind::OperatingSystem
+        || points.iter().any(|point| is_system_directory(point))
+    {
+        return true;
+    }
+
+    let is_open =
+        volume.state == VolumeState::Protected || points.iter().any(|point| point.has_root());
+    let is_fixed = volume.kind != VolumeKind::RemovableData;
+    if (is_fixed || is_open)
+        && entries
+            .iter()
+            .any(|entry| entry.option("noauto").is_none() && entry.is_for(&volume.path, volume.id))
+    {
+        return true;
+    }
+
+    // A volume that a desktop has mounted, or that already has an agent's key, may belong to
+    // another system and have merely been opened here.
+    let is_of_desktop = !points.is_empty()
+        && points.iter().all(|point| DESKTOP_MOUNT_DIRS.iter().any(|dir| point.starts_with(dir)));
+    let may_be_foreign =
+        is_of_desktop || volume.protectors.iter().any(|protector| protector.own.is_some());
+    is_fixed && is_open && !may_be_foreign
 }
 
 #[cfg(test)]

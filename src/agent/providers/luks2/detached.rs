@@ -21,8 +21,8 @@ use super::run::{Call, ProcessOutput, RunError, command, feed, group, process_ou
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time that cryptsetup gets after SIGTERM to finish its hotzone, before the agent stops waiting.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of bytes that cryptsetup may write to its output file between two polls, and the
-/// size at which that file is truncated after reading. A day of progress lines is larger.
+/// Maximum number of bytes that cryptsetup may write to its output file between two polls. The file
+/// is also truncated once this much has been read, because a day of progress lines would exceed it.
 const MAX_UNREAD_BYTES: u64 = 5 * 1024 * 1024;
 /// Maximum number of bytes of non-progress output that are kept for error messages.
 const MAX_MESSAGE_BYTES: usize = 4096;
@@ -44,23 +44,27 @@ pub(super) async fn run(
     let mut command = command(call);
     command.stdout(output.try_clone().map_err(RunError::Pipe)?).stderr(output);
     let mut child = command.spawn().map_err(RunError::Start)?;
-    // From now on, only the child process holds the lock.
+    // `command` holds handles to the output file. Dropping it leaves the child process as the only
+    // holder of the lock.
     drop(command);
 
     let mut guard = TerminateOnDrop(group(&child));
     let input =
         child.stdin.take().ok_or_else(|| RunError::Pipe(io::ErrorKind::BrokenPipe.into()))?;
-    let ended = async {
-        let (fed, status) = tokio::join!(feed(input, call.input), child.wait());
-        fed.and(status.map_err(RunError::Pipe))
+    let exit = async {
+        let (feed_result, status) = tokio::join!(feed(input, call.input), child.wait());
+        feed_result?;
+        status.map_err(RunError::Pipe)
     };
-    let (status, terminated) = watch.until(ended, guard.0).await?;
+    let completion = watch.wait_for_exit(exit, guard.0).await?;
+
+    // The process has exited, so the guard must not signal its process group.
     guard.0 = None;
 
-    if terminated {
+    if completion.was_terminated {
         Err(RunError::TimedOut)
     } else {
-        Ok(process_output(status, Vec::new().into(), &watch.messages))
+        Ok(process_output(completion.value, Vec::new().into(), &watch.messages))
     }
 }
 
@@ -76,7 +80,7 @@ pub(super) async fn wait_for_earlier(
         return Ok(());
     }
 
-    let ended = async {
+    let exit = async {
         while is_locked(log).map_err(RunError::Pipe)? {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -86,7 +90,8 @@ pub(super) async fn wait_for_earlier(
     let mut watch = OutputWatcher::new(log, stall_timeout, line).map_err(RunError::Pipe)?;
     // Skip the output that was written earlier.
     watch.offset = watch.file.metadata().map_err(RunError::Pipe)?.len();
-    watch.until(ended, None).await.map(drop)
+    watch.wait_for_exit(exit, None).await?;
+    Ok(())
 }
 
 /// Returns true if a process holds the lock on cryptsetup's output file, which means that the
@@ -124,6 +129,14 @@ impl Drop for TerminateOnDrop {
     }
 }
 
+/// The end of a watched program.
+struct Completion<T> {
+    /// The result of waiting for the program.
+    value: T,
+    /// Whether the program stalled, and was sent SIGTERM.
+    was_terminated: bool,
+}
+
 /// A reader that follows cryptsetup's output file, passes on progress lines and detects stalls.
 struct OutputWatcher<'a> {
     file: File,
@@ -141,13 +154,11 @@ struct OutputWatcher<'a> {
 impl<'a> OutputWatcher<'a> {
     fn new(log: &Path, stall_timeout: Duration, line: LineHandler<'a>) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(log)?;
-        let partial_line = Vec::new();
-        let messages = Vec::new();
         Ok(Self {
             file,
             offset: 0,
-            partial_line,
-            messages,
+            partial_line: Vec::new(),
+            messages: Vec::new(),
             line,
             stall_timeout,
             last_output_at: Instant::now(),
@@ -155,39 +166,41 @@ impl<'a> OutputWatcher<'a> {
     }
 
     /// Waits for the program to exit. Sends SIGTERM if it stalls, and fails if it writes too much.
-    /// Returns the result, and whether SIGTERM was sent.
-    async fn until<T>(
+    async fn wait_for_exit<T>(
         &mut self,
-        ended: impl Future<Output = Result<T, RunError>>,
+        exit: impl Future<Output = Result<T, RunError>>,
         group: Option<Pid>,
-    ) -> Result<(T, bool), RunError> {
-        tokio::pin!(ended);
+    ) -> Result<Completion<T>, RunError> {
+        tokio::pin!(exit);
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut terminated = None;
+        let mut terminated_at = None;
 
         loop {
             tokio::select! {
-                ended = &mut ended => {
-                    self.read()?;
-                    return Ok((ended?, terminated.is_some()));
+                result = &mut exit => {
+                    self.read_new_output()?;
+                    let was_terminated = terminated_at.is_some();
+                    return Ok(Completion { value: result?, was_terminated });
                 }
                 _ = ticks.tick() => {}
             }
 
-            self.read()?;
-            match terminated {
+            self.read_new_output()?;
+            match terminated_at {
                 None if self.last_output_at.elapsed() >= self.stall_timeout => {
                     signal(group, Signal::TERM);
-                    terminated = Some(Instant::now());
+                    terminated_at = Some(Instant::now());
                 }
-                Some(at) if at.elapsed() >= TERMINATION_TIMEOUT => return Err(RunError::TimedOut),
+                Some(instant) if instant.elapsed() >= TERMINATION_TIMEOUT => {
+                    return Err(RunError::TimedOut);
+                }
                 _ => {}
             }
         }
     }
 
-    fn read(&mut self) -> Result<(), RunError> {
+    fn read_new_output(&mut self) -> Result<(), RunError> {
         let length = self.file.metadata().map_err(RunError::Pipe)?.len();
         if length.saturating_sub(self.offset) > MAX_UNREAD_BYTES {
             return Err(RunError::OutputTooLarge);
@@ -195,16 +208,19 @@ impl<'a> OutputWatcher<'a> {
 
         let mut buffer = vec![0; 16 * 1024];
         loop {
-            let read = self.file.read_at(&mut buffer, self.offset).map_err(RunError::Pipe)?;
-            let Some(bytes) = buffer.get(..read).filter(|bytes| !bytes.is_empty()) else { break };
-            self.offset = self.offset.saturating_add(read as u64);
+            let count = self.file.read_at(&mut buffer, self.offset).map_err(RunError::Pipe)?;
+            let Some(bytes) = buffer.get(..count).filter(|bytes| !bytes.is_empty()) else { break };
+            self.offset = self.offset.saturating_add(count as u64);
             self.last_output_at = Instant::now();
-            bytes.iter().for_each(|byte| self.take_byte(*byte));
+            for byte in bytes {
+                self.take_byte(*byte);
+            }
         }
 
         if self.offset > MAX_UNREAD_BYTES {
-            // The program appends, so it continues at the new end. A progress line written in
-            // between is lost, but the next one supersedes it.
+            // The program has the file open for appending, so after the truncation it writes at the
+            // start again. A progress line written since the last read is lost, but the next line
+            // supersedes it.
             self.file.set_len(0).map_err(RunError::Pipe)?;
             self.offset = 0;
         }
@@ -219,6 +235,8 @@ impl<'a> OutputWatcher<'a> {
         }
 
         let line = std::mem::take(&mut self.partial_line);
+
+        // Progress lines are JSON objects. Any other line is kept for error messages.
         if line.starts_with(b"{") {
             (self.line)(&line);
         } else if self.messages.len() < MAX_MESSAGE_BYTES {

@@ -15,8 +15,8 @@ use crate::volume::{
     VolumeProvider as _, VolumeState,
 };
 
-/// The mount points that make a volume a fixed one on any transport, because the running system
-/// writes its users' data there.
+/// A volume with one of these mount points counts as fixed even on a removable disk, because the
+/// running system writes its users' data there.
 const FIXED_MOUNT_POINTS: [&str; 4] = ["/home", "/var", "/var/home", disks::SWAP];
 
 impl Luks2 {
@@ -24,45 +24,52 @@ impl Luks2 {
         self.tool.check().await?;
         let kernel = self.options.kernel.clone();
         let table = self.options.crypttab.clone();
-        let list = move || disks::list(&kernel, &crypttab::random_keys(&table));
-        let inventory = self.quick_read(&self.options.kernel.sys, list).await?;
+        let inventory = self
+            .quick_read(&self.options.kernel.sys, move || {
+                let random_keys = crypttab::random_keys(&table);
+                disks::list(&kernel, &random_keys)
+            })
+            .await?;
 
         let mut volumes = Vec::new();
         for disk in inventory.disks.into_iter().filter(|disk| disk.role != Role::Internal) {
             let path = disk.path.clone();
             let kind = kind(&disk);
             let mut mounts = disk.mounts.clone();
-            // A disk that cannot be read may hold data, and needs a name in the report.
+            // If the disk turns out to be unreadable, it may still hold data. It gets a placeholder
+            // mount point, so that it appears in the report.
             if disk.is_unassessed {
                 mounts.push(disks::unmounted_name(&path.to_string_lossy()));
             }
             let bytes = disk.bytes;
 
-            let examined = match self.probe_disk(disk).await {
+            let result = match self.probe_disk(disk).await {
                 Ok(probed) if probed.is_snapd_save_volume() => continue,
                 Ok(probed) => self.examine(probed).await,
                 Err(error) => Err(error),
             };
-            let failed = |error: VolumeError| Volume {
+            let volume = result.unwrap_or_else(|error| Volume {
                 bytes,
-                ..unknown(&path, kind, mounts, error.to_string())
-            };
-            volumes.push(examined.unwrap_or_else(failed));
+                ..unknown_volume(&path, kind, mounts, error.to_string())
+            });
+            volumes.push(volume);
         }
 
         for storage in inventory.unknown {
-            // Such storage has no device, so it is named after its first mount point.
+            // Unknown storage has no device path, so it is named after its first mount point.
+
+            // The fallback is unreachable, because it always has at least one.
             let path = storage.mounts.first().cloned().unwrap_or_default();
             let is_root = path == Path::new("/");
             let kind = if is_root { VolumeKind::OperatingSystem } else { VolumeKind::FixedData };
-            volumes.push(unknown(&path, kind, storage.mounts, storage.reason));
+            volumes.push(unknown_volume(&path, kind, storage.mounts, storage.reason));
         }
 
         for file in &self.options.files {
-            let failed = |error: VolumeError| {
-                unknown(file, VolumeKind::FixedData, Vec::new(), error.to_string())
-            };
-            volumes.push(self.inspect(file).await.unwrap_or_else(failed));
+            let volume = self.inspect(file).await.unwrap_or_else(|error| {
+                unknown_volume(file, VolumeKind::FixedData, Vec::new(), error.to_string())
+            });
+            volumes.push(volume);
         }
 
         Ok(volumes)
@@ -102,7 +109,7 @@ impl Luks2 {
             Content::DamagedLuks2 => {}
             Content::Luks2(header) => {
                 let metadata = self.tool.metadata(&disk.path).await?;
-                describe(&mut volume, disk, header, &metadata);
+                describe_luks2(&mut volume, disk, header, &metadata);
                 self.note_installer_slots(&mut volume, &metadata, header);
                 self.examine_tpm(&mut volume, &metadata).await;
                 if snapd::is_managed(&metadata) {
@@ -114,19 +121,25 @@ impl Luks2 {
             }
         }
 
-        let is_of_windows = matches!(probed.content, Content::BitLocker { is_protected: true });
-        let is_nested = disk.is_nested && disk.role != Role::Plaintext;
-        volume.is_foreign = !crypttab::holds_system_directory(&volume)
-            && (is_of_windows
-                || (is_nested
-                    && !crypttab::lists(
-                        &self.options.crypttab,
-                        &volume,
-                        disk.backing_file.as_deref(),
-                    )));
+        volume.is_foreign = self.is_foreign(&probed, &volume);
 
         self.name_unmounted_data(disk, &mut volume).await;
         Ok(volume)
+    }
+
+    /// Returns true if a volume belongs to another system: Windows protects it, or it is nested in
+    /// other storage and crypttab does not list it.
+    fn is_foreign(&self, probed: &ProbedDisk, volume: &Volume) -> bool {
+        if crypttab::holds_system_directory(volume) {
+            return false;
+        }
+        if matches!(probed.content, Content::BitLocker { is_protected: true }) {
+            return true;
+        }
+
+        let disk = &probed.disk;
+        let is_nested = disk.is_nested && disk.role != Role::Plaintext;
+        is_nested && !crypttab::lists(&self.options.crypttab, volume, disk.backing_file.as_deref())
     }
 }
 
@@ -139,12 +152,15 @@ impl ProbedDisk {
 
     /// Returns what prevents an unencrypted volume from being encrypted in place, if anything.
     pub(super) fn blocker(&self) -> Option<EncryptionBlocker> {
+        if !self.disk.users.is_empty() {
+            return Some(EncryptionBlocker::InUse(self.disk.users.join(", ")));
+        }
+        if self.disk.read_only {
+            return Some(EncryptionBlocker::ReadOnly);
+        }
+
         let max_bytes = self.disk.bytes.saturating_sub(REDUCE_BYTES);
         match &self.content {
-            _ if !self.disk.users.is_empty() => {
-                Some(EncryptionBlocker::InUse(self.disk.users.join(", ")))
-            }
-            _ if self.disk.read_only => Some(EncryptionBlocker::ReadOnly),
             Content::Ext(file_system) if !file_system.clean => Some(EncryptionBlocker::NotClean),
             Content::Ext(file_system) if file_system.bytes > max_bytes => {
                 Some(EncryptionBlocker::NoSpace { has: file_system.bytes, may: max_bytes })
@@ -156,10 +172,10 @@ impl ProbedDisk {
 }
 
 pub(super) fn kind(disk: &Disk) -> VolumeKind {
-    let holds = |point: &str| disk.mounts.iter().any(|mount| mount == Path::new(point));
-    if holds("/") {
+    let is_mounted_at = |point: &str| disk.mounts.iter().any(|mount| mount == Path::new(point));
+    if is_mounted_at("/") {
         VolumeKind::OperatingSystem
-    } else if disk.removable && !FIXED_MOUNT_POINTS.into_iter().any(holds) {
+    } else if disk.removable && !FIXED_MOUNT_POINTS.into_iter().any(is_mounted_at) {
         VolumeKind::RemovableData
     } else {
         VolumeKind::FixedData
@@ -167,7 +183,8 @@ pub(super) fn kind(disk: &Disk) -> VolumeKind {
 }
 
 pub(super) fn luks1(disk: &Disk, header: &Luks1Header) -> Unsupported {
-    // The conversion runs in a rescue system, in which the disk may have another name.
+    // The message names the disk by its UUID if possible: the conversion to LUKS2 is run from a
+    // rescue system, in which the disk may have another path.
     let device = match header.uuid.parse::<VolumeId>() {
         Ok(uuid) => format!("UUID={uuid}"),
         Err(_) => disk.path.display().to_string(),
@@ -178,21 +195,24 @@ pub(super) fn luks1(disk: &Disk, header: &Luks1Header) -> Unsupported {
 fn describe_luks1(volume: &mut Volume, disk: &Disk, header: &Luks1Header) {
     let is_null = header.cipher.contains("cipher_null");
     let reason = if is_null { Unsupported::NullCipher } else { luks1(disk, header) };
-    let passphrase = |(slot, hash): &(u8, [u8; 32])| Protector {
-        kind: ProtectorType::Passphrase,
-        own: None,
-        slot: Some(*slot),
-        identity: Some(Fingerprint::new(*hash)),
-    };
 
     volume.state = VolumeState::Unsupported(reason);
     volume.id = header.uuid.parse().ok();
     volume.cipher = Some(header.cipher.clone());
     volume.key_bits = header.key_bytes.and_then(|bytes| bytes.checked_mul(8));
-    volume.protectors = header.slots.iter().map(passphrase).collect();
+    volume.protectors = header
+        .slots
+        .iter()
+        .map(|slot| Protector {
+            kind: ProtectorType::Passphrase,
+            own: None,
+            slot: Some(slot.number),
+            identity: Some(Fingerprint::new(slot.hash)),
+        })
+        .collect();
 }
 
-fn describe(volume: &mut Volume, disk: &Disk, header: &Header, metadata: &Metadata) {
+fn describe_luks2(volume: &mut Volume, disk: &Disk, header: &Header, metadata: &Metadata) {
     volume.id = header.uuid.parse().ok();
     volume.state = match (metadata.unknown_requirement(), metadata.conversion()) {
         (Some(unknown), _) => {
@@ -217,11 +237,16 @@ fn describe(volume: &mut Volume, disk: &Disk, header: &Header, metadata: &Metada
     super::exposure::note_null_cipher_slots(volume, metadata);
 
     let used = u8::try_from(metadata.keyslots().len()).unwrap_or(metadata::MAX_SLOTS);
-    volume.slots = Slots { used, free: metadata.free_slots().0 };
+    volume.slots = Slots { used, free: metadata.free_slots().count };
 }
 
 /// Returns the description of a volume whose state could not be determined.
-fn unknown(path: &Path, kind: VolumeKind, mount_points: Vec<PathBuf>, reason: String) -> Volume {
+fn unknown_volume(
+    path: &Path,
+    kind: VolumeKind,
+    mount_points: Vec<PathBuf>,
+    reason: String,
+) -> Volume {
     Volume {
         path: path.to_owned(),
         id: None,

@@ -1,9 +1,9 @@
 //! The machine's disks, each with the mounts and swap areas whose data it holds.
 //!
-//! Every mount and swap area is followed down the block-device graph (`graph`). It belongs to each
-//! encrypted volume on the way. If any path reaches a disk without encryption, it also belongs to
-//! the device that it is mounted from, which is then an unencrypted volume. What cannot be followed
-//! is [`UnknownStorage`].
+//! Every mount and swap area is followed down the block-device graph (`graph`), and is assigned to
+//! each encrypted volume on the way. If any path reaches a disk without passing through encryption,
+//! the mount is also assigned to the device that it is mounted from, and that device counts as an
+//! unencrypted volume. A mount that cannot be followed becomes [`UnknownStorage`].
 //!
 //! `docs/decisions/linux-assessment.md` explains why the kernel is read directly.
 
@@ -110,13 +110,16 @@ impl<'a> Usage<'a> {
                 let user = format!("mounted on {}", mount.point.display());
                 usage.users.entry(name).or_default().push(user);
             }
+
+            // Pop!_OS's recovery partition holds only its installer, so it is not assessed.
             if mount.point != Path::new(RECOVERY_DIRECTORY) || mount.file_system != "vfat" {
                 usage.follow_mount(graph, mount, &mount.point);
             }
         }
 
-        for (name, pool) in graph.pool_members() {
-            usage.users.entry(name).or_default().push(format!("a member of ZFS pool {pool}"));
+        for member in graph.pool_members() {
+            let user = format!("a member of ZFS pool {}", member.pool);
+            usage.users.entry(member.device).or_default().push(user);
         }
 
         usage.follow_root_without_disk(graph);
@@ -174,18 +177,23 @@ impl<'a> Usage<'a> {
         match (mount.storage(), graph.devices_of(mount)) {
             (Storage::Elsewhere, _) => {}
             (Storage::Devices, Some(devices)) => {
-                devices.into_iter().for_each(|device| self.follow_device(graph, device, point));
+                for device in devices {
+                    self.follow_device(graph, device, point);
+                }
             }
             (Storage::Devices, None) => {
-                let reason = mount.dataset().and_then(|name| graph.devices_of_dataset(name).err());
-                let fallback = || format!("the devices of a {name} mount were not found");
-                self.add_unknown(reason.unwrap_or_else(fallback), point);
+                let reason = mount
+                    .dataset()
+                    .and_then(|name| graph.devices_of_dataset(name).err())
+                    .unwrap_or_else(|| format!("the devices of a {name} mount were not found"));
+                self.add_unknown(reason, point);
             }
             (Storage::Unknown, devices) => {
-                // The file system may have further devices, or encryption of its own. An encrypted
-                // volume beneath it still needs its recovery key.
+                // The file system is of an unknown type, so it may have further devices or
+                // encryption of its own. Any encrypted volume beneath its known devices is still
+                // assigned the mount, because that volume needs a recovery key.
                 for device in devices.unwrap_or_default() {
-                    for volume in graph.backing(device).volumes {
+                    for volume in graph.trace_backing(device).volumes {
                         self.mounts.entry(volume).or_default().insert(point);
                     }
                 }
@@ -202,11 +210,13 @@ impl<'a> Usage<'a> {
     }
 
     fn follow_device(&mut self, graph: &'a Graph, name: &'a str, point: &'a Path) {
-        let backing = graph.backing(name);
-        let exposed = backing.is_exposed.then_some(name);
-        self.exposed.extend(exposed);
-        for volume in backing.volumes.into_iter().chain(exposed) {
+        let backing = graph.trace_backing(name);
+        for volume in backing.volumes {
             self.mounts.entry(volume).or_default().insert(point);
+        }
+        if backing.is_exposed {
+            self.exposed.insert(name);
+            self.mounts.entry(name).or_default().insert(point);
         }
     }
 
@@ -222,64 +232,81 @@ fn owned(paths: &BTreeSet<&Path>) -> Vec<PathBuf> {
 /// Lists the machine's storage. `random_keys` names the mappings that get a new random key at each
 /// boot.
 pub(super) fn list(kernel: &KernelPaths, random_keys: &[String]) -> io::Result<Inventory> {
-    Ok(inventory(&Graph::read(kernel, random_keys)?, &read_swap_areas(&kernel.proc)?))
+    let graph = Graph::read(kernel, random_keys)?;
+    let swap_areas = read_swap_areas(&kernel.proc)?;
+    Ok(inventory(&graph, &swap_areas))
 }
 
 fn inventory(graph: &Graph, swap_areas: &[SwapArea]) -> Inventory {
     let usage = Usage::of(graph, swap_areas);
     let unlocked_volumes = graph.unlocked_volumes();
-    let boot = graph.mount_of(Path::new(BOOT_DIRECTORY)).map(|mount| &mount.point);
+    let boot = graph.mount_of(Path::new(BOOT_DIRECTORY));
 
-    let describe = |(name, device): (&String, &Device)| {
-        let name = name.as_str();
-        let is_helper = |holder: &String| {
-            graph.devices.get(holder).is_some_and(|holder| holder.layer == Layer::Helper)
-        };
-        let has_helper_devices = device.holders.iter().any(is_helper);
-        let unlocked = has_helper_devices || unlocked_volumes.contains(name);
-
-        let mounts = usage.mounts.get(name).map(owned).unwrap_or_default();
-        let mut users = usage.users.get(name).cloned().unwrap_or_default();
-        users.extend(device.holders.iter().map(|holder| format!("{holder} is built on it")));
-        let role = match (usage.exposed.contains(name), unlocked || users.is_empty()) {
-            (true, _) => Role::Plaintext,
-            (false, true) => Role::Candidate,
-            (false, false) => Role::Internal,
-        };
-
-        let may_be_a_volume =
-            device.layer == Layer::Transparent && device.bytes > 0 && !device.is_partitioned;
-        (may_be_a_volume || !mounts.is_empty()).then(|| Disk {
-            path: graph.path_of(name),
-            bytes: device.bytes,
-            role,
-            removable: graph.is_removable(name),
-            read_only: device.read_only,
-            is_file: false,
-            holds_boot: unlocked && boot.is_some_and(|boot| mounts.contains(boot)),
-            is_unassessed: role == Role::Candidate
-                && mounts.is_empty()
-                && !graph.is_in_files(name)
-                && graph.backing(name).is_exposed,
-            backing_file: device.backing_path.clone(),
-            is_nested: graph.is_in_files(name) || !graph.backing(name).is_exposed,
-            mounts,
-            users,
-            unlocked,
-            has_helper_devices,
+    let disks = graph
+        .devices
+        .iter()
+        .filter_map(|(name, device)| {
+            describe_device(graph, &usage, &unlocked_volumes, boot, name, device)
         })
+        .collect();
+    let unknown = usage
+        .unknown
+        .iter()
+        .map(|(reason, points)| UnknownStorage { mounts: owned(points), reason: reason.clone() })
+        .collect();
+    Inventory { disks, unknown }
+}
+
+/// Describes a device; `None` if it cannot be a volume, and holds no data of a mount.
+fn describe_device(
+    graph: &Graph,
+    usage: &Usage<'_>,
+    unlocked_volumes: &BTreeSet<&str>,
+    boot: Option<&Mount>,
+    name: &str,
+    device: &Device,
+) -> Option<Disk> {
+    let mounts = usage.mounts.get(name).map(owned).unwrap_or_default();
+    let may_be_a_volume =
+        device.layer == Layer::Transparent && device.bytes > 0 && !device.is_partitioned;
+    if !may_be_a_volume && mounts.is_empty() {
+        return None;
+    }
+
+    let has_helper_devices = device
+        .holders
+        .iter()
+        .filter_map(|holder| graph.devices.get(holder))
+        .any(|holder| holder.layer == Layer::Helper);
+    let unlocked = has_helper_devices || unlocked_volumes.contains(name);
+
+    let mut users = usage.users.get(name).cloned().unwrap_or_default();
+    users.extend(device.holders.iter().map(|holder| format!("{holder} is built on it")));
+    let role = if usage.exposed.contains(name) {
+        Role::Plaintext
+    } else if unlocked || users.is_empty() {
+        Role::Candidate
+    } else {
+        Role::Internal
     };
 
-    let unknown = usage.unknown.iter();
-    Inventory {
-        disks: graph.devices.iter().filter_map(describe).collect(),
-        unknown: unknown
-            .map(|(reason, points)| UnknownStorage {
-                mounts: owned(points),
-                reason: reason.clone(),
-            })
-            .collect(),
-    }
+    let is_nested = graph.is_in_files(name) || !graph.trace_backing(name).is_exposed;
+    Some(Disk {
+        path: graph.path_of(name),
+        bytes: device.bytes,
+        role,
+        removable: graph.is_removable(name),
+        read_only: device.read_only,
+        is_file: false,
+        holds_boot: unlocked && boot.is_some_and(|boot| mounts.contains(&boot.point)),
+        is_unassessed: role == Role::Candidate && mounts.is_empty() && !is_nested,
+        backing_file: device.backing_path.clone(),
+        is_nested,
+        mounts,
+        users,
+        unlocked,
+        has_helper_devices,
+    })
 }
 
 /// Returns the description of the block device or file at `path`. Fails if it cannot hold a volume.
@@ -295,7 +322,7 @@ pub(super) fn look_up(
 
     match disks.into_iter().find(|disk| disk.path == path) {
         Some(disk) => Ok(disk),
-        None if metadata.is_file() => Ok(file(&graph, path, &metadata)),
+        None if metadata.is_file() => Ok(describe_file(&graph, path, &metadata)),
         None if metadata.file_type().is_block_device() => {
             let problem = "is empty (a loop device without a file, a drive without a medium), \
                  divided into partitions, or the unlocked mapping of an encrypted volume";
@@ -307,11 +334,15 @@ pub(super) fn look_up(
     }
 }
 
-fn file(graph: &Graph, path: PathBuf, metadata: &std::fs::Metadata) -> Disk {
-    let loops =
-        graph.devices.iter().filter(|(_, device)| device.backing_path.as_ref() == Some(&path));
+fn describe_file(graph: &Graph, path: PathBuf, metadata: &std::fs::Metadata) -> Disk {
+    let loop_devices = graph
+        .devices
+        .iter()
+        .filter(|(_, device)| device.backing_path.as_ref() == Some(&path))
+        .map(|(name, _)| name.clone())
+        .collect();
     Disk {
-        users: loops.map(|(name, _)| name.clone()).collect(),
+        users: loop_devices,
         path,
         bytes: metadata.len(),
         role: Role::Candidate,

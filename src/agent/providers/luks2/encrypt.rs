@@ -69,7 +69,7 @@ impl HeaderAttempt {
 }
 
 impl Luks2 {
-    pub(super) async fn begin(
+    pub(super) async fn begin_in_place(
         &self,
         path: &Path,
         plan: &EncryptionPlan,
@@ -103,8 +103,8 @@ impl Luks2 {
             directory: &attempt.directory,
         };
         if let Err(error) = self.tool.begin_encryption(path, &header, key).await {
-            // Recover according to the volume's state. If that cannot be read either, recovery
-            // happens at the next start.
+            // Clean up according to the state in which the failure left the volume. An error of the
+            // cleanup is ignored, because the cleanup is repeated when the agent next starts.
             drop(self.recover_attempts(path).await);
             return Err(error);
         }
@@ -114,22 +114,24 @@ impl Luks2 {
         Ok(verification)
     }
 
-    pub(super) async fn resume(
+    pub(super) async fn resume_in_place(
         &self,
         path: &Path,
         unlock: &UnlockSecret,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<(), VolumeError> {
         self.recover_attempts(path).await?;
-        if let Some(volume) = self.encrypting(path).await? {
-            // An encryption that an earlier agent started keeps running without it.
+        if let Some(volume) = self.id_if_encrypting(path).await? {
+            // The cryptsetup process of an earlier agent may still be running, so wait for it
+            // first.
             self.tool.await_encryption(volume, progress).await?;
         }
 
-        let Some(id) = self.encrypting(path).await? else {
-            // cryptsetup may have been killed after its last write; only the tokens are missing
-            // then.
-            return self.recover_volume(path).await.map(drop);
+        let Some(id) = self.id_if_encrypting(path).await? else {
+            // The encryption is already complete. If cryptsetup was killed after its last write,
+            // the tokens are still missing, and the recovery writes them.
+            self.recover_volume(path).await?;
+            return Ok(());
         };
 
         let probed = self.probe_path(path).await?;
@@ -138,24 +140,25 @@ impl Luks2 {
             return Err(VolumeError::EncryptionInterrupted { path: path.clone() });
         }
         if probed.disk.is_file && !probed.disk.users.is_empty() {
-            // cryptsetup cannot detect the loop device, or what is mounted from it.
+            // The file is in use through a loop device. cryptsetup cannot detect that itself, so
+            // the agent has to refuse.
             return Err(VolumeError::Busy { path: path.clone() });
         }
 
-        // Tests the key, and completes the hotzone that a killed encryption was working on, which
-        // may have been the last one.
+        // The repair tests the key, and completes the hotzone that a killed encryption was working
+        // on. That may have been the last hotzone, so the state is checked again afterwards.
         self.tool.repair(path, unlock).await?;
-        if self.encrypting(path).await?.is_some() {
+        if self.id_if_encrypting(path).await?.is_some() {
             let volume = self.read_volume(path).await?;
             if volume.metadata.finished().is_some() {
-                self.finish(&volume).await?;
+                self.finish_encryption(&volume).await?;
             } else {
                 let is_file = probed.disk.is_file;
                 self.tool.resume_encryption(id, path, is_file, unlock, progress).await?;
             }
         }
 
-        if self.encrypting(path).await?.is_some() {
+        if self.id_if_encrypting(path).await?.is_some() {
             let reason =
                 "cryptsetup reported success, but the header shows that the encryption is \
                  incomplete"
@@ -166,11 +169,12 @@ impl Luks2 {
             });
         }
 
-        self.recover_volume(path).await.map(drop)
+        self.recover_volume(path).await?;
+        Ok(())
     }
 
     /// Returns the volume's id if its header shows that it is being encrypted.
-    async fn encrypting(&self, path: &Path) -> Result<Option<VolumeId>, VolumeError> {
+    async fn id_if_encrypting(&self, path: &Path) -> Result<Option<VolumeId>, VolumeError> {
         let volume = self.read_volume(path).await?;
         match volume.metadata.conversion() {
             None => Ok(None),
@@ -191,35 +195,20 @@ impl Luks2 {
         let directory = self.options.work_dir.join(intent.volume.to_string());
         let work_dir = self.options.work_dir.clone();
         let attempt_dir = directory.clone();
-        let json = serde_json::to_vec(&intent).map_err(io::Error::other);
+        let record = intent.clone();
 
-        let create = move || {
-            // A directory without an intent record is left over from a finished attempt. Remove it,
-            // because cryptsetup refuses an existing header file.
-            if StdFs.exists(&attempt_dir)? && !StdFs.exists(&attempt_dir.join(INTENT_FILE))? {
-                StdFs.remove_dir_all(&attempt_dir)?;
-            }
-            DirBuilder::new().recursive(true).mode(0o700).create(&attempt_dir)?;
-            StdFs.write_atomically(&attempt_dir.join(INTENT_FILE), &json?)?;
-            StdFs.sync_dir(&work_dir)
-        };
-
-        self.blocking(&directory, create).await?;
+        self.run_blocking(&directory, move || create_attempt_dir(&work_dir, &attempt_dir, &record))
+            .await?;
         Ok(HeaderAttempt { directory, intent })
     }
 
-    /// Deletes the work directory of a header attempt. Its intent record is durably removed first,
-    /// because no recovery touches the volume without it.
+    /// Deletes the work directory of a header attempt. The intent record is durably removed first,
+    /// so that a recovery never acts on a partly deleted directory.
     pub(super) async fn remove_attempt(&self, attempt: HeaderAttempt) -> Result<(), VolumeError> {
         let work_dir = self.options.work_dir.clone();
         let attempt_dir = attempt.directory.clone();
-        let remove = move || {
-            StdFs.remove_file(&attempt_dir.join(INTENT_FILE))?;
-            StdFs.sync_dir(&attempt_dir)?;
-            StdFs.remove_dir_all(&attempt_dir)?;
-            StdFs.sync_dir(&work_dir)
-        };
-        self.blocking(&attempt.directory, remove).await
+        self.run_blocking(&attempt.directory, move || remove_attempt_dir(&work_dir, &attempt_dir))
+            .await
     }
 
     /// Completes or rolls back the attempts on this volume that were in progress when the agent or
@@ -230,10 +219,14 @@ impl Luks2 {
     ) -> Result<Vec<RecoveryOutcome>, VolumeError> {
         let work_dir = self.options.work_dir.clone();
         let requested = path.to_owned();
-        let find = move || Ok((attempts(&work_dir)?, requested.canonicalize()?));
-        let (attempts, path) = self.quick_read(path, find).await?;
+        let (attempts, path) = self
+            .quick_read(path, move || {
+                let attempts = read_attempts(&work_dir)?;
+                Ok((attempts, requested.canonicalize()?))
+            })
+            .await?;
 
-        let mut recovered = Vec::new();
+        let mut outcomes = Vec::new();
         for mut attempt in attempts {
             if attempt.intent.path != path {
                 if !self.has_moved(&attempt, &path).await {
@@ -242,11 +235,13 @@ impl Luks2 {
                 attempt.intent.path.clone_from(&path);
             }
 
-            recovered.extend(self.recover_attempt(&attempt).await?);
+            if let Some(outcome) = self.recover_attempt(&attempt).await? {
+                outcomes.push(outcome);
+            }
             self.remove_attempt(attempt).await?;
         }
 
-        Ok(recovered)
+        Ok(outcomes)
     }
 
     /// Returns true if the attempt's volume is now at this path instead of its recorded one; device
@@ -268,30 +263,21 @@ impl Luks2 {
     }
 
     async fn find_moved(&self, attempt: &HeaderAttempt, path: &Path) -> Result<bool, VolumeError> {
-        let saved = attempt.header();
+        let saved_header = attempt.header();
         let head = match attempt.intent.back {
             Some((offset, bytes)) => Some(MovedHead { offset, bytes }),
-            None if !saved.exists() => None,
-            None => self.head_of(&saved).await?,
+            None if !saved_header.exists() => None,
+            None => self.read_moved_head(&saved_header).await?,
         };
         let Some(head) = head else { return Ok(false) };
 
         let intent = attempt.intent.clone();
         let candidate = path.to_owned();
-        let probe = move || {
-            let is_at = |path: &Path| match File::open(path) {
-                Ok(volume) => match compare(&volume, head, &intent) {
-                    // The device is too small to be that volume.
-                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
-                    state => Ok(state? != HeadState::Foreign),
-                },
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-                Err(error) => Err(error),
-            };
-            Ok(is_at(&candidate)? && !is_at(&intent.path)?)
-        };
-
-        self.blocking(path, probe).await
+        self.run_blocking(path, move || {
+            Ok(is_volume_at(&candidate, head, &intent)?
+                && !is_volume_at(&intent.path, head, &intent)?)
+        })
+        .await
     }
 
     async fn recover_attempt(
@@ -299,12 +285,13 @@ impl Luks2 {
         attempt: &HeaderAttempt,
     ) -> Result<Option<RecoveryOutcome>, VolumeError> {
         let never_begun = Ok(Some(RecoveryOutcome::NeverBegun(attempt.plan())));
-        let saved = attempt.header();
+        let saved_header = attempt.header();
         let head = match attempt.intent.back {
             Some((offset, bytes)) => MovedHead { offset, bytes },
-            // The attempt has not started, or is complete: cryptsetup removes the file last.
-            None if !saved.exists() => return Ok(None),
-            None => match self.head_of(&saved).await? {
+            // cryptsetup removes the header file as its last step. If the file is missing, the
+            // attempt has therefore either not started or is complete.
+            None if !saved_header.exists() => return Ok(None),
+            None => match self.read_moved_head(&saved_header).await? {
                 Some(head) => head,
                 None => return never_begun,
             },
@@ -317,8 +304,12 @@ impl Luks2 {
         }
 
         let intent = attempt.intent.clone();
-        let probe = move || compare(&File::open(&intent.path)?, head, &intent);
-        match self.blocking(path, probe).await? {
+        let state = self
+            .run_blocking(path, move || {
+                compare_head_with_copy(&File::open(&intent.path)?, head, &intent)
+            })
+            .await?;
+        match state {
             HeadState::Intact | HeadState::Used => never_begun,
             HeadState::Torn if !probed.disk.users.is_empty() => {
                 Err(VolumeError::Busy { path: path.clone() })
@@ -328,7 +319,7 @@ impl Luks2 {
                 never_begun
             }
             HeadState::Torn => {
-                self.tool.restore_header(path, &saved).await?;
+                self.tool.restore_header(path, &saved_header).await?;
                 Ok(Some(RecoveryOutcome::Begun(attempt.plan())))
             }
             // Another disk now has this name, or the data is damaged. Write nothing, and keep the
@@ -362,13 +353,14 @@ impl Luks2 {
 
     /// Returns the location of the moved start of the data according to a saved header. Returns
     /// `None` if that header is incomplete, in which case nothing has been written over the volume.
-    async fn head_of(&self, saved: &Path) -> Result<Option<MovedHead>, VolumeError> {
-        match self.tool.metadata(saved).await {
+    async fn read_moved_head(&self, saved_header: &Path) -> Result<Option<MovedHead>, VolumeError> {
+        match self.tool.metadata(saved_header).await {
             // The file is not a valid header yet.
             Err(VolumeError::ToolFailed { .. }) => Ok(None),
             // The header marks the volume as being encrypted only after the start of the data has
             // been copied.
-            Ok(metadata) => Ok(metadata.moved_head().filter(|_| metadata.conversion().is_some())),
+            Ok(metadata) if metadata.conversion().is_none() => Ok(None),
+            Ok(metadata) => Ok(metadata.moved_head()),
             Err(error) => Err(error),
         }
     }
@@ -410,8 +402,35 @@ pub(crate) fn file_system_at(volume: &File, offset: u64) -> io::Result<Option<Fi
     Ok(FileSystem::read(&superblock))
 }
 
+/// Creates the directory of an attempt, and durably writes its intent record.
+fn create_attempt_dir(
+    work_dir: &Path,
+    attempt_dir: &Path,
+    intent: &IntentRecord,
+) -> io::Result<()> {
+    // A directory without an intent record is left over from a finished attempt. Remove it, because
+    // cryptsetup refuses an existing header file.
+    let intent_file = attempt_dir.join(INTENT_FILE);
+    if StdFs.exists(attempt_dir)? && !StdFs.exists(&intent_file)? {
+        StdFs.remove_dir_all(attempt_dir)?;
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(attempt_dir)?;
+
+    let json = serde_json::to_vec(intent).map_err(io::Error::other)?;
+    StdFs.write_atomically(&intent_file, &json)?;
+    StdFs.sync_dir(work_dir)
+}
+
+/// Durably removes the intent record of an attempt, and then its directory.
+fn remove_attempt_dir(work_dir: &Path, attempt_dir: &Path) -> io::Result<()> {
+    StdFs.remove_file(&attempt_dir.join(INTENT_FILE))?;
+    StdFs.sync_dir(attempt_dir)?;
+    StdFs.remove_dir_all(attempt_dir)?;
+    StdFs.sync_dir(work_dir)
+}
+
 /// Returns the unfinished header creations and removals that are recorded in the work directory.
-fn attempts(work_dir: &Path) -> io::Result<Vec<HeaderAttempt>> {
+fn read_attempts(work_dir: &Path) -> io::Result<Vec<HeaderAttempt>> {
     if !StdFs.exists(work_dir)? {
         return Ok(Vec::new());
     }
@@ -420,15 +439,15 @@ fn attempts(work_dir: &Path) -> io::Result<Vec<HeaderAttempt>> {
     for name in StdFs.read_dir(work_dir)? {
         let directory = work_dir.join(name);
         let file = directory.join(INTENT_FILE);
-        // Without an intent record nothing was started. A retry with the same id recreates the
-        // directory.
+        // A directory without an intent record needs no recovery, because the volume is modified
+        // only while that record exists. A retry with the same id recreates the directory.
         if !StdFs.exists(&file)? {
             continue;
         }
         match serde_json::from_slice(&StdFs.read_file(&file)?) {
             Ok(intent) => attempts.push(HeaderAttempt { directory, intent }),
-            // The record's disk is unknown, so it must not block other disks. A disk's actual state
-            // is read from the disk itself.
+            // A damaged record does not say which disk it belongs to. It is skipped, so that it
+            // does not block all disks; the actual state of each disk is read from the disk itself.
             Err(error) => tracing::warn!(
                 path = %file.display(),
                 %error,
@@ -458,13 +477,33 @@ enum HeadState {
     Foreign,
 }
 
-fn compare(volume: &File, head: MovedHead, intent: &IntentRecord) -> io::Result<HeadState> {
-    let superblock = |offset: u64| {
+/// Returns true if the device at `path` is the volume of an intent record.
+fn is_volume_at(path: &Path, head: MovedHead, intent: &IntentRecord) -> io::Result<bool> {
+    let volume = match File::open(path) {
+        Ok(volume) => volume,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        Err(error) => return Err(error),
+    };
+
+    match compare_head_with_copy(&volume, head, intent) {
+        Ok(state) => Ok(state != HeadState::Foreign),
+        // The device is too small to be that volume.
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+fn compare_head_with_copy(
+    volume: &File,
+    head: MovedHead,
+    intent: &IntentRecord,
+) -> io::Result<HeadState> {
+    let read_superblock = |offset: u64| {
         header::read(volume, offset.saturating_add(SUPERBLOCK_OFFSET), SUPERBLOCK_BYTES)
     };
-    let copied = superblock(head.offset)?;
-    let file_system = FileSystem::read(&copied);
-    if file_system.is_none_or(|copied| hex::encode(copied.uuid) != intent.file_system) {
+    let copy = read_superblock(head.offset)?;
+    let uuid = FileSystem::read(&copy).map(|file_system| hex::encode(file_system.uuid));
+    if uuid.as_ref() != Some(&intent.file_system) {
         return Ok(HeadState::Foreign);
     }
 
@@ -472,10 +511,11 @@ fn compare(volume: &File, head: MovedHead, intent: &IntentRecord) -> io::Result<
         return Ok(HeadState::Intact);
     }
 
-    let current = superblock(0)?;
-    // Mounting, checking or creating a file system writes its superblock. A partly written header
-    // has either not reached the superblock or has zeroed it.
-    if current == copied || header::first_uuid(volume)? == Some(intent.volume.to_string()) {
+    let current = read_superblock(0)?;
+    // The start differs from its copy, so find out what has changed it. Mounting, checking or
+    // creating a file system would have changed the superblock. A partly written header has instead
+    // either left the superblock unchanged, or has already written the volume's UUID at the start.
+    if current == copy || header::first_uuid(volume)? == Some(intent.volume.to_string()) {
         Ok(HeadState::Torn)
     } else if FileSystem::read(&current).is_some() {
         Ok(HeadState::Used)

@@ -39,7 +39,8 @@ use super::metadata::Metadata;
 use crate::VolumeError;
 use crate::volume::{AgentKey, Finding, FindingKind, KeyStatus, Protector, ProtectorType, Volume};
 
-/// Time after which one discovery starts no further key test. The next discovery continues.
+/// Time limit for the key tests of one discovery. After it, no further test is started, and the
+/// next discovery continues with the remaining ones.
 const TEST_TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// The results of costly examinations.
@@ -76,13 +77,14 @@ impl Luks2 {
     /// Records the findings of all volumes, and corrects the types of their protectors.
     pub(super) async fn examine_unlock_methods(&self, volumes: &mut [Volume]) {
         self.examinations.tests.lock().retain_slots_of(volumes);
-        let saved = self.load_memory();
+        let saved_memory = self.load_memory();
 
         self.find_exposures(volumes).await;
-        // A remembered key exposes no other volume, so that its dismissal ends all of its effects.
+        // Remembered findings are added after the search, so that they cause no findings on other
+        // volumes. Dismissing a remembered finding then removes all of its effects.
         self.examinations.memory.lock().add_remembered_findings(volumes);
 
-        self.save_memory(&saved);
+        self.save_memory(&saved_memory);
     }
 
     async fn find_exposures(&self, volumes: &mut [Volume]) {
@@ -99,12 +101,15 @@ impl Luks2 {
             return;
         }
 
-        // The first search ignores the findings, and therefore finds the keys on plain volumes.
-        let without_findings = |volume: &Volume| Volume { findings: Vec::new(), ..volume.clone() };
-        let mut known: Vec<Volume> = volumes.iter().map(without_findings).collect();
+        // The first search uses a snapshot without findings, so only unencrypted volumes count as
+        // readable in it.
+        let mut snapshot: Vec<Volume> = volumes
+            .iter()
+            .map(|volume| Volume { findings: Vec::new(), ..volume.clone() })
+            .collect();
 
-        // The header of an attached disk chooses the cost of its tests, and must not use up the
-        // time for the volumes that the system uses.
+        // The volumes that the system uses are tested first. The cost of a test is set by the
+        // volume's header, so a merely attached disk could otherwise use up the time limit.
         let (used, attached): (Vec<_>, Vec<_>) =
             volumes.iter_mut().filter(|volume| needs_examination(volume)).partition(|volume| {
                 volume.kind != VolumeKind::RemovableData && !volume.mount_points.is_empty()
@@ -115,33 +120,38 @@ impl Luks2 {
                     note_failure(volume, &reason);
                 }
             }
-            self.try_stored_keys(&known, group, stop_at).await;
+            self.try_stored_keys(&snapshot, group, stop_at).await;
         }
 
-        // A volume with an exposed key exposes the keys that are stored on it. A volume that has a
-        // finding already gets no such finding, which would hide the cause behind its effect.
-        let readable = |volumes: &[Volume]| {
-            volumes.iter().filter(|volume| volume.is_readable_without_secret()).count()
-        };
-        while readable(volumes) != readable(&known) {
-            known = volumes.to_vec();
-            let others = volumes.iter_mut().filter(|volume| !volume.is_readable_without_secret());
-            self.try_stored_keys(&known, others.collect(), stop_at).await;
+        // An exposed volume also exposes the keys that are stored on it, so repeat the search until
+        // no further volume becomes readable. Volumes that are already readable are skipped,
+        // because further findings would obscure the original cause.
+        while count_readable(volumes) != count_readable(&snapshot) {
+            snapshot = volumes.to_vec();
+            let others: Vec<_> =
+                volumes.iter_mut().filter(|volume| !volume.is_readable_without_secret()).collect();
+            self.try_stored_keys(&snapshot, others, stop_at).await;
         }
     }
 
     async fn examine_tokens(&self, volume: &mut Volume) -> Result<(), VolumeError> {
-        let has_token = |protector: &Protector| {
-            protector.is_regular() && protector.kind != ProtectorType::Passphrase
-        };
-        if volume.protectors.iter().any(has_token) {
-            let metadata = self.tool.metadata(&volume.path).await?;
-            let sys = self.options.kernel.sys.clone();
-            let read = move || Ok(tokens::has_tpm(&sys).then(|| has_secure_boot(&sys)));
-            let has_secure_boot = self.quick_read(Path::new("the firmware"), read).await?;
-
-            tokens::examine(volume, &metadata, has_secure_boot);
+        let has_token = volume
+            .protectors
+            .iter()
+            .any(|protector| protector.is_regular() && protector.kind != ProtectorType::Passphrase);
+        if !has_token {
+            return Ok(());
         }
+
+        let metadata = self.tool.metadata(&volume.path).await?;
+        let sys = self.options.kernel.sys.clone();
+        let secure_boot = self
+            .quick_read(Path::new("the firmware"), move || {
+                Ok(tokens::has_tpm(&sys).then(|| has_secure_boot(&sys)))
+            })
+            .await?;
+
+        tokens::examine(volume, &metadata, secure_boot);
         Ok(())
     }
 
@@ -150,13 +160,10 @@ impl Luks2 {
         volume: &mut Volume,
         stop_at: Instant,
     ) -> Result<(), String> {
-        // A token is only a claim about its slot, so only the agent's unchanged slots are skipped.
-        let is_foreign = |protector: &Protector| {
-            !matches!(protector.own, Some(AgentKey { status: KeyStatus::Present, .. }))
-        };
-        if let Some(slot) =
-            self.slot_opened_by(volume, is_foreign, TestedKey::EMPTY, stop_at).await?
-        {
+        // Slots with a foreign token are tested too, because a token does not prove what its slot
+        // contains. Only the agent's own unchanged slots are skipped.
+        let slot = self.slot_opened_by(volume, is_foreign_slot, TestedKey::EMPTY, stop_at).await?;
+        if let Some(slot) = slot {
             let text = format!(
                 "the empty passphrase opens key slot {slot}: set a passphrase (cryptsetup \
                  luksChangeKey --key-slot {slot})"
@@ -168,14 +175,22 @@ impl Luks2 {
         Ok(())
     }
 
-    /// Examines `volumes` with the keys that are stored on the `known` volumes.
-    async fn try_stored_keys(&self, known: &[Volume], volumes: Vec<&mut Volume>, stop_at: Instant) {
+    /// Examines `volumes` with the keys that are stored on the volumes of `snapshot`.
+    async fn try_stored_keys(
+        &self,
+        snapshot: &[Volume],
+        volumes: Vec<&mut Volume>,
+        stop_at: Instant,
+    ) {
         let options = self.options.clone();
-        let known = known.to_vec();
+        let snapshot = snapshot.to_vec();
         let cache = Arc::clone(&self.examinations.boot_files);
         let memory = Arc::clone(&self.examinations.memory);
-        let run = move || Survey::run(&options, &known, &mut cache.lock(), &memory);
-        let survey = self.blocking(Path::new("the search for stored keys"), run).await;
+        let survey = self
+            .run_blocking(Path::new("the search for stored keys"), move || {
+                Survey::run(&options, &snapshot, &mut cache.lock(), &memory)
+            })
+            .await;
 
         for volume in volumes.into_iter().filter(|volume| needs_examination(volume)) {
             let survey = match &survey {
@@ -187,7 +202,7 @@ impl Luks2 {
             };
 
             for (finding, access) in survey.findings.get(&volume.path).into_iter().flatten() {
-                self.note(volume, finding.clone(), *access);
+                self.record_key_finding(volume, finding.clone(), *access);
             }
 
             for candidate in &survey.candidates {
@@ -208,18 +223,19 @@ impl Luks2 {
             TestedKey { bytes: candidate.key.expose_secret(), origin: candidate.origin.as_deref() };
         let place = &candidate.place;
 
+        // A key in a protected place is no finding. It is tested only to report its slot as an
+        // external key instead of a passphrase.
         if candidate.access == Access::Protected {
-            if candidate.volume.as_ref() == Some(&volume.path) {
-                let has_no_token =
-                    |protector: &Protector| protector.kind == ProtectorType::Passphrase;
-                let slot = self.slot_opened_by(volume, has_no_token, key, stop_at).await?;
-                let opened = volume
-                    .protectors
-                    .iter_mut()
-                    .find(|protector| slot.is_some() && protector.slot == slot);
-                if let Some(protector) = opened {
-                    protector.kind = ProtectorType::ExternalKey;
-                }
+            if candidate.volume.as_ref() != Some(&volume.path) {
+                return Ok(());
+            }
+
+            let slot = self.slot_opened_by(volume, has_no_token, key, stop_at).await?;
+            if slot.is_some()
+                && let Some(protector) =
+                    volume.protectors.iter_mut().find(|protector| protector.slot == slot)
+            {
+                protector.kind = ProtectorType::ExternalKey;
             }
             return Ok(());
         }
@@ -242,17 +258,30 @@ impl Luks2 {
             Finding::unexamined(Some(slot), text)
         };
 
-        self.note(volume, finding, candidate.access);
+        self.record_key_finding(volume, finding, candidate.access);
         Ok(())
     }
 
     /// Records the finding about a key that is in a place with this access.
-    fn note(&self, volume: &mut Volume, finding: Finding, access: Access) {
+    fn record_key_finding(&self, volume: &mut Volume, finding: Finding, access: Access) {
         if access == Access::PlainDisk {
             self.examinations.memory.lock().remember_exposure(volume, &finding);
         }
         volume.add_finding(finding);
     }
+}
+
+fn count_readable(volumes: &[Volume]) -> usize {
+    volumes.iter().filter(|volume| volume.is_readable_without_secret()).count()
+}
+
+/// Returns true unless the protector is a slot of the agent that has not been changed.
+fn is_foreign_slot(protector: &Protector) -> bool {
+    !matches!(protector.own, Some(AgentKey { status: KeyStatus::Present, .. }))
+}
+
+fn has_no_token(protector: &Protector) -> bool {
+    protector.kind == ProtectorType::Passphrase
 }
 
 fn note_failure(volume: &mut Volume, reason: &str) {

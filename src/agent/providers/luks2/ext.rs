@@ -1,7 +1,7 @@
 //! Parses the superblock of ext2, ext3 and ext4, for the file system's size and whether it was
 //! unmounted cleanly.
 
-use super::header::number;
+use super::header::bytes_at;
 
 /// Offset of the ext2/3/4 superblock from the start of the file system, in bytes.
 pub(super) const SUPERBLOCK_OFFSET: u64 = 1024;
@@ -26,22 +26,26 @@ pub(crate) struct FileSystem {
 impl FileSystem {
     /// Parses an ext2/3/4 superblock. Returns `None` if it is not valid.
     pub(super) fn read(superblock: &[u8]) -> Option<Self> {
-        let half = |offset| number::<2>(superblock, offset).map(u16::from_le_bytes);
-        let word = |offset| number::<4>(superblock, offset).map(u32::from_le_bytes);
-        if half(56)? != MAGIC {
+        // The offsets are those of `struct ext4_super_block`: `s_blocks_count_lo` (4),
+        // `s_log_block_size` (24), `s_magic` (56), `s_state` (58), `s_feature_incompat` (96),
+        // `s_uuid` (104) and `s_blocks_count_hi` (0x150).
+        let u16_at = |offset| bytes_at::<2>(superblock, offset).map(u16::from_le_bytes);
+        let u32_at = |offset| bytes_at::<4>(superblock, offset).map(u32::from_le_bytes);
+        if u16_at(56)? != MAGIC {
             return None;
         }
 
-        let features = word(96)?;
-        let high = if features & INCOMPAT_64BIT == 0 { 0 } else { word(0x150)? };
-        let blocks = u64::from(high) << 32 | u64::from(word(4)?);
-        // Blocks of 1 KiB to 64 KiB.
-        let block_bytes = word(24).filter(|log| *log <= 6).map(|log| 1024_u64 << log)?;
+        let features = u32_at(96)?;
+        let high = if features & INCOMPAT_64BIT == 0 { 0 } else { u32_at(0x150)? };
+        let blocks = u64::from(high) << 32 | u64::from(u32_at(4)?);
+        // The field holds the binary logarithm of the block size in KiB. Valid sizes are 1 KiB to
+        // 64 KiB.
+        let block_bytes = u32_at(24).filter(|log| *log <= 6).map(|log| 1024_u64 << log)?;
 
         Some(Self {
             bytes: blocks.checked_mul(block_bytes)?,
-            clean: half(58)? == CLEAN && features & INCOMPAT_RECOVER == 0,
-            uuid: number(superblock, 104)?,
+            clean: u16_at(58)? == CLEAN && features & INCOMPAT_RECOVER == 0,
+            uuid: bytes_at(superblock, 104)?,
         })
     }
 }

@@ -1,10 +1,11 @@
 //! Finishes an encryption that cryptsetup 2.6 cannot finish itself.
 //!
-//! After encrypting the last hotzone, cryptsetup records that in the header, wipes the copy of the
-//! start at the end of the volume (16 MiB, which takes a while), and then removes the requirement
-//! flag from the header. If it is killed in between, it can neither repair nor resume: it counts
-//! the last hotzone as not done, and fails to plan it. All data is encrypted at that point, and
-//! only the header still shows an encryption in progress.
+//! After encrypting the last hotzone, cryptsetup takes three more steps. It records the hotzone in
+//! the header. It wipes the temporary copy of the first 16 MiB of data, which lies at the end of
+//! the volume. Finally it removes the requirement flag from the header. If it is killed between
+//! these steps, it can neither repair nor resume: it counts the last hotzone as not done, and fails
+//! to plan it. All data is encrypted at that point, and only the header still shows an encryption
+//! in progress.
 //!
 //! The agent therefore copies the header to a file and removes the re-encryption metadata there.
 //! cryptsetup then validates the file (checksums, slots, digests) and restores it to the volume.
@@ -18,7 +19,7 @@ use std::path::Path;
 use holdfast_core::crypto::system_rng;
 use rand::Rng as _;
 
-use super::metadata::MovedHead;
+use super::metadata::{FinishedHeader, MovedHead};
 use super::{Luks2, Luks2Volume, header};
 use crate::VolumeError;
 
@@ -28,43 +29,53 @@ const CHUNK_BYTES: u64 = 1024 * 1024;
 impl Luks2 {
     /// Finishes an encryption whose data is all encrypted, by removing the re-encryption metadata
     /// from the LUKS2 header. The caller has already tested the volume's key.
-    pub(super) async fn finish(&self, volume: &Luks2Volume) -> Result<(), VolumeError> {
-        let unexpected = |reason: &str| VolumeError::UnexpectedToolOutput {
+    pub(super) async fn finish_encryption(&self, volume: &Luks2Volume) -> Result<(), VolumeError> {
+        let unexpected_output_error = |reason: &str| VolumeError::UnexpectedToolOutput {
             operation: "encrypt the volume",
             reason: reason.to_owned(),
         };
-        let Some((json, header_bytes)) = volume.metadata.finished() else {
-            return Err(unexpected("the header does not show a completed encryption"));
+        let Some(finished_header) = volume.metadata.finished() else {
+            return Err(unexpected_output_error("the header does not show a completed encryption"));
         };
 
         let path = &volume.disk.path;
         let file = self.options.work_dir.join(format!("finish-{}.header", volume.id));
-        let from = path.clone();
-        let to = file.clone();
-        let copy = move || {
-            let copied = header::read(&File::open(from)?, 0, header_bytes)?;
-            let edited = header::with_json(copied, &json)
-                .ok_or_else(|| io::Error::other("its header does not have the declared length"))?;
-            overwrite_file(&to, &edited)
-        };
-        self.blocking(path, copy).await?;
+        let source = path.clone();
+        let target = file.clone();
+        self.run_blocking(path, move || write_finished_header(&source, &target, &finished_header))
+            .await?;
 
-        let edited = self.tool.metadata(&file).await?;
-        if edited.conversion().is_some()
-            || edited.opening_slots() != volume.metadata.opening_slots()
+        // The rewritten header is validated in the file, before anything is written to the volume.
+        let new_metadata = self.tool.metadata(&file).await?;
+        if new_metadata.conversion().is_some()
+            || new_metadata.opening_slots() != volume.metadata.opening_slots()
         {
-            return Err(unexpected("its header can't be finished"));
+            return Err(unexpected_output_error("its header can't be finished"));
         }
 
-        if let Some(head) = volume.metadata.moved_head().filter(|_| !volume.disk.unlocked) {
-            let opened = path.clone();
+        if !volume.disk.unlocked
+            && let Some(head) = volume.metadata.moved_head()
+        {
+            let device = path.clone();
             let is_file = volume.disk.is_file;
-            self.blocking(path, move || wipe(&opened, head, is_file)).await?;
+            self.run_blocking(path, move || wipe(&device, head, is_file)).await?;
         }
 
         self.tool.restore_header(path, &file).await?;
-        self.blocking(path, move || std::fs::remove_file(file)).await
+        self.run_blocking(path, move || std::fs::remove_file(file)).await
     }
+}
+
+/// Copies the header of the volume at `source` to the file `target`, with the finished JSON.
+fn write_finished_header(
+    source: &Path,
+    target: &Path,
+    finished_header: &FinishedHeader,
+) -> io::Result<()> {
+    let old_header = header::read(&File::open(source)?, 0, finished_header.bytes)?;
+    let new_header = header::with_json(old_header, &finished_header.json)
+        .ok_or_else(|| io::Error::other("its header does not have the declared length"))?;
+    overwrite_file(target, &new_header)
 }
 
 fn overwrite_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -72,8 +83,7 @@ fn overwrite_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
 
-    let mut options = File::options();
-    let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
     file.write_all_at(bytes, 0)?;
     file.sync_all()
 }
@@ -85,6 +95,8 @@ fn wipe(path: &Path, head: MovedHead, is_file: bool) -> io::Result<()> {
     options.write(true);
     if !is_file {
         // Open a block device exclusively, which fails if it is mounted or mapped.
+
+        // The fallback is unreachable, because `O_EXCL` fits in an `i32`.
         options.custom_flags(i32::try_from(rustix::fs::OFlags::EXCL.bits()).unwrap_or(0));
     }
     let volume = options.open(path)?;

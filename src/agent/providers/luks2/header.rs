@@ -38,8 +38,15 @@ pub(super) struct Luks1Header {
     /// The cipher and its mode, such as `aes-xts-plain64`.
     pub(super) cipher: String,
     pub(super) key_bytes: Option<u32>,
-    /// The numbers of the key slots in use, each with a hash that covers its salt.
-    pub(super) slots: Vec<(u8, [u8; 32])>,
+    pub(super) slots: Vec<Luks1Slot>,
+}
+
+/// A key slot of a LUKS1 header that is in use.
+#[derive(Debug)]
+pub(super) struct Luks1Slot {
+    pub(super) number: u8,
+    /// A hash that covers the slot's salt.
+    pub(super) hash: [u8; 32],
 }
 
 impl Luks1Header {
@@ -47,15 +54,20 @@ impl Luks1Header {
     const ACTIVE_SLOT: [u8; 4] = [0x00, 0xac, 0x71, 0xf3];
 
     fn decode(header: &[u8]) -> Self {
-        let field = |offset, length| text(header, offset, length).unwrap_or_default();
-        let slots = (0..8).zip(header.get(208..).unwrap_or_default().chunks(48));
-        let active = slots.filter(|(_, slot)| slot.starts_with(&Self::ACTIVE_SLOT));
+        let read_text_field = |offset, length| text_at(header, offset, length).unwrap_or_default();
+
+        // A LUKS1 header has eight key slots of 48 bytes each, starting at offset 208.
+        let slots = (0..8)
+            .zip(header.get(208..).unwrap_or_default().chunks(48))
+            .filter(|(_, slot)| slot.starts_with(&Self::ACTIVE_SLOT))
+            .map(|(number, slot)| Luks1Slot { number, hash: Sha256::digest(slot).into() })
+            .collect();
 
         Self {
-            uuid: field(168, 40),
-            cipher: format!("{}-{}", field(8, 32), field(40, 32)),
-            key_bytes: number(header, 108).map(u32::from_be_bytes),
-            slots: active.map(|(number, slot)| (number, Sha256::digest(slot).into())).collect(),
+            uuid: read_text_field(168, 40),
+            cipher: format!("{}-{}", read_text_field(8, 32), read_text_field(40, 32)),
+            key_bytes: bytes_at(header, 108).map(u32::from_be_bytes),
+            slots,
         }
     }
 }
@@ -78,10 +90,10 @@ pub(super) enum Content {
 /// Determines the content type of a device or file.
 pub(super) fn probe(file: &File) -> io::Result<Content> {
     let start = read(file, 0, BINARY_BYTES)?;
-    match (start.get(..6), number::<2>(&start, 6).map(u16::from_be_bytes)) {
+    match (start.get(..6), bytes_at::<2>(&start, 6).map(u16::from_be_bytes)) {
         (Some(FIRST_MAGIC), Some(1)) => return Ok(Content::Luks1(Luks1Header::decode(&start))),
         (Some(FIRST_MAGIC), _) => {
-            return Ok(intact_header(file)?.map_or(Content::DamagedLuks2, Content::Luks2));
+            return Ok(read_intact_header(file)?.map_or(Content::DamagedLuks2, Content::Luks2));
         }
         _ => {}
     }
@@ -95,9 +107,9 @@ pub(super) fn probe(file: &File) -> io::Result<Content> {
         return Ok(Content::Ext(file_system));
     }
 
-    // Check this last: a second header copy may be left over inside a file system that was created
-    // later.
-    Ok(intact_header(file)?.map_or(Content::Other, Content::Luks2))
+    // The second header copy is searched for last. A file system that replaced a LUKS2 volume may
+    // still contain the old second copy, and must be recognised as a file system.
+    Ok(read_intact_header(file)?.map_or(Content::Other, Content::Luks2))
 }
 
 fn has_bitlocker_protection(file: &File, first_sector: &[u8]) -> io::Result<bool> {
@@ -109,19 +121,16 @@ fn has_bitlocker_protection(file: &File, first_sector: &[u8]) -> io::Result<bool
 /// header is damaged.
 pub(super) fn first_uuid(file: &File) -> io::Result<Option<String>> {
     let sector = read(file, 0, 512)?;
-    Ok(if sector.starts_with(FIRST_MAGIC) { text(&sector, 168, 40) } else { None })
+    Ok(if sector.starts_with(FIRST_MAGIC) { text_at(&sector, 168, 40) } else { None })
 }
 
 /// Returns the newest LUKS2 header copy with a valid checksum; `None` if there is none.
-fn intact_header(file: &File) -> io::Result<Option<Header>> {
+fn read_intact_header(file: &File) -> io::Result<Option<Header>> {
     let mut newest = read_copy(file, 0, FIRST_MAGIC)?;
     for offset in HEADER_BYTES {
-        let second = read_copy(file, offset, SECOND_MAGIC)?;
-        let newer = |header: &Header| {
-            newest.as_ref().is_none_or(|current| current.sequence < header.sequence)
-        };
-        if second.as_ref().is_some_and(newer) {
-            newest = second;
+        let Some(second_copy) = read_copy(file, offset, SECOND_MAGIC)? else { continue };
+        if newest.as_ref().is_none_or(|header| header.sequence < second_copy.sequence) {
+            newest = Some(second_copy);
         }
     }
 
@@ -130,43 +139,46 @@ fn intact_header(file: &File) -> io::Result<Option<Header>> {
 
 fn read_copy(file: &File, offset: u64, magic: &[u8]) -> io::Result<Option<Header>> {
     let binary = read(file, offset, BINARY_BYTES)?;
-    let bytes = number::<8>(&binary, 8).map(u64::from_be_bytes);
-    let right_size =
-        |bytes: &u64| HEADER_BYTES.contains(bytes) && (offset == 0 || offset == *bytes);
-    let Some(bytes) = bytes.filter(right_size).filter(|_| binary.starts_with(magic)) else {
-        return Ok(None);
-    };
+    let Some(bytes) = bytes_at::<8>(&binary, 8).map(u64::from_be_bytes) else { return Ok(None) };
 
-    let whole = read(file, offset, usize::try_from(bytes).unwrap_or(BINARY_BYTES))?;
-    Ok(decode(whole, bytes))
+    // The second copy directly follows the first, so its offset must equal its declared size.
+    let has_valid_size = HEADER_BYTES.contains(&bytes) && (offset == 0 || offset == bytes);
+    if !has_valid_size || !binary.starts_with(magic) {
+        return Ok(None);
+    }
+
+    // The fallback is unreachable, because every size in `HEADER_BYTES` fits in a `usize`.
+    let copy = read(file, offset, usize::try_from(bytes).unwrap_or(BINARY_BYTES))?;
+    Ok(decode(copy, bytes))
 }
 
 /// Decodes one copy of a LUKS2 header. Returns `None` if it is incomplete or its checksum is wrong.
 fn decode(mut copy: Vec<u8>, bytes: u64) -> Option<Header> {
-    if copy.len() as u64 != bytes || text(&copy, 72, 32)? != "sha256" {
+    if copy.len() as u64 != bytes || text_at(&copy, 72, 32)? != "sha256" {
         return None;
     }
 
+    // The checksum is computed over the whole copy, with the checksum field set to zero.
     let sum = copy.get_mut(448..512)?;
-    let stored = sum.get(..32)?.to_vec();
+    let stored_sum = sum.get(..32)?.to_vec();
     sum.fill(0);
-    if Sha256::digest(&copy).as_slice() != stored {
+    if Sha256::digest(&copy).as_slice() != stored_sum {
         return None;
     }
 
     Some(Header {
-        uuid: text(&copy, 168, 40)?,
-        // The label is free text that the agent only compares.
-        label: text(&copy, 24, 48).unwrap_or_default(),
-        subsystem: text(&copy, 208, 48)?,
-        sequence: number::<8>(&copy, 16).map(u64::from_be_bytes)?,
+        uuid: text_at(&copy, 168, 40)?,
+        // An unreadable label is no error, because it is free text that the agent only compares.
+        label: text_at(&copy, 24, 48).unwrap_or_default(),
+        subsystem: text_at(&copy, 208, 48)?,
+        sequence: bytes_at::<8>(&copy, 16).map(u64::from_be_bytes)?,
     })
 }
 
 /// Returns the header with `json` in both copies. Returns `None` if the JSON does not fit or the
 /// header is incomplete.
 pub(super) fn with_json(mut header: Vec<u8>, json: &str) -> Option<Vec<u8>> {
-    let bytes = usize::try_from(u64::from_be_bytes(number(&header, 8)?)).ok()?;
+    let bytes = usize::try_from(u64::from_be_bytes(bytes_at(&header, 8)?)).ok()?;
     let area = bytes.checked_sub(BINARY_BYTES)?;
     let mut text = json.as_bytes().to_vec();
     // The JSON must be followed by at least one zero byte.
@@ -175,7 +187,10 @@ pub(super) fn with_json(mut header: Vec<u8>, json: &str) -> Option<Vec<u8>> {
     }
     text.resize(area, 0);
 
-    let sequence = u64::from_be_bytes(number(&header, 16)?).checked_add(2)?;
+    let sequence = u64::from_be_bytes(bytes_at(&header, 16)?).checked_add(2)?;
+
+    // Each copy receives the new sequence number, the JSON and then a new checksum, which is
+    // computed with the checksum field set to zero.
     for offset in [0, bytes] {
         let copy = header.get_mut(offset..offset.checked_add(bytes)?)?;
         copy.get_mut(16..24)?.copy_from_slice(&sequence.to_be_bytes());
@@ -188,32 +203,31 @@ pub(super) fn with_json(mut header: Vec<u8>, json: &str) -> Option<Vec<u8>> {
     Some(header)
 }
 
-/// Reads `bytes` bytes at offset `at`, or fewer at the end of the file.
+/// Reads `bytes` bytes at `offset`, or fewer at the end of the file.
 pub(super) fn read(file: &File, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     let mut buffer = vec![0; bytes];
-    let mut filled = 0_usize;
-    while let Some(rest) = buffer.get_mut(filled..).filter(|rest| !rest.is_empty()) {
-        match file.read_at(rest, offset.saturating_add(filled as u64)) {
+    let mut filled_bytes = 0_usize;
+    while let Some(rest) = buffer.get_mut(filled_bytes..).filter(|rest| !rest.is_empty()) {
+        match file.read_at(rest, offset.saturating_add(filled_bytes as u64)) {
             Ok(0) => break,
-            Ok(more) => filled = filled.saturating_add(more),
+            Ok(read_bytes) => filled_bytes = filled_bytes.saturating_add(read_bytes),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
 
-    buffer.truncate(filled);
+    buffer.truncate(filled_bytes);
     Ok(buffer)
 }
 
-/// Returns the `N` bytes at offset `at`.
-pub(super) fn number<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+/// Returns the `N` bytes at `offset`.
+pub(super) fn bytes_at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..offset.checked_add(N)?)?.try_into().ok()
 }
 
 /// Reads a string that ends at the first zero byte or at the end of its field.
-fn text(bytes: &[u8], offset: usize, length: usize) -> Option<String> {
-    let field = bytes.get(offset..offset.checked_add(length)?)?;
-    let field = field.split(|byte| *byte == 0).next()?;
+fn text_at(bytes: &[u8], offset: usize, length: usize) -> Option<String> {
+    let field = bytes.get(offset..offset.checked_add(length)?)?.split(|byte| *byte == 0).next()?;
     String::from_utf8(field.to_vec()).ok()
 }
 

@@ -15,19 +15,22 @@ use super::metadata::Metadata;
 use super::{Luks2, Luks2Volume, own, snapd};
 use crate::VolumeError;
 use crate::volume::{
-    AgentKey, Finding, FindingKind, KeyStatus, Protector, ProtectorType, UnlockSecret, Volume,
+    AgentKey, Finding, FindingKind, KeyStatus, ProtectorType, UnlockSecret, Volume,
 };
 
 const TOKEN_TYPE: &str = "holdfast-installer";
 /// The JSON key under which the record is stored in the token.
 const FIELDS: &str = "holdfast";
-/// The number of Base64 characters of a salt that identify a slot. The JSON area is small.
+/// The number of Base64 characters of a salt that identify a slot. Only a prefix is stored, because
+/// the header's JSON area is small.
 const SALT_CHARS: usize = 12;
-/// The end of a finding's text for a machine without users, where nobody knows the passphrase.
+/// The advice that is appended to a finding for machines without users, where nobody knows the
+/// passphrase.
 const WIPE_ADVICE: &str = " or, once the volume is shown as protected and the machine has booted \
      unattended, remove it (systemd-cryptenroll --wipe-slot=password)";
 
-/// The results of the tests of a volume's slots, each slot as the start of its salt.
+/// The results of testing a volume's slots with the installer's passphrase. Each slot is identified
+/// by the start of its salt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
     /// The slots that the installer's passphrase unlocks.
@@ -36,13 +39,29 @@ struct Record {
     other: BTreeSet<String>,
 }
 
+/// A record with its place in the header.
+struct StoredRecord {
+    /// The number of the token that contains the record.
+    token: u8,
+    record: Record,
+}
+
+impl StoredRecord {
+    /// Returns the header's first readable record, if any.
+    fn read(metadata: &Metadata) -> Option<Self> {
+        metadata.tokens().iter().filter(|(_, token)| token.kind == TOKEN_TYPE).find_map(
+            |(number, token)| {
+                let record = serde_json::from_value(token.rest.get(FIELDS)?.clone()).ok()?;
+                Some(Self { token: *number, record })
+            },
+        )
+    }
+}
+
 impl Record {
-    /// Returns the token's number and its record; `None` if the header has none that is readable.
-    fn read(metadata: &Metadata) -> Option<(u8, Self)> {
-        let mut tokens = metadata.tokens().iter().filter(|(_, token)| token.kind == TOKEN_TYPE);
-        tokens.find_map(|(number, token)| {
-            Some((*number, serde_json::from_value(token.rest.get(FIELDS)?.clone()).ok()?))
-        })
+    /// Returns the header's record; `None` if it has none that is readable.
+    fn read(metadata: &Metadata) -> Option<Self> {
+        StoredRecord::read(metadata).map(|stored| stored.record)
     }
 
     fn has(&self, id: &str) -> bool {
@@ -54,7 +73,7 @@ fn slot_id(metadata: &Metadata, slot: u8) -> String {
     metadata.salt(slot).unwrap_or_default().chars().take(SALT_CHARS).collect()
 }
 
-/// A slot that may hold a secret of another program's choice.
+/// A slot whose secret may have been chosen by a program other than the agent.
 struct ForeignSlot {
     number: u8,
     id: String,
@@ -63,33 +82,38 @@ struct ForeignSlot {
 }
 
 fn foreign_slots(metadata: &Metadata, header: &Header) -> Vec<ForeignSlot> {
-    // snapd creates every slot of its volumes, and none takes a passphrase directly.
+    // snapd creates every slot of its volumes, and no such slot takes a passphrase directly, so the
+    // installer's passphrase cannot be in any of them.
     if snapd::is_managed(metadata) {
         return Vec::new();
     }
 
-    let foreign = own::protectors(metadata, header).into_iter().filter_map(|protector| {
+    let mut slots = Vec::new();
+    for protector in own::protectors(metadata, header) {
         let is_changed = matches!(protector.own, Some(AgentKey { status: KeyStatus::Changed, .. }));
-        let number = protector.slot.filter(|_| protector.own.is_none() || is_changed)?;
-        let may_be_typed = is_changed || protector.kind == ProtectorType::Passphrase;
-        Some(ForeignSlot { number, id: slot_id(metadata, number), may_be_typed })
-    });
-    foreign.collect()
+        let is_foreign = protector.own.is_none() || is_changed;
+        if is_foreign && let Some(number) = protector.slot {
+            let may_be_typed = is_changed || protector.kind == ProtectorType::Passphrase;
+            slots.push(ForeignSlot { number, id: slot_id(metadata, number), may_be_typed });
+        }
+    }
+    slots
 }
 
 /// The slots that hold, or may hold, an installer's passphrase.
 #[derive(Debug, Default)]
 pub(super) struct InstallerSlots {
     pub(super) known: BTreeSet<u8>,
-    /// The passphrase slots that were written since the last test, if that found the passphrase.
+    /// The passphrase slots that were written since the last test. They are listed only if that
+    /// test found the installer's passphrase in some slot.
     pub(super) unexamined: BTreeSet<u8>,
 }
 
 impl InstallerSlots {
-    /// Reads the header's record. Without one, every passphrase slot is unexamined if `has_file`,
-    /// that is while the installer's file exists.
+    /// Classifies the slots according to the header's record. If there is no record and the
+    /// installer's file exists (`has_file`), every passphrase slot counts as unexamined.
     fn read(metadata: &Metadata, header: &Header, has_file: bool) -> Self {
-        let record = Record::read(metadata).map(|(_, record)| record);
+        let record = Record::read(metadata);
         let is_suspect = record.as_ref().map_or(has_file, |record| !record.known.is_empty());
         let record = record.unwrap_or_default();
 
@@ -106,28 +130,35 @@ impl InstallerSlots {
     }
 }
 
-/// Returns true if `systemd-cryptenroll --wipe-slot=password`, which removes every slot without a
-/// token, would remove exactly the installer's slots, and leave a recovery key and a method that
-/// boots without the servers. The volume's key files must have been examined.
+/// Returns true if it is safe to run `systemd-cryptenroll --wipe-slot=password`, which removes
+/// every slot without a token. The command must remove exactly the installer's slots. It must also
+/// leave a recovery key, and a method that boots without the servers. The caller must have examined
+/// the volume's key files.
 fn can_wipe_passwords(volume: &Volume) -> bool {
     use ProtectorType::{ExternalKey, Network, Passphrase, RecoveryKey, Tpm};
 
-    let has =
+    let has_protector =
         |kind: ProtectorType| volume.protectors.iter().any(|protector| protector.kind == kind);
-    let is_recovery_key = |protector: &Protector| {
+    let has_own_recovery_key = volume.protectors.iter().any(|protector| {
         protector.kind == RecoveryKey
             && matches!(protector.own, Some(AgentKey { status: KeyStatus::Present, .. }))
-    };
-    let passphrases = volume.protectors.iter().filter(|protector| protector.kind == Passphrase);
-    let wiped: BTreeSet<_> = passphrases.map(|protector| protector.slot).collect();
+    });
+    let wiped_slots: BTreeSet<_> = volume
+        .protectors
+        .iter()
+        .filter(|protector| protector.kind == Passphrase)
+        .map(|protector| protector.slot)
+        .collect();
 
-    // Any other finding may stand for a key file, or for a method that does not work.
+    // A finding of any other kind may indicate a key file or an unlock method that does not work,
+    // so it rules out the wipe.
     volume.findings.iter().all(|finding| finding.kind == FindingKind::InstallerPassphrase)
-        && wiped == volume.findings.iter().map(|finding| finding.slot).collect()
-        && !has(ExternalKey)
-        && volume.protectors.iter().any(is_recovery_key)
-        && (has(Tpm) || has(Network))
-        // Beside a binding, an unattended boot does not show that the other method works.
+        && wiped_slots == volume.findings.iter().map(|finding| finding.slot).collect()
+        && !has_protector(ExternalKey)
+        && has_own_recovery_key
+        && (has_protector(Tpm) || has_protector(Network))
+        // If the volume has a binding, an unattended boot may have used it, and so does not prove
+        // that the TPM or the network method works.
         && volume.protectors.iter().all(|protector| protector.binding().is_none())
 }
 
@@ -135,19 +166,22 @@ fn can_wipe_passwords(volume: &Volume) -> bool {
 /// safe for the volume.
 pub(super) fn advise_wipe(volume: &mut Volume) {
     if can_wipe_passwords(volume) {
-        volume.findings.iter_mut().for_each(|finding| finding.text.push_str(WIPE_ADVICE));
+        for finding in &mut volume.findings {
+            finding.text.push_str(WIPE_ADVICE);
+        }
     }
 }
 
 impl Luks2Volume {
     /// Returns the slots that hold or may hold the installer's passphrase according to the header.
     pub(super) fn installer_slots(&self) -> InstallerSlots {
-        InstallerSlots::read(&self.metadata, &self.header, false)
+        let has_installer_file = false;
+        InstallerSlots::read(&self.metadata, &self.header, has_installer_file)
     }
 
     /// Returns true if a slot has not been tested with the installer's passphrase.
     pub(super) fn has_untested_slot(&self) -> bool {
-        let (_, record) = Record::read(&self.metadata).unwrap_or_default();
+        let record = Record::read(&self.metadata).unwrap_or_default();
         foreign_slots(&self.metadata, &self.header).iter().any(|slot| !record.has(&slot.id))
     }
 }
@@ -182,22 +216,24 @@ impl Luks2 {
         }
     }
 
-    /// Tests the slots with the installer's passphrase, and records the results. If `is_new`, the
-    /// earlier tests may have used another passphrase, and those that failed are repeated.
+    /// Tests the slots with the installer's passphrase, and records the results. If `is_new` is
+    /// true, earlier tests may have used another passphrase, so the slots that did not open are
+    /// tested again.
     pub(super) async fn record_installer_slots(
         &self,
         volume: &Luks2Volume,
         secret: &UnlockSecret,
         is_new: bool,
     ) -> Result<(), VolumeError> {
-        let (_, earlier) = Record::read(&volume.metadata).unwrap_or_default();
+        let old_record = Record::read(&volume.metadata).unwrap_or_default();
 
         let mut record = Record::default();
         for slot in foreign_slots(&volume.metadata, &volume.header) {
-            let needs_test = is_new || !earlier.other.contains(&slot.id);
-            let is_known = earlier.known.contains(&slot.id)
-                || (needs_test
-                    && self.opening_variant(volume, Some(slot.number), secret).await?.is_some());
+            let needs_test = is_new || !old_record.other.contains(&slot.id);
+            let mut is_known = old_record.known.contains(&slot.id);
+            if !is_known && needs_test {
+                is_known = self.opening_variant(volume, Some(slot.number), secret).await?.is_some();
+            }
             if is_known {
                 record.known.insert(slot.id);
             } else {
@@ -208,11 +244,12 @@ impl Luks2 {
         self.write_installer_record(volume, &record).await
     }
 
-    /// Records that a slot which the agent has just written has another passphrase than the
-    /// installer's. An agent that has lost the installer's passphrase could not test the slot.
+    /// Records that a slot which the agent has just written does not hold the installer's
+    /// passphrase. This is recorded without a test, because the agent may no longer have that
+    /// passphrase.
     pub(super) async fn record_new_slot(&self, path: &Path, slot: u8) -> Result<(), VolumeError> {
         let volume = self.read_volume(path).await?;
-        let (_, mut record) = Record::read(&volume.metadata).unwrap_or_default();
+        let mut record = Record::read(&volume.metadata).unwrap_or_default();
         if record.known.is_empty() {
             return Ok(());
         }
@@ -221,8 +258,9 @@ impl Luks2 {
         self.write_installer_record(&volume, &record).await
     }
 
-    /// Removes slots, and records it if none remains that may hold the installer's passphrase. The
-    /// caller has established that other slots unlock the volume.
+    /// Removes slots. If no remaining slot may hold the installer's passphrase, also clears the
+    /// known slots in the header's record. The caller must have established that other slots unlock
+    /// the volume.
     pub(super) async fn remove_slots(
         &self,
         path: &Path,
@@ -234,15 +272,15 @@ impl Luks2 {
 
         let volume = self.read_volume(path).await?;
         let InstallerSlots { known, unexamined } = volume.installer_slots();
-        match Record::read(&volume.metadata) {
-            Some((_, mut record)) if known.is_empty() && unexamined.is_empty() => {
-                let present = foreign_slots(&volume.metadata, &volume.header);
-                record.known.clear();
-                record.other.retain(|id| present.iter().any(|slot| slot.id == *id));
-                self.write_installer_record(&volume, &record).await
-            }
-            _ => Ok(()),
+        if !known.is_empty() || !unexamined.is_empty() {
+            return Ok(());
         }
+        let Some(mut record) = Record::read(&volume.metadata) else { return Ok(()) };
+
+        let remaining_slots = foreign_slots(&volume.metadata, &volume.header);
+        record.known.clear();
+        record.other.retain(|id| remaining_slots.iter().any(|slot| slot.id == *id));
+        self.write_installer_record(&volume, &record).await
     }
 
     async fn write_installer_record(
@@ -251,17 +289,23 @@ impl Luks2 {
         record: &Record,
     ) -> Result<(), VolumeError> {
         let path = &volume.disk.path;
-        let earlier = Record::read(&volume.metadata);
-        if earlier.as_ref().map_or(&Record::default(), |(_, earlier)| earlier) == record {
+        let stored_record = StoredRecord::read(&volume.metadata);
+        let is_unchanged = match &stored_record {
+            Some(stored) => stored.record == *record,
+            None => *record == Record::default(),
+        };
+        if is_unchanged {
             return Ok(());
         }
 
-        let number = earlier.as_ref().map(|(number, _)| *number);
-        let number = number.or_else(|| volume.metadata.free_tokens().next());
-        let number = number.ok_or_else(|| VolumeError::NoFreeToken { path: path.clone() })?;
+        let number = stored_record
+            .as_ref()
+            .map(|stored| stored.token)
+            .or_else(|| volume.metadata.free_tokens().next())
+            .ok_or_else(|| VolumeError::NoFreeToken { path: path.clone() })?;
 
         let token = json!({ "type": TOKEN_TYPE, "keyslots": [], FIELDS: record });
-        self.tool.write_token(path, number, &token, earlier.is_some()).await
+        self.tool.write_token(path, number, &token, stored_record.is_some()).await
     }
 }
 
@@ -270,6 +314,7 @@ mod tests {
     use holdfast_core::domain::{BindingId, KeyVersion, ProtectorId};
 
     use super::*;
+    use crate::volume::Protector;
     use crate::volume::binding::Binding;
     use crate::volume::{KeyName, VolumeState};
 

@@ -32,27 +32,30 @@ impl Luks2Volume {
     /// Finds a free slot and token for another key whose token has `token_bytes` bytes, or returns
     /// why there is no space.
     pub(super) fn find_placement(&self, token_bytes: usize) -> Result<KeyPlacement, VolumeError> {
-        self.not_converting()?;
-        let path = || self.disk.path.clone();
+        self.ensure_not_converting()?;
+        let clone_path = || self.disk.path.clone();
         if self.disk.read_only {
             return Err(VolumeError::Blocked {
-                path: path(),
+                path: clone_path(),
                 blocker: EncryptionBlocker::ReadOnly,
             });
         }
 
         let slot = self.free_slot(token_bytes)?;
-        let token = self.metadata.free_tokens().next();
-        let token = token.ok_or_else(|| VolumeError::NoFreeToken { path: path() })?;
+        let token = self
+            .metadata
+            .free_tokens()
+            .next()
+            .ok_or_else(|| VolumeError::NoFreeToken { path: clone_path() })?;
         Ok(KeyPlacement { slot, token })
     }
 
     pub(super) fn free_slot(&self, token_bytes: usize) -> Result<u8, VolumeError> {
-        let path = || self.disk.path.clone();
-        let (_, slot) = self.metadata.free_slots();
-        let slot = slot.ok_or_else(|| VolumeError::NoFreeSlot { path: path() })?;
+        let clone_path = || self.disk.path.clone();
+        let slot = self.metadata.free_slots().highest;
+        let slot = slot.ok_or_else(|| VolumeError::NoFreeSlot { path: clone_path() })?;
         self.metadata.check_space(token_bytes).map_err(|JsonAreaFull { left, needed }| {
-            VolumeError::HeaderFull { path: path(), left, needed }
+            VolumeError::HeaderFull { path: clone_path(), left, needed }
         })?;
         Ok(slot)
     }
@@ -70,49 +73,49 @@ impl Luks2 {
         let mut volume = self.read_volume(path).await?;
         let path = &volume.disk.path.clone();
 
-        if let Ok(existing) = volume.own(name.id) {
-            let reclaimed = self.reclaim_slots(&volume, key).await?;
-            if reclaimed.contains(&name) {
+        if let Ok(existing_key) = volume.own(name.id) {
+            let reclaimed_keys = self.reclaim_slots(&volume, key).await?;
+            if reclaimed_keys.contains(&name) {
                 return Ok(());
             }
 
-            let Some(token) = existing.token.filter(|_| existing.slot().is_none()) else {
+            let (Some(token), None) = (existing_key.token, existing_key.slot()) else {
                 let is = "protected by a key of that id already";
                 return Err(VolumeError::WrongState { path: path.clone(), is });
             };
-            // A user has removed the key's slot, or has put another key into it. The leftover token
-            // would block this key permanently.
+            // The token has no slot, because a user has removed the slot or put another key into
+            // it. The token is removed, because it would otherwise prevent this key from ever being
+            // added.
             self.tool.remove_token(path, token).await?;
             volume = self.read_volume(path).await?;
         }
 
         let KeyPlacement { slot, token } = volume.find_placement(MAX_TOKEN_BYTES)?;
         let own_token = OwnToken::new(name);
-        self.tool.write_token(path, token, &own_token.json(&[]), false).await?;
+        self.tool.add_token(path, token, &own_token.json(&[])).await?;
 
         let new_slot = NewSlot { slot, iterations: marker_iterations(name.id) };
         let new_secret = key.expose_secret().as_bytes();
         if let Err(error) = self.tool.add_key(path, unlock, new_secret, Some(&new_slot)).await {
-            // Recover according to the header. If that cannot be read either, recovery happens at
-            // the next start.
+            // Clean up the half-added key according to the header. An error is ignored, because the
+            // recovery runs again at the next start.
             drop(self.recover_volume(path).await);
             return Err(error);
         }
 
         self.tool.prefer_slot(path, slot).await?;
-        self.tool.write_token(path, token, &own_token.json(&[slot]), true).await
+        self.tool.replace_token(path, token, &own_token.json(&[slot])).await
     }
 
-    /// Reclaims externally changed slots that were created for this key and that it still unlocks,
-    /// so that they can be removed like the agent's other slots. Returns the names of the reclaimed
-    /// keys.
+    /// Reclaims the agent's externally changed slots that this key still unlocks, so that they can
+    /// be removed like the agent's other slots. Returns the names of the reclaimed keys.
     pub(super) async fn reclaim_slots(
         &self,
         volume: &Luks2Volume,
         key: &RecoveryKey,
     ) -> Result<Vec<KeyName>, VolumeError> {
         let path = &volume.disk.path;
-        let mut reclaimed = Vec::new();
+        let mut reclaimed_keys = Vec::new();
         for own_key in volume.own_keys() {
             let (KeyLocation::Changed(slot), Some(number)) = (own_key.location, own_key.token)
             else {
@@ -127,11 +130,11 @@ impl Luks2 {
 
             let token = OwnToken { name: own_key.name, salt: volume.metadata.salt(slot) };
             let json = token.json(&volume.metadata.slots_of(number));
-            self.tool.write_token(path, number, &json, true).await?;
-            reclaimed.push(own_key.name);
+            self.tool.replace_token(path, number, &json).await?;
+            reclaimed_keys.push(own_key.name);
         }
 
-        Ok(reclaimed)
+        Ok(reclaimed_keys)
     }
 
     pub(super) async fn add_unlock_secret(
@@ -141,8 +144,9 @@ impl Luks2 {
         new_secret: &UnlockSecret,
     ) -> Result<(), VolumeError> {
         let volume = self.read_volume(path).await?;
-        volume.not_converting()?;
-        volume.free_slot(0)?;
+        volume.ensure_not_converting()?;
+        let token_bytes = 0;
+        volume.free_slot(token_bytes)?;
         self.tool.add_key(&volume.disk.path, unlock, new_secret.expose_secret(), None).await
     }
 
@@ -158,8 +162,11 @@ impl Luks2 {
 
         let verification_failed =
             || VolumeError::VerificationFailed { id: name.id, path: volume.disk.path.clone() };
-        let slot =
-            own_key.slot().filter(|_| own_key.name == name).ok_or_else(verification_failed)?;
+        if own_key.name != name {
+            return Err(verification_failed());
+        }
+
+        let slot = own_key.slot().ok_or_else(verification_failed)?;
         match self.tool.test_key(&volume.disk.path, slot, key).await {
             Err(VolumeError::WrongSecret { .. }) => return Err(verification_failed()),
             other => other?,
@@ -186,16 +193,19 @@ impl Luks2 {
         slot: u8,
     ) -> Result<Fingerprint, VolumeError> {
         let path = volume.disk.path.clone();
-        let damaged = || VolumeError::Damaged { path: volume.disk.path.clone() };
-        let (offset, bytes) = volume.metadata.area(slot).ok_or_else(damaged)?;
+        let damaged_volume_error = || VolumeError::Damaged { path: volume.disk.path.clone() };
+        let area = volume.metadata.area(slot).ok_or_else(damaged_volume_error)?;
 
-        let read = move || header::read(&File::open(path)?, offset, bytes);
-        let area = self.quick_read(&volume.disk.path, read).await?;
-        if area.len() != bytes {
-            return Err(damaged());
+        let content = self
+            .quick_read(&volume.disk.path, move || {
+                header::read(&File::open(path)?, area.offset, area.bytes)
+            })
+            .await?;
+        if content.len() != area.bytes {
+            return Err(damaged_volume_error());
         }
 
-        volume.metadata.fingerprint(slot, &area).ok_or_else(damaged)
+        volume.metadata.fingerprint(slot, &content).ok_or_else(damaged_volume_error)
     }
 
     pub(super) async fn remove_key(
@@ -207,45 +217,52 @@ impl Luks2 {
     ) -> Result<(), VolumeError> {
         require_luks2_key(key)?;
         let volume = self.read_volume(path).await?;
-        volume.not_converting()?;
+        volume.ensure_not_converting()?;
 
         let path = &volume.disk.path;
-        let refused = |reason| VolumeError::RemovalRefused { id: old, path: path.clone(), reason };
+        let refusal_error =
+            |reason| VolumeError::RemovalRefused { id: old, path: path.clone(), reason };
         let old_key = volume.own(old)?;
-        let new_slot = self.verified_slot(&volume, verification).await.map_err(refused)?;
+        let new_slot =
+            self.confirm_verified_slot(&volume, verification).await.map_err(refusal_error)?;
         let old_slot = match old_key.location {
             KeyLocation::Slot { number, .. } => number,
             KeyLocation::Changed(_) => {
-                return Err(refused("its slot was changed outside the agent"));
+                return Err(refusal_error("its slot was changed outside the agent"));
             }
-            KeyLocation::NoSlot => return self.recover_volume(path).await.map(drop),
+            KeyLocation::NoSlot => {
+                self.recover_volume(path).await?;
+                return Ok(());
+            }
         };
 
         if new_slot == old_slot {
-            return Err(refused("it is the verified key itself"));
+            return Err(refusal_error("it is the verified key itself"));
         }
-        let opening = volume.metadata.opening_slots();
-        if !opening.contains(&new_slot) || opening.len() < 2 {
-            return Err(refused("no other key would be left"));
+        let opening_slots = volume.metadata.opening_slots();
+        if !opening_slots.contains(&new_slot) || opening_slots.len() < 2 {
+            return Err(refusal_error("no other key would be left"));
         }
 
         match self.tool.test_key(path, new_slot, key).await {
             Err(VolumeError::WrongSecret { .. }) => {
-                return Err(refused("the key given is not the verified key"));
+                return Err(refusal_error("the key given is not the verified key"));
             }
             other => other?,
         }
 
-        // Given the key, luksKillSlot would try it on every slot in the order of their numbers,
-        // including the user's costly one. The agent confirms instead that neither slot has
-        // changed.
-        let current = self.read_volume(path).await?;
-        self.verified_slot(&current, verification).await.map_err(refused)?;
-        if current.own(old)? != old_key {
-            return Err(refused("its slot was changed outside the agent"));
+        // The slot is removed without passing a key, because luksKillSlot would try the key on
+        // every slot in numerical order, including the user's slow passphrase slot. In place of
+        // that check, the agent confirms that neither the old nor the new slot has changed.
+        let current_volume = self.read_volume(path).await?;
+        self.confirm_verified_slot(&current_volume, verification).await.map_err(refusal_error)?;
+        if current_volume.own(old)? != old_key {
+            return Err(refusal_error("its slot was changed outside the agent"));
         }
 
         self.tool.kill_slot_unchecked(path, old_slot).await?;
+
+        // The token is removed only if it was bound to no other slot.
         let token = old_key.token.filter(|token| volume.metadata.slots_of(*token) == [old_slot]);
         match token {
             Some(token) => self.tool.remove_token(path, token).await,
@@ -254,7 +271,7 @@ impl Luks2 {
     }
 
     /// Returns the slot of the verified key, if that slot is unchanged since the verification.
-    async fn verified_slot(
+    async fn confirm_verified_slot(
         &self,
         volume: &Luks2Volume,
         verification: &KeyVerification,
@@ -263,15 +280,17 @@ impl Luks2 {
             return Err("the verified key belongs to another volume");
         }
 
-        let own_key = volume.own(verification.key().id).ok();
-        let own_key = own_key.filter(|own_key| {
-            own_key.name == verification.key() && own_key.status() == KeyStatus::Present
-        });
-        let slot = own_key.and_then(|own_key| own_key.slot());
-        let slot = slot.ok_or("the verified key is no longer on the volume")?;
+        let slot = volume
+            .own(verification.key().id)
+            .ok()
+            .filter(|own_key| {
+                own_key.name == verification.key() && own_key.status() == KeyStatus::Present
+            })
+            .and_then(|own_key| own_key.slot())
+            .ok_or("the verified key is no longer on the volume")?;
 
         match self.fingerprint_slot(volume, slot).await {
-            Ok(current) if current == verification.fingerprint() => Ok(slot),
+            Ok(fingerprint) if fingerprint == verification.fingerprint() => Ok(slot),
             Ok(_) => Err("the slot of the verified key has changed"),
             Err(_) => Err("the slot of the verified key can't be read"),
         }
@@ -284,30 +303,32 @@ impl Luks2 {
         path: &Path,
     ) -> Result<Vec<RecoveryOutcome>, VolumeError> {
         self.tool.check().await?;
-        let mut recovered = self.recover_attempts(path).await?;
+        let mut outcomes = self.recover_attempts(path).await?;
 
         let volume = match self.read_volume(path).await {
             // The volume has no LUKS2 header, so there are no keys to recover.
-            Err(VolumeError::WrongState { .. }) => return Ok(recovered),
+            Err(VolumeError::WrongState { .. }) => return Ok(outcomes),
             other => other?,
         };
         if volume.metadata.conversion().is_some() {
-            return Ok(recovered);
+            return Ok(outcomes);
         }
 
         let mut tokens = volume.metadata.free_tokens();
         let path = &volume.disk.path;
         for own_key in volume.own_keys() {
-            recovered.extend(self.recover_key(path, &own_key, &mut tokens).await?);
+            if let Some(outcome) = self.recover_key(path, &own_key, &mut tokens).await? {
+                outcomes.push(outcome);
+            }
         }
 
-        // Clear the label only after the token exists: until then, the label substitutes for the
-        // token.
+        // The label is cleared only now that the token exists, because until then the label
+        // identifies the key.
         if read_label(&volume.header.subsystem).is_some() {
             self.tool.set_subsystem(path, "").await?;
         }
 
-        Ok(recovered)
+        Ok(outcomes)
     }
 
     /// Rewrites a key's token if a slot without a token carries the key's marker. Returns true if
@@ -321,11 +342,14 @@ impl Luks2 {
         let Some(slot) = own::tokenless_slot(&volume.metadata, name.id) else { return Ok(false) };
 
         let path = &volume.disk.path;
-        let token = volume.metadata.free_tokens().next();
-        let token = token.ok_or_else(|| VolumeError::NoFreeToken { path: path.clone() })?;
+        let token = volume
+            .metadata
+            .free_tokens()
+            .next()
+            .ok_or_else(|| VolumeError::NoFreeToken { path: path.clone() })?;
 
         let json = OwnToken::new(name).json(&[slot]);
-        self.tool.write_token(path, token, &json, false).await?;
+        self.tool.add_token(path, token, &json).await?;
         Ok(true)
     }
 
@@ -336,15 +360,15 @@ impl Luks2 {
         free_tokens: &mut impl Iterator<Item = u8>,
     ) -> Result<Option<RecoveryOutcome>, VolumeError> {
         let KeyLocation::Slot { number, bound, preferred } = own_key.location else {
-            let Some(token) = own_key.token.filter(|_| own_key.location == KeyLocation::NoSlot)
-            else {
+            let (KeyLocation::NoSlot, Some(token)) = (own_key.location, own_key.token) else {
                 return Ok(None);
             };
             self.tool.remove_token(path, token).await?;
             return Ok(Some(RecoveryOutcome::NoSlot(own_key.name)));
         };
 
-        // cryptsetup resets the priority of a slot when it rewrites the slot.
+        // The priority may have to be set again, because cryptsetup resets it when it rewrites a
+        // slot.
         if !preferred {
             self.tool.prefer_slot(path, number).await?;
         }
@@ -354,13 +378,13 @@ impl Luks2 {
 
         let json = OwnToken::new(own_key.name).json(&[number]);
         if let Some(token) = own_key.token {
-            self.tool.write_token(path, token, &json, true).await?;
+            self.tool.replace_token(path, token, &json).await?;
             return Ok(Some(RecoveryOutcome::Added(own_key.name)));
         }
 
-        let token = free_tokens.next();
-        let token = token.ok_or_else(|| VolumeError::NoFreeToken { path: path.to_owned() })?;
-        self.tool.write_token(path, token, &json, false).await?;
+        let token =
+            free_tokens.next().ok_or_else(|| VolumeError::NoFreeToken { path: path.to_owned() })?;
+        self.tool.add_token(path, token, &json).await?;
         Ok(Some(RecoveryOutcome::Encrypted(own_key.name)))
     }
 }

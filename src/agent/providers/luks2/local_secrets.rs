@@ -36,7 +36,7 @@ impl Luks2 {
         &self,
         volume: &Luks2Volume,
     ) -> Result<Option<UnlockSecret>, VolumeError> {
-        let accept = |source: &str, secret| {
+        let log_and_accept = |source: &str, secret| {
             tracing::info!(
                 path = %volume.disk.path.display(),
                 source,
@@ -48,22 +48,22 @@ impl Luks2 {
         for entry in self.crypttab_entries(volume)? {
             let key = entry.key().map_err(|error| error.to_string());
             if let Some(key) = key.transpose()
-                && let Ok(key) = self.tested(volume, "crypttab key file", key).await
+                && let Ok(key) = self.test_source(volume, "crypttab key file", key).await
             {
-                return accept("crypttab key file", key);
+                return log_and_accept("crypttab key file", key);
             }
         }
 
-        if let Some(token) = self.tpm2_token(volume).await {
-            return accept("TPM2", token);
+        if let Some(token) = self.find_tpm2_token(volume).await {
+            return log_and_accept("TPM2", token);
         }
-        if let Some(secret) = self.clevis_secret(volume).await {
-            return accept("Clevis", secret);
+        if let Some(secret) = self.find_clevis_secret(volume).await {
+            return log_and_accept("Clevis", secret);
         }
 
         let Some(key) = self.installer_key()? else { return Ok(None) };
         match self.opening_variant(volume, None, &key).await? {
-            Some(key) => accept("installer's file", key),
+            Some(key) => log_and_accept("installer's file", key),
             None => {
                 log_unusable(volume, "installer's file", "it does not open the volume");
                 Ok(None)
@@ -77,45 +77,53 @@ impl Luks2 {
             .map_err(|error| VolumeError::io(table.display().to_string(), error))
     }
 
-    async fn tested(
+    /// Returns the secret from a source if it unlocks the volume, and logs the reason otherwise.
+    async fn test_source(
         &self,
         volume: &Luks2Volume,
         source: &str,
         secret: Result<UnlockSecret, String>,
     ) -> Result<UnlockSecret, String> {
-        let test = async {
-            let secret = secret?;
-            let tested = self.test_unlock(volume, &secret).await;
-            tested.map(|()| secret).map_err(|error| error.to_string())
+        let reason = match secret {
+            Ok(secret) => match self.test_unlock(volume, &secret).await {
+                Ok(()) => return Ok(secret),
+                Err(error) => error.to_string(),
+            },
+            Err(reason) => reason,
         };
-        test.await.inspect_err(|reason: &String| log_unusable(volume, source, reason))
+
+        log_unusable(volume, source, &reason);
+        Err(reason)
     }
 
-    /// Tests the secret from a source that may be unavailable for a while. Its failure appears in
-    /// the status, and causes an early retry.
-    async fn tested_service(
+    /// Tests the secret from a source that may be temporarily unavailable. A failure is recorded,
+    /// so that it appears in the status and causes an early retry.
+    async fn test_service(
         &self,
         volume: &Luks2Volume,
         source: &str,
         secret: Result<UnlockSecret, String>,
     ) -> Option<UnlockSecret> {
-        let record = |reason: &String| {
-            let name = format!("{source} for {}", volume.disk.path.display());
-            timeouts::record_failure(&name, &format!("{name} provides no secret: {reason}"));
-        };
-        self.tested(volume, source, secret).await.inspect_err(record).ok()
+        match self.test_source(volume, source, secret).await {
+            Ok(secret) => Some(secret),
+            Err(reason) => {
+                let name = format!("{source} for {}", volume.disk.path.display());
+                timeouts::record_failure(&name, &format!("{name} provides no secret: {reason}"));
+                None
+            }
+        }
     }
 
     /// Returns a TPM2 token that unlocks the volume now. Tokens with a PIN are never tried, because
     /// each failure would count towards the TPM's lockout.
-    async fn tpm2_token(&self, volume: &Luks2Volume) -> Option<UnlockSecret> {
+    async fn find_tpm2_token(&self, volume: &Luks2Volume) -> Option<UnlockSecret> {
         for (number, token) in volume.metadata.tokens() {
             let has_pin =
                 token.rest.get("tpm2-pin").is_some_and(|pin| pin.as_bool() != Some(false));
             if token.kind == "systemd-tpm2" && !has_pin {
-                let secret = UnlockSecret::new(UnlockOrigin::Token, Secret::new(vec![*number]));
-                let secret = secret.map_err(|error| error.to_string());
-                if let Some(secret) = self.tested_service(volume, "TPM2", secret).await {
+                let secret = UnlockSecret::new(UnlockOrigin::Token, Secret::new(vec![*number]))
+                    .map_err(|error| error.to_string());
+                if let Some(secret) = self.test_service(volume, "TPM2", secret).await {
                     return Some(secret);
                 }
             }
@@ -124,12 +132,17 @@ impl Luks2 {
         None
     }
 
-    async fn clevis_secret(&self, volume: &Luks2Volume) -> Option<UnlockSecret> {
-        let bindings = volume.metadata.tokens().values().filter(|token| token.kind == "clevis");
-        let slots: Vec<u8> = bindings.flat_map(|token| token.slots()).collect();
+    async fn find_clevis_secret(&self, volume: &Luks2Volume) -> Option<UnlockSecret> {
+        let slots: Vec<u8> = volume
+            .metadata
+            .tokens()
+            .values()
+            .filter(|token| token.kind == "clevis")
+            .flat_map(|token| token.slots())
+            .collect();
         for slot in slots {
             let secret = clevis_passphrase(&volume.disk.path, slot).await;
-            if let Some(secret) = self.tested_service(volume, "Clevis", secret).await {
+            if let Some(secret) = self.test_service(volume, "Clevis", secret).await {
                 return Some(secret);
             }
         }
@@ -140,27 +153,18 @@ impl Luks2 {
     /// Reads the installer's file; `None` if there is none.
     pub(super) fn installer_key(&self) -> Result<Option<UnlockSecret>, VolumeError> {
         let path = &self.options.installer_key;
-        let read = || {
-            let metadata = match path.symlink_metadata() {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-                other => other?,
-            };
-            // The file is overwritten later, so it must not be another name of a key file.
-            if !metadata.is_file() || metadata.nlink() != 1 {
-                return Err(io::Error::other("it must be a regular file without other links"));
-            }
-            read_key_file(File::open(path)?).map(Some)
-        };
+        let current_key = read_installer_file(path)
+            .map_err(|error| VolumeError::io(path.display().to_string(), error))?;
 
-        let current = read().map_err(|error| VolumeError::io(path.display().to_string(), error))?;
+        let mut cached_key = self.installer_key.lock();
 
-        let mut last = self.installer_key.lock();
-        if last.as_ref().map(UnlockSecret::expose_secret)
-            != current.as_ref().map(UnlockSecret::expose_secret)
+        // An unchanged key stays cached, so that the results of its earlier tests are kept.
+        if cached_key.as_ref().map(UnlockSecret::expose_secret)
+            != current_key.as_ref().map(UnlockSecret::expose_secret)
         {
-            *last = current;
+            *cached_key = current_key;
         }
-        Ok(last.as_ref().map(UnlockSecret::duplicate))
+        Ok(cached_key.as_ref().map(UnlockSecret::duplicate))
     }
 
     /// Returns true if the exact secret unlocks the given slot, or any slot.
@@ -176,6 +180,9 @@ impl Luks2 {
             match self.opens_slot(volume, slot, secret).await {
                 Ok(true) => return Ok(true),
                 Ok(false) => {}
+
+                // Another slot may need less memory, so this error is returned only if no slot
+                // opens.
                 Err(error @ VolumeError::OutOfMemory { .. }) => outcome = Err(error),
                 Err(error) => return Err(error),
             }
@@ -184,7 +191,8 @@ impl Luks2 {
         outcome
     }
 
-    /// Tests a secret against a slot, unless the secret has the result of an earlier test.
+    /// Tests a secret against a slot. If the secret was tested against this slot before, returns
+    /// the cached result.
     async fn opens_slot(
         &self,
         volume: &Luks2Volume,
@@ -198,8 +206,9 @@ impl Luks2 {
 
         let path = &volume.disk.path;
         let opens = match self.tool.test_secret(path, Some(slot), secret.expose_secret()).await {
+            Ok(()) => true,
             Err(VolumeError::WrongSecret { .. }) => false,
-            other => other.map(|()| true)?,
+            Err(error) => return Err(error),
         };
 
         secret.record_test(fingerprint, opens);
@@ -216,16 +225,18 @@ impl Luks2 {
         unlock: &UnlockSecret,
     ) -> Result<(), VolumeError> {
         let path = volume.disk.path.clone();
-        // The agent's own slots are cheap, and cryptsetup tries them first.
+        // Other secrets need no cached test for each slot: the agent's own slots are cheap to test,
+        // and cryptsetup tries them first.
         if !matches!(unlock.origin(), UnlockOrigin::Passphrase | UnlockOrigin::KeyFile) {
             return self.tool.test_unlock(&path, unlock).await;
         }
 
         let opens = self.opens(volume, None, unlock).await?;
-        opens.then_some(()).ok_or(VolumeError::WrongSecret { path })
+        if opens { Ok(()) } else { Err(VolumeError::WrongSecret { path }) }
     }
 
-    /// Returns the secret as it unlocks the given slot, or any slot: with or without a line ending.
+    /// Tries the secret with and without a line ending, and returns the variant that unlocks the
+    /// given slot, or any slot if none is given.
     pub(super) async fn opening_variant(
         &self,
         volume: &Luks2Volume,
@@ -242,41 +253,63 @@ impl Luks2 {
         Ok(None)
     }
 
-    /// Records the installer's slots, and then removes the installer's file. The slots stay,
-    /// because nothing in the running system shows that the boot can do without them: a token may
-    /// lack a package or the network there, and another slot may hold a secret that the user does
-    /// not have.
+    /// Records the installer's slots, and then removes the installer's file. The slots are not
+    /// removed, because the running system cannot show that the boot works without them. At boot, a
+    /// token may lack a package or the network, and the user may not know the secret of any other
+    /// slot.
     pub(super) async fn retire_installer_key(
         &self,
         protected: &[&Path],
         waiting: &[&Path],
     ) -> Result<(), VolumeError> {
-        let Some(key) = self.installer_key()?.filter(|_| !protected.is_empty()) else {
+        let Some(key) = self.installer_key()? else { return Ok(()) };
+        if protected.is_empty() {
             return Ok(());
-        };
-
-        for path in protected {
-            self.record_installer_slots(&self.read_volume(path).await?, &key, true).await?;
         }
+
+        let is_new_passphrase = true;
+        for path in protected {
+            let volume = self.read_volume(path).await?;
+            self.record_installer_slots(&volume, &key, is_new_passphrase).await?;
+        }
+        // The file is kept as long as it opens a volume that is still waiting.
         for path in waiting {
-            if self.opening_variant(&self.read_volume(path).await?, None, &key).await?.is_some() {
+            let volume = self.read_volume(path).await?;
+            if self.opening_variant(&volume, None, &key).await?.is_some() {
                 return Ok(());
             }
         }
 
         let file = &self.options.installer_key;
-        // The file may be the only key of a volume that the agent does not manage.
+        // The file is kept if crypttab names it, because it may be the only key of a volume that
+        // the agent does not manage.
         let table = &self.options.crypttab;
-        let is_in_use = crypttab::names_key_file(table, file);
-        if is_in_use.map_err(|error| VolumeError::io(table.display().to_string(), error))? {
+        let is_in_use = crypttab::names_key_file(table, file)
+            .map_err(|error| VolumeError::io(table.display().to_string(), error))?;
+        if is_in_use {
             return Ok(());
         }
 
-        wipe(file).map_err(|error| VolumeError::io(file.display().to_string(), error))?;
+        wipe_file(file).map_err(|error| VolumeError::io(file.display().to_string(), error))?;
         *self.installer_key.lock() = None;
         tracing::info!(file = %file.display(), "removed the installer's file");
         Ok(())
     }
+}
+
+/// Reads the key in the installer's file; `None` if the file does not exist.
+fn read_installer_file(path: &Path) -> io::Result<Option<UnlockSecret>> {
+    let metadata = match path.symlink_metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        other => other?,
+    };
+    // Links are refused, because the file is overwritten later, which would destroy a key file that
+    // it is linked to.
+    if !metadata.is_file() || metadata.nlink() != 1 {
+        return Err(io::Error::other("it must be a regular file without other links"));
+    }
+
+    read_key_file(File::open(path)?).map(Some)
 }
 
 fn log_unusable(volume: &Luks2Volume, source: &str, reason: &str) {
@@ -290,7 +323,7 @@ fn log_unusable(volume: &Luks2Volume, source: &str, reason: &str) {
 }
 
 /// Overwrites a file with zeros and removes it.
-fn wipe(path: &Path) -> io::Result<()> {
+fn wipe_file(path: &Path) -> io::Result<()> {
     let mut file = File::options().write(true).open(path)?;
     io::copy(&mut io::repeat(0).take(file.metadata()?.len()), &mut file)?;
     file.sync_all()?;

@@ -28,7 +28,7 @@ const MAX_HEADER_BYTES: usize = 128 * 1024 * 1024;
 const PREFERRED: u8 = 2;
 /// The LUKS2 priority value of a key slot that is tried only if it is named.
 const IGNORED: u8 = 0;
-/// The memory of a key derivation, in KiB, from which a test is worth avoiding.
+/// A key derivation that needs at least this much memory, in KiB, is costly enough to avoid tests.
 const MEMORY_HARD_KIB: u64 = 64 * 1024;
 /// Flag prefix of segments that describe the previous or final layout instead of the current one.
 const BACKUP: &str = "backup-";
@@ -48,9 +48,11 @@ impl TryFrom<String> for Number {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        let number = digits.then(|| text.parse().ok()).flatten();
-        number.map(Self).ok_or("a number is expected")
+        let is_decimal = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        match text.parse() {
+            Ok(number) if is_decimal => Ok(Self(number)),
+            _ => Err("a number is expected"),
+        }
     }
 }
 
@@ -123,7 +125,7 @@ struct Segment {
 }
 
 impl Segment {
-    fn flagged(&self, flag: &str) -> bool {
+    fn has_flag(&self, flag: &str) -> bool {
         self.flags.iter().any(|present| present == flag)
     }
 
@@ -177,6 +179,22 @@ pub(super) struct MovedHead {
     pub(super) bytes: u64,
 }
 
+/// The header of a volume whose encryption has processed all data.
+#[derive(Debug)]
+pub(super) struct FinishedHeader {
+    /// The JSON metadata without the re-encryption.
+    pub(super) json: String,
+    /// Size in bytes of the header, including its key slots.
+    pub(super) bytes: usize,
+}
+
+/// The location of a key slot's area whose size is plausible.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ReadableArea {
+    pub(super) offset: u64,
+    pub(super) bytes: usize,
+}
+
 /// The error for a JSON area that has no space for another key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct JsonAreaFull {
@@ -184,6 +202,14 @@ pub(super) struct JsonAreaFull {
     pub(super) left: u64,
     /// Bytes of the JSON area that another key slot and its token need.
     pub(super) needed: u64,
+}
+
+/// The unused key slots for which a header has space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct FreeSlots {
+    pub(super) count: u8,
+    /// The highest free slot; `None` if `count` is 0.
+    pub(super) highest: Option<u8>,
 }
 
 /// The parsed JSON metadata of a LUKS2 header: key slots, tokens, segments and digests.
@@ -197,7 +223,7 @@ impl Metadata {
     /// Parses the JSON metadata of a LUKS2 header. Errors describe the problem, but never quote the
     /// content.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        // serde's error messages may quote the content.
+        // serde's own error messages are not used, because they may quote the content.
         let describe_error = |error: serde_json::Error| {
             let problem = if error.is_data() { "a field does not fit" } else { "it is not JSON" };
             format!("{problem}, at line {} column {}", error.line(), error.column())
@@ -206,8 +232,8 @@ impl Metadata {
         let raw: Value = serde_json::from_slice(bytes).map_err(describe_error)?;
         let json: Json = serde_json::from_slice(bytes).map_err(describe_error)?;
 
-        let past_last = json.keyslots.keys().any(|slot| *slot >= MAX_SLOTS);
-        if past_last || json.tokens.keys().any(|token| *token >= MAX_TOKENS) {
+        let has_invalid_slot = json.keyslots.keys().any(|slot| *slot >= MAX_SLOTS);
+        if has_invalid_slot || json.tokens.keys().any(|token| *token >= MAX_TOKENS) {
             return Err("a key slot or token has a number that is out of range".to_owned());
         }
         Ok(Self { raw, json })
@@ -238,13 +264,19 @@ impl Metadata {
 
     /// Returns the slots whose key unlocks the data.
     pub(super) fn opening_slots(&self) -> BTreeSet<u8> {
-        let bound = self.json.digests.values().filter(|digest| !digest.segments.is_empty());
-        let bound: BTreeSet<u64> =
-            bound.flat_map(|digest| digest.keyslots.iter().map(|slot| slot.get())).collect();
-        let slots = self.json.keyslots.iter().filter(|(_, slot)| slot.kind == "luks2");
-        slots
+        let bound_slots: BTreeSet<u64> = self
+            .json
+            .digests
+            .values()
+            .filter(|digest| !digest.segments.is_empty())
+            .flat_map(|digest| digest.keyslots.iter().map(|slot| slot.get()))
+            .collect();
+        self.json
+            .keyslots
+            .iter()
+            .filter(|(_, slot)| slot.kind == "luks2")
             .map(|(number, _)| *number)
-            .filter(|number| bound.contains(&u64::from(*number)))
+            .filter(|number| bound_slots.contains(&u64::from(*number)))
             .collect()
     }
 
@@ -259,49 +291,63 @@ impl Metadata {
 
     /// Returns true if a test of the slot needs much memory, as with cryptsetup's default.
     pub(super) fn is_memory_hard(&self, slot: u8) -> bool {
-        let memory = self.keyslots().get(&slot).and_then(|slot| slot.kdf.as_ref()?.memory);
-        memory.is_some_and(|kib| kib >= MEMORY_HARD_KIB)
+        self.keyslots()
+            .get(&slot)
+            .and_then(|slot| slot.kdf.as_ref()?.memory)
+            .is_some_and(|kib| kib >= MEMORY_HARD_KIB)
     }
 
     /// Returns a hash of the volume key's digest, which only a re-encryption changes; `None` while
     /// one is in progress.
     pub(super) fn volume_key_hash(&self) -> Option<u64> {
+        if self.conversion().is_some() {
+            return None;
+        }
+
         let data_digest = self.json.digests.values().find(|digest| !digest.segments.is_empty())?;
-        let digest = data_digest.digest.as_ref().filter(|_| self.conversion().is_none())?;
+        let digest = data_digest.digest.as_ref()?;
         Some(short_hash(&[b"holdfast volume key v1\0", digest.as_bytes()]))
     }
 
-    /// Returns the number of free slots for which there is space, and the highest free slot. Users
-    /// and other programs take the lowest, so a slot that the agent plans to use is hardly ever
-    /// taken concurrently.
-    pub(super) fn free_slots(&self) -> (u8, Option<u8>) {
-        let free: Vec<u8> =
+    /// Returns the number of free slots for which there is space, and the highest free slot. The
+    /// agent uses the highest slot because users and other programs take the lowest, which makes a
+    /// concurrent use of the same slot unlikely.
+    pub(super) fn free_slots(&self) -> FreeSlots {
+        let unused_slots: Vec<u8> =
             (0..MAX_SLOTS).filter(|slot| !self.json.keyslots.contains_key(slot)).collect();
-        let fit = usize::try_from(self.areas_that_fit()).unwrap_or(usize::MAX).min(free.len());
-        let highest = free.last().copied().filter(|_| fit > 0);
-        (u8::try_from(fit).unwrap_or(MAX_SLOTS), highest)
+        let count =
+            usize::try_from(self.areas_that_fit()).unwrap_or(usize::MAX).min(unused_slots.len());
+        let highest = if count > 0 { unused_slots.last().copied() } else { None };
+
+        // The fallback is unreachable, because `count` is at most `MAX_SLOTS`.
+        FreeSlots { count: u8::try_from(count).unwrap_or(MAX_SLOTS), highest }
     }
 
     /// Returns how many more key slot areas fit into the gaps between the existing ones.
     fn areas_that_fit(&self) -> u64 {
-        let key = self.key_bytes().map_or(64, u64::from);
-        let area = key.saturating_mul(STRIPES).next_multiple_of(BLOCK).max(BLOCK);
+        let key_bytes = self.key_bytes().map_or(64, u64::from);
+        let area_bytes = key_bytes.saturating_mul(STRIPES).next_multiple_of(BLOCK).max(BLOCK);
         let config = &self.json.config;
+
+        // The key slot areas begin after the two header copies, each a binary header plus a JSON
+        // area.
         let begin = config.json_size.get().saturating_add(BLOCK).saturating_mul(2);
         let end = begin.saturating_add(config.keyslots_size.get());
 
-        let mut taken: Vec<Range<u64>> =
+        let mut used_spans: Vec<Range<u64>> =
             self.json.keyslots.values().map(|slot| slot.area.span()).collect();
-        taken.push(end..end);
-        taken.sort_unstable_by_key(|span| (span.start, span.end));
+
+        // An empty span at the end makes the loop count the gap after the last area too.
+        used_spans.push(end..end);
+        used_spans.sort_unstable_by_key(|span| (span.start, span.end));
 
         let mut gap_start = begin;
-        let mut fit = 0_u64;
-        for span in taken {
-            fit = fit.saturating_add(span.start.saturating_sub(gap_start) / area);
+        let mut count = 0_u64;
+        for span in used_spans {
+            count = count.saturating_add(span.start.saturating_sub(gap_start) / area_bytes);
             gap_start = gap_start.max(span.end);
         }
-        fit
+        count
     }
 
     pub(super) fn free_tokens(&self) -> impl Iterator<Item = u8> + '_ {
@@ -311,23 +357,27 @@ impl Metadata {
     /// Checks that the JSON area has space for one more key slot and a token of `token_bytes`
     /// bytes. That area never grows.
     pub(super) fn check_space(&self, token_bytes: usize) -> Result<(), JsonAreaFull> {
-        // The JSON ends with a zero byte.
+        // One byte is reserved for the zero byte that ends the JSON.
         let capacity = self.json.config.json_size.get().saturating_sub(1);
         let left = capacity.saturating_sub(self.raw.to_string().len() as u64);
 
-        // `"31":` and a comma for slot and token, and `"31",` in the digest.
-        let slot = self.widest_slot().to_string().len().saturating_add(6 + 6 + 5);
-        let needed = slot.saturating_add(token_bytes) as u64;
+        // The slot and the token each add `"31":` and a comma (6 bytes). The digest's list of slots
+        // grows by `"31",` (5 bytes).
+        let slot_bytes = self.widest_slot().to_string().len().saturating_add(6 + 6 + 5);
+        let needed = slot_bytes.saturating_add(token_bytes) as u64;
         if needed <= left { Ok(()) } else { Err(JsonAreaFull { left, needed }) }
     }
 
     /// Returns a key slot like the existing ones, with the longest possible numbers.
     fn widest_slot(&self) -> Value {
-        let template = self.opening_slots().first().map(u8::to_string);
-        let template =
-            template.and_then(|slot| self.raw.get("keyslots")?.get(slot)?.as_object().cloned());
+        let template = self
+            .opening_slots()
+            .first()
+            .map(u8::to_string)
+            .and_then(|slot| self.raw.get("keyslots")?.get(slot)?.as_object().cloned());
         let mut slot = template.unwrap_or_default();
 
+        // A salt of 32 bytes has 44 characters in Base64.
         let salt = "=".repeat(44);
         slot.insert("priority".to_owned(), PREFERRED.into());
         let kdf = serde_json::json!({
@@ -351,32 +401,45 @@ impl Metadata {
     pub(super) fn conversion(&self) -> Option<Conversion> {
         let mandatory = &self.json.config.requirements.mandatory;
         let in_progress = mandatory.iter().any(|requirement| is_conversion(requirement));
-        let is_reencryption = |slot: &&Keyslot| slot.kind == "reencrypt";
-        let mode =
-            self.json.keyslots.values().find(is_reencryption).and_then(|slot| slot.mode.as_deref());
-        in_progress.then_some(match mode {
-            Some("encrypt") => Conversion::Encryption,
-            _ => Conversion::Other,
-        })
+        if !in_progress {
+            return None;
+        }
+
+        let mode = self
+            .json
+            .keyslots
+            .values()
+            .find(|slot| slot.kind == "reencrypt")
+            .and_then(|slot| slot.mode.as_deref());
+        match mode {
+            Some("encrypt") => Some(Conversion::Encryption),
+            _ => Some(Conversion::Other),
+        }
     }
 
     /// Returns a mandatory requirement that the agent does not know, if any.
     pub(super) fn unknown_requirement(&self) -> Option<&str> {
-        let mut mandatory = self.json.config.requirements.mandatory.iter();
-        mandatory.find(|requirement| !is_conversion(requirement)).map(String::as_str)
+        self.json
+            .config
+            .requirements
+            .mandatory
+            .iter()
+            .find(|requirement| !is_conversion(requirement))
+            .map(String::as_str)
     }
 
-    /// Returns the progress of an encryption. The hotzone counts as not done, except for one byte:
-    /// once there is a hotzone, the data is no longer entirely unencrypted, and the encryption
-    /// cannot be rolled back.
+    /// Returns the progress of an encryption. The hotzone counts as not done. However, at least one
+    /// byte is reported as done once there is a hotzone, because the data is then no longer
+    /// entirely unencrypted and the encryption cannot be rolled back.
     pub(super) fn progress(&self, volume_bytes: u64) -> Progress {
         let mut done = 0_u64;
         let mut total = 0_u64;
         for segment in self.json.segments.values().filter(|segment| segment.is_current()) {
+            // A segment with the size "dynamic" extends to the end of the volume.
             let rest = volume_bytes.saturating_sub(segment.offset.get());
             let bytes = segment.size.parse().unwrap_or(rest);
             total = total.saturating_add(bytes);
-            if segment.kind == "crypt" && !segment.flagged("in-reencryption") {
+            if segment.kind == "crypt" && !segment.has_flag("in-reencryption") {
                 done = done.saturating_add(bytes);
             }
         }
@@ -386,16 +449,19 @@ impl Metadata {
 
     /// Returns true if no data is encrypted or in a hotzone.
     pub(super) fn is_all_plain(&self) -> bool {
-        let mut current = self.json.segments.values().filter(|segment| segment.is_current());
-        current.all(|segment| segment.kind == "linear" && !segment.flagged("in-reencryption"))
+        self.json
+            .segments
+            .values()
+            .filter(|segment| segment.is_current())
+            .all(|segment| segment.kind == "linear" && !segment.has_flag("in-reencryption"))
     }
 
-    /// If an encryption has processed all data, returns the JSON of the finished header, and the
-    /// size of the header including its key slots.
-    pub(super) fn finished(&self) -> Option<(String, usize)> {
-        let mut current = self.json.segments.iter().filter(|(_, segment)| segment.is_current());
-        let (number, only) = current.next().filter(|_| current.next().is_none())?;
-        let is_whole = only.kind == "crypt" && only.size == "dynamic" && only.flags.is_empty();
+    /// Returns the finished header if an encryption has processed all data.
+    pub(super) fn finished(&self) -> Option<FinishedHeader> {
+        let (number, segment) =
+            only_item(self.json.segments.iter().filter(|(_, segment)| segment.is_current()))?;
+        let is_whole =
+            segment.kind == "crypt" && segment.size == "dynamic" && segment.flags.is_empty();
         if !is_whole || *number != 0 || self.conversion() != Some(Conversion::Encryption) {
             return None;
         }
@@ -409,7 +475,7 @@ impl Metadata {
             .retain(|_, slot| slot.get("type").and_then(Value::as_str) != Some("reencrypt"));
 
         let digests = fields.get_mut("digests")?.as_object_mut()?;
-        // The digest of the re-encryption itself belongs to no segment.
+        // Remove the digest of the re-encryption itself, which is recognised by having no segment.
         digests.retain(|_, digest| {
             digest
                 .get("segments")
@@ -417,21 +483,20 @@ impl Metadata {
                 .is_some_and(|segments| !segments.is_empty())
         });
 
-        let mut digests = digests.values_mut();
-        let digest = digests.next().filter(|_| digests.next().is_none())?;
+        let digest = only_item(digests.values_mut())?;
         *digest.get_mut("segments")? = serde_json::json!(["0"]);
         fields.get_mut("config")?.as_object_mut()?.remove("requirements");
 
-        Some((
-            raw.to_string(),
-            usize::try_from(only.offset.get()).ok().filter(|bytes| *bytes <= MAX_HEADER_BYTES)?,
-        ))
+        let bytes = usize::try_from(segment.offset.get())
+            .ok()
+            .filter(|bytes| *bytes <= MAX_HEADER_BYTES)?;
+        Some(FinishedHeader { json: raw.to_string(), bytes })
     }
 
     /// Returns the location of the moved start of the data while the volume is being encrypted.
     pub(super) fn moved_head(&self) -> Option<MovedHead> {
-        let mut segments = self.json.segments.values();
-        let segment = segments.find(|segment| segment.flagged("backup-moved-segment"))?;
+        let segment =
+            self.json.segments.values().find(|segment| segment.has_flag("backup-moved-segment"))?;
         Some(MovedHead { offset: segment.offset.get(), bytes: segment.size.parse().ok()? })
     }
 
@@ -442,38 +507,45 @@ impl Metadata {
 
     /// Returns the size of the volume key, in bytes.
     pub(super) fn key_bytes(&self) -> Option<u32> {
-        let opening = self.opening_slots();
-        opening.first().and_then(|slot| self.json.keyslots.get(slot)).map(|slot| slot.key_size)
+        self.opening_slots()
+            .first()
+            .and_then(|slot| self.json.keyslots.get(slot))
+            .map(|slot| slot.key_size)
     }
 
     /// Returns the offset and size of a slot's area, if the slot exists and the size is plausible.
-    pub(super) fn area(&self, slot: u8) -> Option<(u64, usize)> {
+    pub(super) fn area(&self, slot: u8) -> Option<ReadableArea> {
         let area = self.json.keyslots.get(&slot)?.area;
-        let bytes = Some(area.size.get()).filter(|bytes| *bytes <= MAX_AREA_BYTES)?;
-        Some((area.offset.get(), usize::try_from(bytes).ok()?))
+        if area.size.get() > MAX_AREA_BYTES {
+            return None;
+        }
+
+        let bytes = usize::try_from(area.size.get()).ok()?;
+        Some(ReadableArea { offset: area.offset.get(), bytes })
     }
 
     /// Returns the fingerprint of a slot. It covers the slot's JSON without the priority (which
     /// only affects the order in which slots are tried), the digest of the volume key that it
     /// unlocks, and the bytes of its area.
     pub(super) fn fingerprint(&self, slot: u8, area: &[u8]) -> Option<Fingerprint> {
-        let mut described = self.raw.get("keyslots")?.get(slot.to_string())?.as_object()?.clone();
-        described.remove("priority");
+        let mut slot_fields = self.raw.get("keyslots")?.get(slot.to_string())?.as_object()?.clone();
+        slot_fields.remove("priority");
 
-        let of_slot = |binding: &&Binding| {
+        let (digest_number, _) = self.json.digests.iter().find(|(_, binding)| {
             !binding.segments.is_empty()
                 && binding.keyslots.iter().any(|number| number.get() == u64::from(slot))
-        };
-        let (digest, _) = self.json.digests.iter().find(|(_, binding)| of_slot(binding))?;
-        let mut digest = self.raw.get("digests")?.get(digest.to_string())?.as_object()?.clone();
-        // Exclude the lists of other slots and segments that use the digest.
+        })?;
+        let mut digest =
+            self.raw.get("digests")?.get(digest_number.to_string())?.as_object()?.clone();
+        // These lists are excluded, so that a change to other slots or segments does not change the
+        // fingerprint.
         digest.remove("keyslots");
         digest.remove("segments");
 
         let mut hash = Sha256::new();
         hash.update(b"holdfast luks2 slot v1\0");
         hash.update([slot]);
-        absorb(&mut hash, &Value::Object(described));
+        absorb(&mut hash, &Value::Object(slot_fields));
         absorb(&mut hash, &Value::Object(digest));
         absorb_bytes(&mut hash, b'a', area);
         Some(Fingerprint::new(hash.finalize().into()))
@@ -483,6 +555,14 @@ impl Metadata {
 impl Area {
     fn span(self) -> Range<u64> {
         self.offset.get()..self.offset.get().saturating_add(self.size.get())
+    }
+}
+
+/// Returns the item of an iterator that has exactly one.
+fn only_item<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
+    match (items.next(), items.next()) {
+        (Some(item), None) => Some(item),
+        _ => None,
     }
 }
 
@@ -505,7 +585,9 @@ fn absorb(hash: &mut Sha256, value: &Value) {
         Value::String(text) => absorb_bytes(hash, b's', text.as_bytes()),
         Value::Array(items) => {
             absorb_bytes(hash, b'l', &(items.len() as u64).to_be_bytes());
-            items.iter().for_each(|item| absorb(hash, item));
+            for item in items {
+                absorb(hash, item);
+            }
         }
         Value::Object(fields) => {
             absorb_bytes(hash, b'o', &(fields.len() as u64).to_be_bytes());

@@ -9,7 +9,7 @@ use holdfast_core::domain::ProtectorId;
 use serde_json::Value;
 
 use super::header::Header;
-use super::metadata::{Metadata, Token};
+use super::metadata::{Keyslot, Metadata, Token};
 use super::token::{OwnToken, RECOVERY_TYPE, has_marker, read_label};
 use super::{binding, snapd};
 use crate::volume::{AgentKey, KeyName, KeyStatus, Protector, ProtectorType};
@@ -69,63 +69,71 @@ struct StoredToken {
     slots: Vec<u8>,
 }
 
-/// Returns all of the agent's keys. If a key has several slots, the one that is certainly its own
-/// comes first.
+/// Returns all of the agent's keys, with one entry for each slot. If a key has several slots, those
+/// that are known to be the agent's come before the externally changed ones.
 pub(super) fn keys(metadata: &Metadata, header: &Header) -> Vec<OwnKey> {
-    let tokens = metadata.tokens().iter();
-    let own_tokens: Vec<_> = tokens
+    let own_tokens: Vec<_> = metadata
+        .tokens()
+        .iter()
         .filter_map(|(number, token)| {
             let content = OwnToken::read(token)?;
-            let slots = token.slots().filter(|slot| metadata.keyslots().contains_key(slot));
-            Some(StoredToken { number: *number, content, slots: slots.collect() })
+            let slots =
+                token.slots().filter(|slot| metadata.keyslots().contains_key(slot)).collect();
+            Some(StoredToken { number: *number, content, slots })
         })
         .collect();
-    let bound: BTreeSet<u8> = own_tokens.iter().flat_map(|token| &token.slots).copied().collect();
-
-    // Finds the slot of a key whose token is not bound to a slot yet.
-    let unbound = |name: KeyName| {
-        let mut slots = metadata.keyslots().iter().filter(|(slot, _)| !bound.contains(slot));
-        let marked = slots.find(|(_, slot)| has_marker(slot, name.id));
-        marked.map(|(number, slot)| (*number, slot.is_preferred()))
-    };
+    let bound_slots: BTreeSet<u8> =
+        own_tokens.iter().flat_map(|token| &token.slots).copied().collect();
 
     let mut keys = Vec::new();
     for StoredToken { number, content, slots } in &own_tokens {
         let name = content.name;
         let token = Some(*number);
+
+        // A token without a slot may be left from an interrupted addition. If the key was added,
+        // its slot is found by the marker.
         if slots.is_empty() {
-            let location = unbound(name).map_or(KeyLocation::NoSlot, |(number, preferred)| {
-                KeyLocation::Slot { number, bound: false, preferred }
-            });
+            let location = match find_marked_slot(metadata, name.id, &bound_slots) {
+                Some((number, slot)) => {
+                    KeyLocation::Slot { number, bound: false, preferred: slot.is_preferred() }
+                }
+                None => KeyLocation::NoSlot,
+            };
             keys.push(OwnKey { name, location, token });
         }
 
-        let (ours, changed): (Vec<_>, Vec<_>) = slots
+        let (own_slots, changed_slots): (Vec<_>, Vec<_>) = slots
             .iter()
             .filter_map(|number| Some((*number, metadata.keyslots().get(number)?)))
             .partition(|(_, slot)| content.owns(slot));
-        let ours = ours.into_iter().map(|(number, slot)| KeyLocation::Slot {
+        let own_slots = own_slots.into_iter().map(|(number, slot)| KeyLocation::Slot {
             number,
             bound: true,
-            // A slot without the marker may use a memory-hard KDF, and would obstruct every unlock
-            // if it were preferred.
+            // A slot without the marker counts as preferred, so that the agent never raises its
+            // priority. It may use a memory-hard KDF, which would obstruct every unlock if it were
+            // tried first.
             preferred: slot.is_preferred() || !has_marker(slot, content.name.id),
         });
-        let changed = changed.into_iter().map(|(number, _)| KeyLocation::Changed(number));
-        keys.extend(ours.chain(changed).map(|location| OwnKey { name, location, token }));
+        let changed_slots =
+            changed_slots.into_iter().map(|(number, _)| KeyLocation::Changed(number));
+        keys.extend(own_slots.chain(changed_slots).map(|location| OwnKey {
+            name,
+            location,
+            token,
+        }));
     }
 
-    // On a volume that the agent encrypts, the label substitutes for the key's token until that
-    // exists.
-    let labelled = read_label(&header.subsystem);
-    let labelled = labelled.filter(|name| keys.iter().all(|key| key.name.id != name.id));
-    if let Some((name, (number, preferred))) =
-        labelled.and_then(|name| Some((name, unbound(name)?)))
+    // While the agent encrypts a volume, the key has no token yet, so the header's label identifies
+    // it.
+    if let Some(name) = read_label(&header.subsystem)
+        && keys.iter().all(|key| key.name.id != name.id)
+        && let Some((number, slot)) = find_marked_slot(metadata, name.id, &bound_slots)
     {
-        // A slot's token and priority cannot be set during a re-encryption.
-        let converting = metadata.conversion().is_some();
-        let preferred = preferred || converting;
-        let location = KeyLocation::Slot { number, bound: converting, preferred };
+        // A slot's token and priority cannot be set during a re-encryption, so the slot counts as
+        // bound and preferred until the re-encryption ends.
+        let is_converting = metadata.conversion().is_some();
+        let preferred = slot.is_preferred() || is_converting;
+        let location = KeyLocation::Slot { number, bound: is_converting, preferred };
         keys.push(OwnKey { name, location, token: None });
     }
 
@@ -134,41 +142,44 @@ pub(super) fn keys(metadata: &Metadata, header: &Header) -> Vec<OwnKey> {
 
 /// Returns the slot that carries a key's marker and has no token.
 pub(super) fn tokenless_slot(metadata: &Metadata, id: ProtectorId) -> Option<u8> {
-    let named: BTreeSet<u8> = metadata.tokens().values().flat_map(|token| token.slots()).collect();
-    let mut slots = metadata.keyslots().iter().filter(|(slot, _)| !named.contains(slot));
-    slots.find(|(_, slot)| has_marker(slot, id)).map(|(number, _)| *number)
+    let bound_slots: BTreeSet<u8> =
+        metadata.tokens().values().flat_map(|token| token.slots()).collect();
+    find_marked_slot(metadata, id, &bound_slots).map(|(number, _)| number)
+}
+
+/// Returns the first slot outside `bound_slots` that carries a key's marker, with its number.
+fn find_marked_slot<'a>(
+    metadata: &'a Metadata,
+    id: ProtectorId,
+    bound_slots: &BTreeSet<u8>,
+) -> Option<(u8, &'a Keyslot)> {
+    metadata
+        .keyslots()
+        .iter()
+        .find(|(number, slot)| !bound_slots.contains(*number) && has_marker(slot, id))
+        .map(|(number, slot)| (*number, slot))
 }
 
 /// Returns the volume's protectors: one for each slot, and one for each of the agent's keys that
 /// has no slot.
 pub(super) fn protectors(metadata: &Metadata, header: &Header) -> Vec<Protector> {
     let keys = keys(metadata, header);
-    let opening = metadata.opening_slots();
-    let of_slot = |slot: u8| {
-        let is_match =
-            |key: &&OwnKey| key.slot() == Some(slot) || key.location == KeyLocation::Changed(slot);
-        let own_key = keys.iter().find(is_match);
-        let kind = own_key.map_or_else(|| kind(metadata, slot), kind_of);
-        // Every new secret gets a new salt, so the slot's area need not be read.
-        let identity = metadata.fingerprint(slot, &[]);
-        Protector {
-            kind,
-            own: own_key.map(|key| AgentKey { name: key.name, status: key.status() }),
-            slot: Some(slot),
-            identity,
-        }
-    };
-    let mut protectors: Vec<Protector> = opening.into_iter().map(of_slot).collect();
+    let mut protectors: Vec<Protector> = metadata
+        .opening_slots()
+        .into_iter()
+        .map(|slot| slot_protector(metadata, &keys, slot))
+        .collect();
 
-    let without_slot = keys.iter().filter(|key| key.location == KeyLocation::NoSlot);
-    protectors.extend(without_slot.map(|key| Protector {
-        kind: kind_of(key),
-        own: Some(AgentKey { name: key.name, status: key.status() }),
-        slot: None,
-        identity: None,
-    }));
+    for key in keys.iter().filter(|key| key.location == KeyLocation::NoSlot) {
+        protectors.push(Protector {
+            kind: own_key_type(key),
+            own: Some(AgentKey { name: key.name, status: key.status() }),
+            slot: None,
+            identity: None,
+        });
+    }
 
-    for stored in binding::stored(metadata) {
+    for stored in binding::read_bindings(metadata) {
         let kind = ProtectorType::Binding(stored.binding);
         match protectors
             .iter_mut()
@@ -182,14 +193,28 @@ pub(super) fn protectors(metadata: &Metadata, header: &Header) -> Vec<Protector>
     protectors
 }
 
-const fn kind_of(own: &OwnKey) -> ProtectorType {
+/// Returns the protector of one slot, which may hold one of the agent's `keys`.
+fn slot_protector(metadata: &Metadata, keys: &[OwnKey], slot: u8) -> Protector {
+    let own_key = keys
+        .iter()
+        .find(|key| key.slot() == Some(slot) || key.location == KeyLocation::Changed(slot));
+    Protector {
+        kind: own_key.map_or_else(|| kind(metadata, slot), own_key_type),
+        own: own_key.map(|key| AgentKey { name: key.name, status: key.status() }),
+        slot: Some(slot),
+        // The fingerprint omits the slot's area. The JSON is enough to detect a change, because
+        // every new secret gets a new salt.
+        identity: metadata.fingerprint(slot, &[]),
+    }
+}
+
+const fn own_key_type(own: &OwnKey) -> ProtectorType {
     if own.name.is_admin() { ProtectorType::AdminKey } else { ProtectorType::RecoveryKey }
 }
 
 /// Returns the protector type of a slot according to its token.
 pub(super) fn kind(metadata: &Metadata, slot: u8) -> ProtectorType {
-    let mut tokens = metadata.tokens().values();
-    let token = tokens.find(|token| token.slots().any(|number| number == slot));
+    let token = metadata.tokens().values().find(|token| token.slots().any(|number| number == slot));
     let Some(token) = token else { return ProtectorType::Passphrase };
 
     match token.kind.as_str() {
@@ -213,10 +238,16 @@ pub(super) fn kind(metadata: &Metadata, slot: u8) -> ProtectorType {
 /// slot is bound to no PCR (the default from systemd 259 on), has no signed PCR or pcrlock policy,
 /// and requires no PIN.
 pub(super) fn opens_for_any_system(token: &Token) -> bool {
-    let has_value = |field| match token.rest.get(field) {
+    !["tpm2-pcrs", "tpm2_pubkey_pcrs", "tpm2_pcrlock", "tpm2-pin"]
+        .into_iter()
+        .any(|field| has_value(token, field))
+}
+
+/// Returns true if a token's field is a non-empty list or `true`.
+fn has_value(token: &Token, field: &str) -> bool {
+    match token.rest.get(field) {
         Some(Value::Array(pcrs)) => !pcrs.is_empty(),
         Some(Value::Bool(is_set)) => *is_set,
         _ => false,
-    };
-    !["tpm2-pcrs", "tpm2_pubkey_pcrs", "tpm2_pcrlock", "tpm2-pin"].into_iter().any(has_value)
+    }
 }

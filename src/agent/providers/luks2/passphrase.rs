@@ -18,19 +18,24 @@ const CACHING_KEYSCRIPT: &str = "decrypt_keyctl";
 impl Luks2Volume {
     /// Returns the slots without a token, which hold passphrases and key files.
     fn passphrase_slots(&self) -> BTreeSet<u8> {
-        let protectors = own::protectors(&self.metadata, &self.header).into_iter();
-        protectors
+        own::protectors(&self.metadata, &self.header)
+            .into_iter()
             .filter(|protector| protector.kind == ProtectorType::Passphrase)
             .filter_map(|protector| protector.slot)
             .collect()
     }
 
-    /// Returns the hash if one of these slots uses PBKDF2. A boot loader may know no other
-    /// derivation: GRUB before 2.14 cannot open cryptsetup's default, Argon2.
+    /// Returns the hash algorithm of the first of these slots that uses PBKDF2, so that a new slot
+    /// can use it too. The boot loader may support nothing else: GRUB before 2.14 cannot open
+    /// cryptsetup's default, Argon2.
     fn pbkdf2_hash(&self, slots: &BTreeSet<u8>) -> Option<&str> {
-        let slots = slots.iter().filter_map(|slot| self.metadata.keyslots().get(slot));
-        let mut derivations = slots.filter_map(|slot| slot.kdf.as_ref());
-        derivations.find(|kdf| kdf.kind == "pbkdf2")?.hash.as_deref()
+        slots
+            .iter()
+            .filter_map(|slot| self.metadata.keyslots().get(slot))
+            .filter_map(|slot| slot.kdf.as_ref())
+            .find(|kdf| kdf.kind == "pbkdf2")?
+            .hash
+            .as_deref()
     }
 
     /// Returns the slots that may hold a user's passphrase.
@@ -42,20 +47,22 @@ impl Luks2Volume {
     /// Returns the slot for a new passphrase, or why none can be added.
     pub(super) fn slot_for_passphrase(&self) -> Result<u8, VolumeError> {
         let path = self.disk.path.clone();
-        self.not_converting()?;
+        self.ensure_not_converting()?;
         if self.disk.read_only {
             return Err(VolumeError::Blocked { path, blocker: EncryptionBlocker::ReadOnly });
         }
 
-        self.free_slot(0)?;
-        let slot = (0..MAX_SLOTS).find(|slot| !self.metadata.keyslots().contains_key(slot));
-        slot.ok_or(VolumeError::NoFreeSlot { path })
+        let token_bytes = 0;
+        self.free_slot(token_bytes)?;
+        (0..MAX_SLOTS)
+            .find(|slot| !self.metadata.keyslots().contains_key(slot))
+            .ok_or(VolumeError::NoFreeSlot { path })
     }
 }
 
 impl Luks2 {
-    /// Returns the passphrase slots that no key file in crypttab unlocks; `None` if crypttab names
-    /// a key that cannot be read, which any slot may hold.
+    /// Returns the passphrase slots that no key file in crypttab unlocks. Returns `None` if
+    /// crypttab names a key that cannot be read, because that key could be in any slot.
     async fn slots_without_key_files(
         &self,
         volume: &Luks2Volume,
@@ -112,19 +119,21 @@ impl Luks2 {
         Ok(PassphraseSlots { removable, known, unexamined, is_under_passphrase, has_key_file })
     }
 
-    /// Tests a recovery key on the agent's recovery keys, and any other secret on the passphrases.
+    /// Finds the slots that a typed secret opens. A secret in the format of a recovery key is
+    /// tested against the agent's recovery keys, and any other secret against the passphrase slots.
     pub(super) async fn match_typed(
         &self,
         volume: &Luks2Volume,
         typed: &UnlockSecret,
     ) -> Result<Option<SecretMatch>, VolumeError> {
-        if let Some(key) = typed.recovery_key(ProtectorKind::Luks2RecoveryKey) {
+        if let Some(key) = typed.parse_recovery_key(ProtectorKind::Luks2RecoveryKey) {
             let key = UnlockSecret::of_recovery_key(&key);
-            // Anyone who can write to the disk can add a slot that holds no volume key.
-            let opening = volume.metadata.opening_slots();
+            // Only slots that unlock the data count, because anyone who can write to the disk can
+            // add a slot that holds no volume key.
+            let opening_slots = volume.metadata.opening_slots();
             for own_key in volume.own_keys().into_iter().filter(|own_key| !own_key.name.is_admin())
             {
-                let Some(slot) = own_key.slot().filter(|slot| opening.contains(slot)) else {
+                let Some(slot) = own_key.slot().filter(|slot| opening_slots.contains(slot)) else {
                     continue;
                 };
                 if self.opens(volume, Some(slot), &key).await? {
@@ -159,7 +168,8 @@ impl Luks2 {
         self.tool.add_passphrase(path, unlock, new_passphrase.expose_secret(), slot, hash).await?;
         self.tool.test_secret(path, Some(slot), new_passphrase.expose_secret()).await?;
 
-        self.note_secret_of_slot(&self.tool.metadata(path).await?, slot);
+        let metadata = self.tool.metadata(path).await?;
+        self.note_secret_of_slot(&metadata, slot);
         self.record_new_slot(path, slot).await
     }
 
@@ -170,9 +180,10 @@ impl Luks2 {
         remove: &BTreeSet<u8>,
     ) -> Result<(), VolumeError> {
         let path = &volume.disk.path;
-        let typed = volume.typed_slots();
-        // Another program may have changed the slots since they were examined.
-        if !remove.is_subset(&(old & &typed)) || typed.is_subset(remove) {
+        let typed_slots = volume.typed_slots();
+        // Another program may have changed the slots since they were examined. Each slot to remove
+        // must still be an old passphrase slot, and at least one passphrase slot must remain.
+        if !remove.is_subset(&(old & &typed_slots)) || typed_slots.is_subset(remove) {
             let is = "without an old passphrase in a key slot that was to be removed, or without \
                  a new one";
             return Err(VolumeError::WrongState { path: path.clone(), is });
@@ -195,7 +206,8 @@ impl Luks2 {
                 continue;
             };
 
-            // A token with further slots was bound manually, and still identifies those.
+            // A token with further slots was bound manually. It is kept, because it still
+            // identifies the other slots.
             if volume.metadata.slots_of(token) == [slot]
                 && self.opening_variant(volume, Some(slot), secret).await?.is_some()
             {

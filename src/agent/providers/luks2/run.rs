@@ -33,8 +33,9 @@ const MAX_OUTPUT_BYTES: usize = 5 * 1024 * 1024;
 const INITIAL_BUFFER_BYTES: usize = 16 * 1024;
 /// Maximum number of characters of error output that are kept for error messages.
 const MAX_STDERR_CHARS: usize = 300;
-/// The ways in which systemd and the TSS library report a TPM lockout: the TPM's response code, its
-/// name, and the `ENOLCK` to which systemd maps it (`findings/systemd-creds-tpm-lockout.sh`).
+/// The texts with which systemd and the TSS library report a TPM lockout: the TPM's response code,
+/// the name of that code, and the `ENOLCK` to which systemd maps it
+/// (`findings/systemd-creds-tpm-lockout.sh`).
 const TPM_LOCKOUT_MARKERS: [&str; 4] =
     ["(0x00000921)", "lockout mode", "lock-out mode", "TPM2: No locks available"];
 /// Timeout for a killed program to exit. A process that is blocked on a dead disk cannot be killed.
@@ -97,7 +98,7 @@ pub(super) async fn run_with(
     timeouts::check(&name).map_err(|_| RunError::TimedOut)?;
 
     let mut running = Running::start(call, variable)?;
-    let Pipes { input, output, errors } = running.pipes()?;
+    let Pipes { input, output, errors } = running.take_pipes()?;
     let mut output = OutputPipe::new(output);
     let mut errors = OutputPipe::new(errors);
 
@@ -109,6 +110,9 @@ pub(super) async fn run_with(
             }
         };
         tokio::try_join!(feeding, output.read_to_end(), errors.read_to_end())?;
+
+        // This future completes only with an error. Closed pipes do not end the call; only the
+        // program's exit or the timeout does.
         std::future::pending::<Result<Infallible, RunError>>().await
     };
 
@@ -139,12 +143,14 @@ pub(super) fn process_output(
     output: Zeroizing<Vec<u8>>,
     errors: &[u8],
 ) -> ProcessOutput {
-    let words = String::from_utf8_lossy(errors);
-    let words: Vec<&str> = words.split(|c: char| c.is_whitespace() || c.is_control()).collect();
-    let words = words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
+    let text = String::from_utf8_lossy(errors)
+        .split(|c: char| c.is_whitespace() || c.is_control())
+        .filter(|word| !word.is_empty())
+        .collect::<Vec<_>>()
+        .join(" ");
 
-    let is_tpm_lockout = TPM_LOCKOUT_MARKERS.iter().any(|marker| words.contains(marker));
-    let stderr = words.chars().take(MAX_STDERR_CHARS).collect();
+    let is_tpm_lockout = TPM_LOCKOUT_MARKERS.iter().any(|marker| text.contains(marker));
+    let stderr = text.chars().take(MAX_STDERR_CHARS).collect();
     ProcessOutput { code: status.code().unwrap_or(-1), output, stderr, is_tpm_lockout }
 }
 
@@ -152,8 +158,8 @@ pub(super) fn process_output(
 pub(super) fn command(call: &Call<'_>) -> Command {
     let mut command = Command::new(call.program);
     command.args(call.args).current_dir(call.directory).env_clear();
-    // No decision depends on the program's messages. These variables fix their language, and the
-    // search path for programs that it calls itself.
+    // `LC_ALL` fixes the language of the program's messages, although no decision depends on them.
+    // `PATH` is for the programs that it calls itself.
     command.env("LC_ALL", "C").env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     command.stdin(Stdio::piped()).process_group(0);
     command
@@ -174,14 +180,17 @@ struct Pipes {
 /// A child process whose process group is killed on drop.
 struct Running {
     child: Child,
-    /// The process group, until it has been killed. Its id is not reused while it has a member.
+    /// The process group; `None` once it has been killed. The kernel does not reuse a group's id
+    /// while the group has a member.
     group: Option<Pid>,
 }
 
 impl Running {
     fn start(call: &Call<'_>, variable: Option<(&str, &[u8])>) -> Result<Self, RunError> {
         let mut command = command(call);
-        command.envs(variable.map(|(name, value)| (name, OsStr::from_bytes(value))));
+        if let Some((name, value)) = variable {
+            command.env(name, OsStr::from_bytes(value));
+        }
         if let Some(file) = call.file {
             command.stdin(file.try_clone().map_err(RunError::Start)?);
         }
@@ -191,17 +200,17 @@ impl Running {
         Ok(Self { group: group(&child), child })
     }
 
-    fn pipes(&mut self) -> Result<Pipes, RunError> {
-        let lost = || RunError::Pipe(io::ErrorKind::BrokenPipe.into());
+    fn take_pipes(&mut self) -> Result<Pipes, RunError> {
+        let broken_pipe_error = || RunError::Pipe(io::ErrorKind::BrokenPipe.into());
         Ok(Pipes {
             input: self.child.stdin.take(),
-            output: self.child.stdout.take().ok_or_else(lost)?,
-            errors: self.child.stderr.take().ok_or_else(lost)?,
+            output: self.child.stdout.take().ok_or_else(broken_pipe_error)?,
+            errors: self.child.stderr.take().ok_or_else(broken_pipe_error)?,
         })
     }
 
-    /// Kills the process group. If the child does not exit, the same command is refused until it
-    /// has.
+    /// Kills the process group. If the child does not exit in time, further calls of the same
+    /// command are refused until it has exited.
     async fn kill(mut self, name: &str) {
         signal(self.group.take(), Signal::KILL);
         if timeout(REAP_TIMEOUT, self.child.wait()).await.is_err() {
@@ -230,11 +239,11 @@ pub(super) fn signal(group: Option<Pid>, signal: Signal) {
 }
 
 pub(super) async fn feed(mut stdin: ChildStdin, input: &[u8]) -> Result<(), RunError> {
-    let written = async {
+    let write_input = async {
         stdin.write_all(input).await?;
         stdin.shutdown().await
     };
-    match written.await {
+    match write_input.await {
         // The program exited without reading all input; its exit code gives the reason.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         other => other.map_err(RunError::Pipe),
@@ -256,7 +265,8 @@ impl<P: AsyncRead + AsFd + Unpin> OutputPipe<P> {
     async fn read_to_end(&mut self) -> Result<(), RunError> {
         loop {
             self.reserve()?;
-            if self.pipe.read_buf(&mut *self.bytes).await.map_err(RunError::Pipe)? == 0 {
+            let read_bytes = self.pipe.read_buf(&mut *self.bytes).await.map_err(RunError::Pipe)?;
+            if read_bytes == 0 {
                 return Ok(());
             }
         }
@@ -283,10 +293,11 @@ impl<P: AsyncRead + AsFd + Unpin> OutputPipe<P> {
         }
 
         if length == self.bytes.capacity() {
-            // Growing the buffer in place would leave the old bytes in freed memory.
-            let mut larger = Zeroizing::new(Vec::with_capacity(length.saturating_mul(2)));
-            larger.extend_from_slice(&self.bytes);
-            self.bytes = larger;
+            // The bytes are copied by hand so that the old buffer is zeroised. A reallocation would
+            // leave them in freed memory.
+            let mut larger_buffer = Zeroizing::new(Vec::with_capacity(length.saturating_mul(2)));
+            larger_buffer.extend_from_slice(&self.bytes);
+            self.bytes = larger_buffer;
         }
         Ok(())
     }

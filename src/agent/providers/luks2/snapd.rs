@@ -59,6 +59,12 @@ impl State for SlotRecord {
     const FORMAT: &'static str = "holdfast agent snapd slot v1";
 }
 
+/// The agent's key on a volume that snapd manages.
+struct SnapdKey {
+    name: KeyName,
+    slot: u8,
+}
+
 /// Returns true if snapd manages the key slots of this header.
 pub(super) fn is_managed(metadata: &Metadata) -> bool {
     metadata.tokens().values().any(|token| token.kind == PLATFORM_TOKEN)
@@ -66,16 +72,22 @@ pub(super) fn is_managed(metadata: &Metadata) -> bool {
 
 /// Returns the protector type of a token of the type [`PLATFORM_TOKEN`].
 pub(super) fn protector_type(token: &Token) -> ProtectorType {
-    let has = |name| token.rest.get("ubuntu_fde_data").is_some_and(|data| data.get(name).is_some());
-    ProtectorType::SnapdTpm { needs_secret: has("pin_params") || has("passphrase_params") }
+    let has_field =
+        |name| token.rest.get("ubuntu_fde_data").is_some_and(|data| data.get(name).is_some());
+    ProtectorType::SnapdTpm {
+        needs_secret: has_field("pin_params") || has_field("passphrase_params"),
+    }
 }
 
 fn agent_slot(metadata: &Metadata) -> Option<u8> {
-    let is_agent_token = |token: &&Token| {
-        token.kind == RECOVERY_TOKEN
-            && token.rest.get("ubuntu_fde_name").and_then(Value::as_str) == Some(SLOT_NAME)
-    };
-    metadata.tokens().values().filter(is_agent_token).find_map(|token| token.slots().next())
+    metadata
+        .tokens()
+        .values()
+        .filter(|token: &&Token| {
+            token.kind == RECOVERY_TOKEN
+                && token.rest.get("ubuntu_fde_name").and_then(Value::as_str) == Some(SLOT_NAME)
+        })
+        .find_map(|token| token.slots().next())
 }
 
 fn snapd_error(path: &Path, reason: impl ToString) -> VolumeError {
@@ -87,21 +99,23 @@ impl Luks2 {
         StateFile::new(StateFs, self.options.work_dir.with_file_name("snapd.json"))
     }
 
-    /// Returns the key in the agent's slot, and the slot's number. Returns `None` if there is no
-    /// such slot or its key is unknown; the next key then replaces it.
-    fn snapd_key(&self, metadata: &Metadata) -> Result<Option<(KeyName, u8)>, VolumeError> {
+    /// Returns the key in the agent's slot. Returns `None` if there is no such slot or its key is
+    /// unknown; the next key then replaces it.
+    fn snapd_key(&self, metadata: &Metadata) -> Result<Option<SnapdKey>, VolumeError> {
         let file = self.slot_record();
         let record = match file.read() {
+            Ok(record) => record,
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => None,
-            read => {
-                read.map_err(|error| VolumeError::io(file.path().display().to_string(), error))?
-            }
+            Err(error) => return Err(VolumeError::io(file.path().display().to_string(), error)),
         };
 
-        let stored = record.zip(agent_slot(metadata));
-        let stored = stored.filter(|(record, slot)| record.salt == metadata.salt(*slot));
-        Ok(stored
-            .map(|(record, slot)| (KeyName { id: record.key_id, version: record.version }, slot)))
+        let (Some(record), Some(slot)) = (record, agent_slot(metadata)) else { return Ok(None) };
+        if record.salt != metadata.salt(slot) {
+            return Ok(None);
+        }
+
+        let name = KeyName { id: record.key_id, version: record.version };
+        Ok(Some(SnapdKey { name, slot }))
     }
 
     /// Marks the agent's slot among the protectors of a volume that snapd manages.
@@ -110,12 +124,11 @@ impl Luks2 {
         volume: &mut Volume,
         metadata: &Metadata,
     ) -> Result<(), VolumeError> {
-        if let Some((name, slot)) = self.snapd_key(metadata)? {
-            let in_slot =
-                volume.protectors.iter_mut().filter(|protector| protector.slot == Some(slot));
-            in_slot.for_each(|protector| {
-                protector.own = Some(AgentKey { name, status: KeyStatus::Present })
-            });
+        let Some(key) = self.snapd_key(metadata)? else { return Ok(()) };
+        for protector in &mut volume.protectors {
+            if protector.slot == Some(key.slot) {
+                protector.own = Some(AgentKey { name: key.name, status: KeyStatus::Present });
+            }
         }
         Ok(())
     }
@@ -135,7 +148,7 @@ impl Luks2 {
                 continue;
             };
 
-            let untested = |reason| ProtectorType::UntestedTpm {
+            let untested_tpm_type = |reason| ProtectorType::UntestedTpm {
                 has_pin,
                 by_snapd: true,
                 name: "token:ubuntu-fde",
@@ -149,10 +162,10 @@ impl Luks2 {
                     cause: "this boot needed a recovery key",
                     repair: TpmRepair::Snapd,
                 }),
-                Ok(_) => {
-                    untested("snapd does not know how it was unlocked: update snapd".to_owned())
-                }
-                Err(error) => untested(format!("snapd: {error}")),
+                Ok(_) => untested_tpm_type(
+                    "snapd does not know how it was unlocked: update snapd".to_owned(),
+                ),
+                Err(error) => untested_tpm_type(format!("snapd: {error}")),
             };
         }
     }
@@ -170,7 +183,8 @@ impl Luks2 {
             return Ok(None);
         }
 
-        // snapd changes only the running system's volumes, whichever volume the agent has in mind.
+        // Any other volume is refused, because snapd always changes the running system's volumes,
+        // regardless of which volume the agent means.
         let is_system = super::kind(&volume.disk) == VolumeKind::OperatingSystem
             || self.options.snapd_test_volume.as_deref() == Some(path);
         if !is_system {
@@ -186,11 +200,12 @@ impl Luks2 {
     ) -> Result<T, SnapdError> {
         let name = "snapd";
         let deadline = self.options.deadline;
-        let failed = |error: std::io::Error| SnapdError::Other(error.to_string());
-        timeouts::check(name).map_err(failed)?;
+        let to_snapd_error = |error: std::io::Error| SnapdError::Other(error.to_string());
+        timeouts::check(name).map_err(to_snapd_error)?;
 
-        let answer = tokio::time::timeout(deadline, call).await;
-        answer.map_err(|_| failed(timeouts::timed_out(name, deadline)))?
+        tokio::time::timeout(deadline, call)
+            .await
+            .map_err(|_| to_snapd_error(timeouts::timed_out(name, deadline)))?
     }
 
     /// Has snapd generate the next key. The volume is not modified.
@@ -199,15 +214,18 @@ impl Luks2 {
         path: &Path,
         version: KeyVersion,
     ) -> Result<NewKey, VolumeError> {
-        let generated = self.with_timeout(api::generate(&self.options.snapd_socket)).await;
-        let generated = generated.map_err(|error| snapd_error(path, error))?;
+        let generated_key = self
+            .with_timeout(api::generate(&self.options.snapd_socket))
+            .await
+            .map_err(|error| snapd_error(path, error))?;
 
-        let text = Zeroizing::new(generated.recovery_key);
+        let text = Zeroizing::new(generated_key.recovery_key);
         let key = RecoveryKey::parse(ProtectorKind::SnapdRecoveryKey, &text)
             .map_err(|_| snapd_error(path, "it returned a recovery key of an unknown format"))?;
 
         let name = KeyName { id: ProtectorId::new(uuid::Uuid::new_v4()), version };
-        *self.snapd_pending.lock() = Some(PendingKey { id: name.id, snapd_id: generated.key_id });
+        *self.snapd_pending.lock() =
+            Some(PendingKey { id: name.id, snapd_id: generated_key.key_id });
         Ok(NewKey { name, key, package: None })
     }
 
@@ -219,26 +237,33 @@ impl Luks2 {
         name: KeyName,
     ) -> Result<(), VolumeError> {
         let path = &volume.disk.path;
-        let unusable = || VolumeError::VerificationFailed { id: name.id, path: path.clone() };
-        let pending = self.snapd_pending.lock().clone().filter(|key| key.id == name.id);
-        let key_id = pending.ok_or_else(unusable)?.snapd_id;
+        let verification_error =
+            || VolumeError::VerificationFailed { id: name.id, path: path.clone() };
+        let key_id = self
+            .snapd_pending
+            .lock()
+            .clone()
+            .filter(|key| key.id == name.id)
+            .ok_or_else(verification_error)?
+            .snapd_id;
 
-        let exists = agent_slot(&volume.metadata).is_some();
-        let install = api::install(&self.options.snapd_socket, &key_id, SLOT_NAME, exists);
+        let slot_exists = agent_slot(&volume.metadata).is_some();
+        let install = api::install(&self.options.snapd_socket, &key_id, SLOT_NAME, slot_exists);
         match self.with_timeout(install).await {
-            Err(SnapdError::InvalidKey) => return Err(unusable()),
+            Err(SnapdError::InvalidKey) => return Err(verification_error()),
             other => other.map_err(|error| snapd_error(path, error))?,
         }
 
         let metadata = self.tool.metadata(path).await?;
-        let slot = agent_slot(&metadata).ok_or_else(unusable)?;
+        let slot = agent_slot(&metadata).ok_or_else(verification_error)?;
         let record =
             SlotRecord { key_id: name.id, version: name.version, salt: metadata.salt(slot) };
 
         let file = self.slot_record();
-        create_private_dir(holdfast_core::fs::parent(file.path()))
-            .and_then(|()| file.write(&record))
-            .map_err(|error| VolumeError::io(file.path().display().to_string(), error))
+        let io_error =
+            |error: std::io::Error| VolumeError::io(file.path().display().to_string(), error);
+        create_private_dir(holdfast_core::fs::parent(file.path())).map_err(io_error)?;
+        file.write(&record).map_err(io_error)
     }
 
     /// Has snapd check that the key in the agent's slot unlocks all system volumes.
@@ -267,9 +292,9 @@ impl Luks2 {
         volume: &Luks2Volume,
         id: ProtectorId,
     ) -> Result<Fingerprint, VolumeError> {
-        match self.snapd_key(&volume.metadata)?.filter(|(name, _)| name.id == id) {
-            Some((_, slot)) => self.fingerprint_slot(volume, slot).await,
-            None => Err(VolumeError::VerificationFailed { id, path: volume.disk.path.clone() }),
+        match self.snapd_key(&volume.metadata)? {
+            Some(key) if key.name.id == id => self.fingerprint_slot(volume, key.slot).await,
+            _ => Err(VolumeError::VerificationFailed { id, path: volume.disk.path.clone() }),
         }
     }
 }

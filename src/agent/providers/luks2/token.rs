@@ -11,7 +11,8 @@ use super::metadata::{Keyslot, Token};
 use crate::volume::KeyName;
 
 /// The token type of a recovery key. It is systemd's own type, so that systemd's programs recognise
-/// the slot. They would treat two tokens for one slot as a conflict.
+/// the slot. The agent adds no second token of its own type, because those programs treat two
+/// tokens for one slot as a conflict.
 pub(super) const RECOVERY_TYPE: &str = "systemd-recovery";
 /// The token type of the agent's admin key, which is never escrowed and has no version.
 const ADMIN_TYPE: &str = "holdfast-admin";
@@ -24,9 +25,9 @@ pub(super) const MAX_TOKEN_BYTES: usize = 144;
 /// The PBKDF2 hash of the agent's slots. It is the only hash that `grub-install` embeds for LUKS2,
 /// and GRUB refuses the key of a slot with any other.
 pub(super) const PBKDF_HASH: &str = "sha256";
-/// Minimum iteration count of the agent's slots. A recovery key has 256 bits, so no key derivation
-/// makes it harder to guess. systemd-cryptenroll creates its own slots with 1000, the minimum that
-/// LUKS2 allows.
+/// Minimum iteration count of the agent's slots. A low count is safe, because a recovery key has
+/// 256 bits and no key derivation makes it harder to guess. The value is one above 1000, which is
+/// the minimum that LUKS2 allows and the count of systemd-cryptenroll's own slots.
 const MIN_ITERATIONS: u32 = 1001;
 /// Prefix of the label of a header that the agent has created.
 const LABEL_PREFIX: &str = "hf:";
@@ -36,8 +37,8 @@ const LABEL_PREFIX: &str = "hf:";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct OwnToken {
     pub(super) name: KeyName,
-    /// The salt of an externally changed slot that this key has since been verified to unlock. It
-    /// substitutes for the marker.
+    /// The salt of a slot that was changed externally, and that this key was afterwards verified to
+    /// unlock. The salt then identifies the slot in place of the marker.
     pub(super) salt: Option<String>,
 }
 
@@ -91,10 +92,11 @@ impl OwnToken {
     }
 }
 
-/// Returns the marker: the iteration count of this key's slot. It distinguishes the agent's slots
-/// from other slots when nothing else does: after the agent exited between adding the key and
-/// binding the token, or after the key was changed.
+/// Returns the marker of a key: an iteration count for its slot that is derived from the key's id.
+/// The marker identifies the slot where the token cannot: after the agent exited between adding the
+/// key and binding the token, or after the key was changed.
 pub(super) fn marker_iterations(id: ProtectorId) -> u32 {
+    // The last 17 bits of the id are added to the minimum.
     let [.., a, b, c] = *id.as_bytes();
     MIN_ITERATIONS.saturating_add(u32::from_be_bytes([0, a & 1, b, c]))
 }
@@ -108,8 +110,8 @@ pub(super) fn has_marker(slot: &Keyslot, id: ProtectorId) -> bool {
     })
 }
 
-/// Returns the label for a header whose only key is this one. A header accepts no token while the
-/// volume is being encrypted.
+/// Returns the label that names the only key of a new header. A label is needed because a header
+/// accepts no token while the volume is being encrypted.
 pub(super) fn label(name: KeyName) -> String {
     format!("{LABEL_PREFIX}{}:{}", name.id.uuid().simple(), name.version)
 }

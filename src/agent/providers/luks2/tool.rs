@@ -80,15 +80,18 @@ fn words<const N: usize>(words: [&str; N]) -> Vec<OsString> {
     words.iter().map(OsString::from).collect()
 }
 
-fn add<const N: usize>(args: &mut Vec<OsString>, more: [OsString; N]) {
+fn push_args<const N: usize>(args: &mut Vec<OsString>, more: [OsString; N]) {
     args.extend(more);
 }
 
 /// Returns the arguments with which cryptsetup unlocks through the token that `unlock` refers to;
 /// `None` for any other secret.
 fn token_args(unlock: &UnlockSecret) -> Option<Vec<OsString>> {
-    let number =
-        unlock.expose_secret().first().filter(|_| unlock.origin() == UnlockOrigin::Token)?;
+    if unlock.origin() != UnlockOrigin::Token {
+        return None;
+    }
+
+    let number = unlock.expose_secret().first()?;
     Some(words(["--token-only", "--token-id", &number.to_string()]))
 }
 
@@ -100,29 +103,28 @@ impl Cryptsetup {
     /// Checks that cryptsetup can be started and is recent enough. Only a successful check is
     /// cached.
     pub(super) async fn check(&self) -> Result<(), VolumeError> {
-        let check = || async {
-            let answer = self.query("print its version", &words(["--version"])).await?;
-            let text = String::from_utf8_lossy(&answer.output).into_owned();
-            let Some((version_text, version)) = version(&text).filter(|_| answer.code == 0) else {
-                let reason = "it printed no version".to_owned();
-                return Err(VolumeError::UnexpectedToolOutput {
-                    operation: "print its version",
-                    reason,
-                });
-            };
+        self.checked.get_or_try_init(|| self.check_version()).await?;
+        Ok(())
+    }
 
-            if version < MIN_VERSION {
-                let path = self.options.program.clone();
-                return Err(VolumeError::ToolTooOld {
-                    path,
-                    version: version_text,
-                    needed: MIN_VERSION_TEXT,
-                });
-            }
-            Ok(())
+    /// Asks cryptsetup for its version, and fails if that is too old.
+    async fn check_version(&self) -> Result<(), VolumeError> {
+        let operation = "print its version";
+        let answer = self.query(operation, &words(["--version"])).await?;
+        let text = String::from_utf8_lossy(&answer.output);
+        let (0, Some((version_text, version))) = (answer.code, parse_version(&text)) else {
+            let reason = "it printed no version".to_owned();
+            return Err(VolumeError::UnexpectedToolOutput { operation, reason });
         };
 
-        self.checked.get_or_try_init(check).await?;
+        if version < MIN_VERSION {
+            let path = self.options.program.clone();
+            return Err(VolumeError::ToolTooOld {
+                path,
+                version: version_text,
+                needed: MIN_VERSION_TEXT,
+            });
+        }
         Ok(())
     }
 
@@ -138,8 +140,9 @@ impl Cryptsetup {
             .map_err(|reason| VolumeError::UnexpectedToolOutput { operation, reason })
     }
 
-    /// Tests a key both against its own slot and as a user at a prompt would. An explicitly named
-    /// slot is tried regardless of its priority, even if a normal unlock would ignore it.
+    /// Tests a key twice: against its own slot, and without naming a slot, as a prompt would. The
+    /// second test is needed because a named slot is tried even if its priority makes a normal
+    /// unlock ignore it.
     pub(super) async fn test_key(
         &self,
         path: &Path,
@@ -161,7 +164,7 @@ impl Cryptsetup {
             return self.test_secret(path, None, unlock.expose_secret()).await;
         };
         let args = [words(["open", "-q", "--test-passphrase"]), token, vec![path.into()]].concat();
-        self.call_checked("try the token", path, args, &[]).await.map(drop)
+        self.call_checked("try the token", path, args, &[]).await
     }
 
     /// Tests a secret against the given slot, or against any slot.
@@ -174,11 +177,33 @@ impl Cryptsetup {
         let mut args = words(["open", "-q", "--test-passphrase", "--key-file", "-"]);
         args.extend(words(["--disable-external-tokens", "--token-type", NO_TOKEN]));
         if let Some(slot) = slot {
-            add(&mut args, ["--key-slot".into(), slot.to_string().into()]);
+            push_args(&mut args, ["--key-slot".into(), slot.to_string().into()]);
         }
         args.push(path.into());
 
-        self.call_checked("try the key", path, args, secret).await.map(drop)
+        self.call_checked("try the key", path, args, secret).await
+    }
+
+    /// Writes a token under a number that is not in use.
+    pub(super) async fn add_token(
+        &self,
+        path: &Path,
+        number: u8,
+        json: &serde_json::Value,
+    ) -> Result<(), VolumeError> {
+        let replace = false;
+        self.write_token(path, number, json, replace).await
+    }
+
+    /// Overwrites the token with this number.
+    pub(super) async fn replace_token(
+        &self,
+        path: &Path,
+        number: u8,
+        json: &serde_json::Value,
+    ) -> Result<(), VolumeError> {
+        let replace = true;
+        self.write_token(path, number, json, replace).await
     }
 
     /// Writes a token into the LUKS2 header, or replaces an existing token.
@@ -197,28 +222,29 @@ impl Cryptsetup {
         args.push(path.into());
 
         let json = json.to_string();
-        self.call_checked("write a token", path, args, json.as_bytes()).await.map(drop)
+        self.call_checked("write a token", path, args, json.as_bytes()).await
     }
 
-    /// Gives a slot priority over the others. cryptsetup stops at the first slot for which there is
-    /// not enough memory, and the agent's slots need none.
+    /// Gives a slot priority over the others. The agent's slots must be tried first, because
+    /// cryptsetup gives up at the first slot for which there is not enough memory, whereas the
+    /// agent's slots need hardly any.
     pub(super) async fn prefer_slot(&self, path: &Path, slot: u8) -> Result<(), VolumeError> {
         let mut args = words(["config", "-q", "--priority", "prefer", "--key-slot"]);
-        add(&mut args, [slot.to_string().into(), path.into()]);
-        self.call_checked("prefer a key slot", path, args, &[]).await.map(drop)
+        push_args(&mut args, [slot.to_string().into(), path.into()]);
+        self.call_checked("prefer a key slot", path, args, &[]).await
     }
 
     pub(super) async fn remove_token(&self, path: &Path, number: u8) -> Result<(), VolumeError> {
         let mut args = words(["token", "remove", "--token-id"]);
-        add(&mut args, [number.to_string().into(), path.into()]);
-        self.call_checked("remove a token", path, args, &[]).await.map(drop)
+        push_args(&mut args, [number.to_string().into(), path.into()]);
+        self.call_checked("remove a token", path, args, &[]).await
     }
 
     /// Sets the header's subsystem label.
     pub(super) async fn set_subsystem(&self, path: &Path, label: &str) -> Result<(), VolumeError> {
         let mut args = words(["config", "-q", "--subsystem", label]);
         args.push(path.into());
-        self.call_checked("label the header", path, args, &[]).await.map(drop)
+        self.call_checked("label the header", path, args, &[]).await
     }
 
     /// Creates the header of an unencrypted volume, with this key in slot 0. No data is encrypted
@@ -233,10 +259,13 @@ impl Cryptsetup {
         let mut args = words(["reencrypt", "-q", "--encrypt", "--init-only", "--type", "luks2"]);
         args.extend(words(["--cipher", CIPHER, "--key-size", KEY_BITS, "--key-file", "-"]));
         args.extend(words(["--pbkdf", "pbkdf2", "--hash", PBKDF_HASH, "--key-slot", "0"]));
-        add(&mut args, ["--pbkdf-force-iterations".into(), header.iterations.to_string().into()]);
-        add(&mut args, ["--reduce-device-size".into(), REDUCE_BYTES.to_string().into()]);
-        add(&mut args, ["--uuid".into(), header.volume.to_string().into()]);
-        add(&mut args, ["--subsystem".into(), header.subsystem.into(), path.into()]);
+        push_args(
+            &mut args,
+            ["--pbkdf-force-iterations".into(), header.iterations.to_string().into()],
+        );
+        push_args(&mut args, ["--reduce-device-size".into(), REDUCE_BYTES.to_string().into()]);
+        push_args(&mut args, ["--uuid".into(), header.volume.to_string().into()]);
+        push_args(&mut args, ["--subsystem".into(), header.subsystem.into(), path.into()]);
 
         let key = key.expose_secret().as_bytes();
         let answer = self.call(operation, &args, key, Some(header.directory)).await?;
@@ -252,7 +281,7 @@ impl Cryptsetup {
     ) -> Result<(), VolumeError> {
         let mut args = words(["repair", "-q", "--key-file", "-"]);
         args.push(path.into());
-        self.call_checked("repair the header", path, args, unlock.expose_secret()).await.map(drop)
+        self.call_checked("repair the header", path, args, unlock.expose_secret()).await
     }
 
     /// Waits for an encryption that an earlier agent started and that is still running.
@@ -261,24 +290,24 @@ impl Cryptsetup {
         volume: VolumeId,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<(), VolumeError> {
-        let log = self.log(volume);
+        let log = self.log_path(volume);
         let stall = self.options.stall_timeout;
-        let waited =
-            detached::wait_for_earlier(&log, stall, &|line| report_progress(line, progress)).await;
-        waited.map_err(|error| match error {
-            RunError::TimedOut => VolumeError::EarlierEncryptionStalled { after: stall },
-            error => self.failed(ENCRYPT, stall, error),
-        })
+        detached::wait_for_earlier(&log, stall, &|line| report_progress(line, progress))
+            .await
+            .map_err(|error| match error {
+                RunError::TimedOut => VolumeError::EarlierEncryptionStalled { after: stall },
+                error => self.to_volume_error(ENCRYPT, stall, error),
+            })
     }
 
     /// Returns true if cryptsetup is encrypting the volume for this agent or an earlier one.
     pub(super) fn is_encrypting(&self, volume: VolumeId) -> Result<bool, VolumeError> {
-        let log = self.log(volume);
+        let log = self.log_path(volume);
         detached::is_locked(&log).map_err(|error| VolumeError::io(log.display().to_string(), error))
     }
 
     /// Returns the file to which cryptsetup writes its progress.
-    fn log(&self, volume: VolumeId) -> PathBuf {
+    fn log_path(&self, volume: VolumeId) -> PathBuf {
         self.options.run_dir.join(format!("encrypt-{volume}.log"))
     }
 
@@ -295,7 +324,8 @@ impl Cryptsetup {
         let mut args = words(["reencrypt", "-q", "--resume-only", "--key-file", "-"]);
         args.extend(words(["--progress-json", "--progress-frequency", "1"]));
         if is_file {
-            // cryptsetup cannot tell whether a file is in use; the caller has checked that.
+            // cryptsetup cannot tell whether a file is in use, so it needs this flag. The caller
+            // has checked that the file is not in use.
             args.push("--force-offline-reencrypt".into());
         }
         args.push(path.into());
@@ -310,9 +340,11 @@ impl Cryptsetup {
         };
 
         let answer =
-            detached::run(&call, &self.log(volume), &|line| report_progress(line, progress)).await;
-        let answer =
-            answer.map_err(|error| self.failed(ENCRYPT, self.options.stall_timeout, error))?;
+            detached::run(&call, &self.log_path(volume), &|line| report_progress(line, progress))
+                .await
+                .map_err(|error| {
+                    self.to_volume_error(ENCRYPT, self.options.stall_timeout, error)
+                })?;
         check_exit_code(ENCRYPT, path, &answer)
     }
 
@@ -320,11 +352,11 @@ impl Cryptsetup {
     pub(super) async fn restore_header(
         &self,
         path: &Path,
-        saved: &Path,
+        backup_file: &Path,
     ) -> Result<(), VolumeError> {
         let mut args = words(["luksHeaderRestore", "-q", "--header-backup-file"]);
-        add(&mut args, [saved.into(), path.into()]);
-        self.call_checked("restore the header", path, args, &[]).await.map(drop)
+        push_args(&mut args, [backup_file.into(), path.into()]);
+        self.call_checked("restore the header", path, args, &[]).await
     }
 
     /// Runs an action that derives no key and changes nothing. Its timeout is short, because every
@@ -338,7 +370,7 @@ impl Cryptsetup {
         let deadline = self.options.deadline.min(IO_TIMEOUT);
         let call =
             Call { program, args, input: &[], file: None, directory: Path::new("/"), deadline };
-        run::run(&call).await.map_err(|error| self.failed(operation, deadline, error))
+        run::run(&call).await.map_err(|error| self.to_volume_error(operation, deadline, error))
     }
 
     async fn call_checked(
@@ -347,10 +379,9 @@ impl Cryptsetup {
         path: &Path,
         args: Vec<OsString>,
         input: &[u8],
-    ) -> Result<ProcessOutput, VolumeError> {
+    ) -> Result<(), VolumeError> {
         let answer = self.call(operation, &args, input, None).await?;
-        check_exit_code(operation, path, &answer)?;
-        Ok(answer)
+        check_exit_code(operation, path, &answer)
     }
 
     async fn call(
@@ -365,11 +396,15 @@ impl Cryptsetup {
         let directory = directory.unwrap_or_else(|| Path::new("/"));
         let call = Call { program, args, input, file: None, directory, deadline };
 
-        let answer = run::run(&call).await;
-        answer.map_err(|error| self.failed(operation, deadline, error))
+        run::run(&call).await.map_err(|error| self.to_volume_error(operation, deadline, error))
     }
 
-    fn failed(&self, operation: &'static str, after: Duration, error: RunError) -> VolumeError {
+    fn to_volume_error(
+        &self,
+        operation: &'static str,
+        after: Duration,
+        error: RunError,
+    ) -> VolumeError {
         match error {
             RunError::Start(source) => {
                 VolumeError::ToolMissing { path: self.options.program.clone(), source }
@@ -396,26 +431,29 @@ fn check_exit_code(
     path: &Path,
     answer: &ProcessOutput,
 ) -> Result<(), VolumeError> {
-    let path = || PathBuf::from(path);
+    let owned_path = || PathBuf::from(path);
     match answer.code {
         0 => Ok(()),
-        2 => Err(VolumeError::WrongSecret { path: path() }),
+        2 => Err(VolumeError::WrongSecret { path: owned_path() }),
         3 => Err(VolumeError::OutOfMemory { operation }),
-        4 => Err(VolumeError::Unreachable { path: path() }),
-        5 => Err(VolumeError::Busy { path: path() }),
+        4 => Err(VolumeError::Unreachable { path: owned_path() }),
+        5 => Err(VolumeError::Busy { path: owned_path() }),
         code => Err(VolumeError::ToolFailed { operation, code, stderr: answer.stderr.clone() }),
     }
 }
 
 /// Parses the version from `cryptsetup 2.6.1 flags: ...`, as text and as numbers.
-fn version(text: &str) -> Option<(String, Version)> {
+fn parse_version(text: &str) -> Option<(String, Version)> {
     let mut words = text.split_whitespace();
-    let version = (words.next()? == "cryptsetup").then(|| words.next()).flatten()?;
+    if words.next()? != "cryptsetup" {
+        return None;
+    }
+    let version_text = words.next()?;
 
-    let mut numbers = version.split(['.', '-']);
-    let mut number = || numbers.next()?.parse::<u32>().ok();
-    let parsed = Version { major: number()?, minor: number()? };
-    Some((version.chars().take(20).collect(), parsed))
+    let mut numbers = version_text.split(['.', '-']);
+    let major = numbers.next()?.parse().ok()?;
+    let minor = numbers.next()?.parse().ok()?;
+    Some((version_text.chars().take(20).collect(), Version { major, minor }))
 }
 
 #[cfg(test)]
@@ -424,7 +462,7 @@ mod tests {
 
     #[test]
     fn version_is_parsed_strictly() {
-        let read = |text| version(text).map(|(_, parsed)| (parsed.major, parsed.minor));
+        let read = |text| parse_version(text).map(|(_, parsed)| (parsed.major, parsed.minor));
 
         assert_eq!(read("cryptsetup 2.6.1 flags: UDEV BLKID\n"), Some((2, 6)));
         assert_eq!(read("cryptsetup 2.7.0-rc1"), Some((2, 7)));

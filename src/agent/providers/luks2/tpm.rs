@@ -33,7 +33,18 @@ const MAX_TPM_TOKEN_BYTES: usize = 2048;
 /// The number of digits of a new PIN, as the prompt states it.
 const PIN_DIGITS: std::ops::RangeInclusive<usize> = 6..=20;
 
-fn failed(path: &Path, reason: impl ToString) -> VolumeError {
+/// A volume with the test results of its TPM enrolments.
+struct TestedVolume {
+    volume: Luks2Volume,
+    slots: Vec<TpmSlot>,
+}
+
+/// Returns true if a new PIN consists of an allowed number of digits.
+fn is_valid_pin(pin: &[u8]) -> bool {
+    PIN_DIGITS.contains(&pin.len()) && pin.iter().all(u8::is_ascii_digit)
+}
+
+fn tpm_error(path: &Path, reason: impl ToString) -> VolumeError {
     VolumeError::Tpm { path: path.to_owned(), reason: reason.to_string() }
 }
 
@@ -43,7 +54,8 @@ impl Luks2 {
         path: &Path,
         unlock: &UnlockSecret,
     ) -> Result<(), VolumeError> {
-        self.cryptenroll(&self.read_volume(path).await?, unlock, vec![TPM2_PCRS.into()], None).await
+        let volume = self.read_volume(path).await?;
+        self.run_cryptenroll(&volume, unlock, vec![TPM2_PCRS.into()], None).await
     }
 
     /// Replaces the stale enrolments whose digest is `approved`. No stale slot is removed before
@@ -55,53 +67,61 @@ impl Luks2 {
         approved: u64,
         pin: Option<&Secret>,
     ) -> Result<(), VolumeError> {
-        let is_valid =
-            |pin: &[u8]| PIN_DIGITS.contains(&pin.len()) && pin.iter().all(u8::is_ascii_digit);
-        if pin.is_some_and(|pin| !is_valid(pin.expose_secret())) {
+        if pin.is_some_and(|pin| !is_valid_pin(pin.expose_secret())) {
             return Err(VolumeError::InvalidPin(6));
         }
 
-        let (mut volume, mut slots) = self.approved_slots(path, approved).await?;
+        let mut state = self.read_approved_state(path, approved).await?;
         let is_stale = |tpm_slot: &&TpmSlot| tpm_slot.repairable_state().is_some();
-        while let Some(stale) =
-            slots.iter().filter(is_stale).find(|tpm_slot| !tpm_slot.is_superseded(&slots))
+
+        // Each round adds a successor for one stale enrolment that has none yet.
+        while let Some(stale) = state
+            .slots
+            .iter()
+            .filter(is_stale)
+            .find(|tpm_slot| !tpm_slot.is_superseded(&state.slots))
         {
-            let pin = match (stale.binding.has_pin, pin) {
-                (true, None) => return Err(failed(path, "the user has to choose a PIN")),
-                (has_pin, pin) => pin.filter(|_| has_pin),
-            };
+            if stale.binding.has_pin && pin.is_none() {
+                return Err(tpm_error(path, "the user has to choose a PIN"));
+            }
+            let pin = if stale.binding.has_pin { pin } else { None };
 
-            self.hide_policies(&volume, &slots).await?;
-            self.enrol_like(&volume, unlock, &stale.binding, pin).await?;
+            self.hide_policies(&state.volume, &state.slots).await?;
+            self.enrol_like(&state.volume, unlock, &stale.binding, pin).await?;
 
-            let before = volume.metadata.opening_slots();
-            let tested = self.test_successor(path, approved, stale, &slots).await;
-            (volume, slots) = match tested {
-                Ok(tested) => tested,
+            let old_slots = state.volume.metadata.opening_slots();
+            let outcome = self.test_successor(path, approved, stale, &state.slots).await;
+            state = match outcome {
+                Ok(new_state) => new_state,
                 Err(error) => {
-                    let current = self.tpm_slots(&self.read_volume(path).await?.metadata).await;
-                    let added = current.iter().filter(|tpm_slot| !before.contains(&tpm_slot.slot));
-                    self.remove_tpm_slots(path, added.collect()).await?;
+                    // Roll back this round by removing the TPM slots that it has added.
+                    let volume = self.read_volume(path).await?;
+                    let current_slots = self.tpm_slots(&volume.metadata).await;
+                    let added_slots = current_slots
+                        .iter()
+                        .filter(|tpm_slot| !old_slots.contains(&tpm_slot.slot))
+                        .collect();
+                    self.remove_tpm_slots(path, added_slots).await?;
                     return Err(error);
                 }
             };
         }
 
-        self.remove_tpm_slots(path, slots.iter().filter(is_stale).collect()).await
+        self.remove_tpm_slots(path, state.slots.iter().filter(is_stale).collect()).await
     }
 
     /// Reads a volume and tests its enrolments. Fails unless their state is the approved one.
-    async fn approved_slots(
+    async fn read_approved_state(
         &self,
         path: &Path,
         approved: u64,
-    ) -> Result<(Luks2Volume, Vec<TpmSlot>), VolumeError> {
+    ) -> Result<TestedVolume, VolumeError> {
         let volume = self.read_volume(path).await?;
         let slots = self.tpm_slots(&volume.metadata).await;
         if stale_digest(slots.iter().filter_map(TpmSlot::repairable_state)) != Some(approved) {
-            return Err(failed(path, "its state has changed since the enrolment was requested"));
+            return Err(tpm_error(path, "its state has changed since the enrolment was requested"));
         }
-        Ok((volume, slots))
+        Ok(TestedVolume { volume, slots })
     }
 
     /// Tests the slot that was just added for `stale`. systemd-cryptenroll has already unsealed its
@@ -111,56 +131,62 @@ impl Luks2 {
         path: &Path,
         approved: u64,
         stale: &TpmSlot,
-        before: &[TpmSlot],
-    ) -> Result<(Luks2Volume, Vec<TpmSlot>), VolumeError> {
-        let (volume, slots) = self.approved_slots(path, approved).await?;
-        let new = slots.iter().find(|tpm_slot| before.iter().all(|old| old.slot != tpm_slot.slot));
-        let new = new.ok_or_else(|| failed(path, "systemd-cryptenroll added no key slot"))?;
+        old_slots: &[TpmSlot],
+    ) -> Result<TestedVolume, VolumeError> {
+        let state = self.read_approved_state(path, approved).await?;
+        let successor = state
+            .slots
+            .iter()
+            .find(|tpm_slot| old_slots.iter().all(|old| old.slot != tpm_slot.slot))
+            .ok_or_else(|| tpm_error(path, "systemd-cryptenroll added no key slot"))?;
 
-        if let Health::Untested(reason) = &new.health {
-            return Err(failed(path, format!("the new enrolment can't be tested: {reason}")));
+        if let Health::Untested(reason) = &successor.health {
+            return Err(tpm_error(path, format!("the new enrolment can't be tested: {reason}")));
         }
-        if !stale.is_superseded(std::slice::from_ref(new)) {
-            return Err(failed(path, "the new enrolment differs from the requested one"));
+        if !stale.is_superseded(std::slice::from_ref(successor)) {
+            return Err(tpm_error(path, "the new enrolment differs from the requested one"));
         }
 
-        // cryptsetup can use a token only through systemd's plugin, which may not be installed.
-        if !new.binding.has_pin
-            && let Ok(token) = UnlockSecret::new(UnlockOrigin::Token, Secret::new(vec![new.token]))
+        // The test below needs systemd's plugin for cryptsetup, which may not be installed.
+        // Therefore only a wrong secret counts as a failure.
+        if !successor.binding.has_pin
+            && let Ok(token) =
+                UnlockSecret::new(UnlockOrigin::Token, Secret::new(vec![successor.token]))
         {
             match self.tool.test_unlock(path, &token).await {
                 Ok(()) => {}
                 Err(VolumeError::WrongSecret { .. }) => {
-                    return Err(failed(path, "the new key slot does not unlock it"));
+                    return Err(tpm_error(path, "the new key slot does not unlock it"));
                 }
                 Err(error) => tracing::debug!(%error, "cryptsetup can't use the new TPM token"),
             }
         }
 
-        Ok((volume, slots))
+        Ok(state)
     }
 
-    /// Overwrites the policy digest in the tokens of another TPM. systemd-cryptenroll does nothing
-    /// if a token has the same digest, as it has after the TPM was cleared.
+    /// Overwrites the policy digest in the tokens that were sealed by another TPM.
+    /// systemd-cryptenroll adds no slot if an existing token has the same digest as the new one,
+    /// which is the case after the TPM was cleared.
     async fn hide_policies(
         &self,
         volume: &Luks2Volume,
         slots: &[TpmSlot],
     ) -> Result<(), VolumeError> {
-        let is_foreign = |tpm_slot: &&TpmSlot| {
-            matches!(tpm_slot.health, Health::Stale { is_other_tpm: true, .. })
-                && tpm_slot.repairable_state().is_some()
-        };
+        for tpm_slot in slots {
+            let is_other_tpm = matches!(tpm_slot.health, Health::Stale { is_other_tpm: true, .. });
+            if !is_other_tpm || tpm_slot.repairable_state().is_none() {
+                continue;
+            }
 
-        for foreign in slots.iter().filter(is_foreign) {
-            let Some(token) = volume.metadata.tokens().get(&foreign.token) else { continue };
+            let Some(token) = volume.metadata.tokens().get(&tpm_slot.token) else { continue };
             let mut json = token.rest.clone();
             json.insert("type".to_owned(), token.kind.clone().into());
-            json.insert("keyslots".to_owned(), vec![foreign.slot.to_string()].into());
+            json.insert("keyslots".to_owned(), vec![tpm_slot.slot.to_string()].into());
             json.insert(POLICY_FIELD.to_owned(), "f".repeat(64).into());
 
             let json = Value::Object(json);
-            self.tool.write_token(&volume.disk.path, foreign.token, &json, true).await?;
+            self.tool.replace_token(&volume.disk.path, tpm_slot.token, &json).await?;
         }
         Ok(())
     }
@@ -181,46 +207,47 @@ impl Luks2 {
         binding: &Binding,
         pin: Option<&Secret>,
     ) -> Result<(), VolumeError> {
-        let list = |pcrs| numbers(pcrs).map(|pcr| pcr.to_string()).collect::<Vec<_>>().join("+");
-        let mut policy: Vec<OsString> = vec![format!("--tpm2-pcrs={}", list(binding.pcrs)).into()];
+        let format_pcrs =
+            |pcrs| numbers(pcrs).map(|pcr| pcr.to_string()).collect::<Vec<_>>().join("+");
+        let mut policy: Vec<OsString> =
+            vec![format!("--tpm2-pcrs={}", format_pcrs(binding.pcrs)).into()];
 
+        // The temporary file is declared here, so that it exists until systemd-cryptenroll has run.
         let mut key_file = None;
-        if let Some((pcrs, key)) = &binding.signed {
+        if let Some(signed) = &binding.signed {
             let dir = &self.options.run_dir;
-            let write = || {
-                create_private_dir(dir)?;
-                let mut file = tempfile::NamedTempFile::new_in(dir)?;
-                file.write_all(key).map(|()| file)
-            };
-            let file =
-                write().map_err(|error| VolumeError::io(dir.display().to_string(), error))?;
+            let file = write_temporary_file(dir, &signed.key)
+                .map_err(|error| VolumeError::io(dir.display().to_string(), error))?;
 
-            policy.push(format!("--tpm2-public-key-pcrs={}", list(*pcrs)).into());
-            policy.extend(["--tpm2-public-key".into(), key_file.insert(file).path().into()]);
+            policy.push(format!("--tpm2-public-key-pcrs={}", format_pcrs(signed.pcrs)).into());
+            let file = key_file.insert(file);
+            policy.extend(["--tpm2-public-key".into(), file.path().into()]);
         }
 
-        policy.extend(pin.map(|_| "--tpm2-with-pin=yes".into()));
-        self.cryptenroll(volume, unlock, policy, pin).await
+        if pin.is_some() {
+            policy.push("--tpm2-with-pin=yes".into());
+        }
+        self.run_cryptenroll(volume, unlock, policy, pin).await
     }
 
-    async fn cryptenroll(
+    async fn run_cryptenroll(
         &self,
         volume: &Luks2Volume,
         unlock: &UnlockSecret,
         mut args: Vec<OsString>,
         pin: Option<&Secret>,
     ) -> Result<(), VolumeError> {
-        // If there is no space for its token, systemd-cryptenroll leaves behind the slot that it
-        // has just added, and another one on each attempt.
+        // Check for space first. Without space for its token, systemd-cryptenroll would leave the
+        // new slot behind, and add another one on each attempt.
         volume.find_placement(MAX_TPM_TOKEN_BYTES)?;
         let path = &volume.disk.path;
 
         // systemd-cryptenroll seeks in the key file, so it cannot be a pipe. Use a memfd instead.
-        let secret = in_memory(unlock.expose_secret());
-        let secret = secret.map_err(|error| VolumeError::io("a file in memory", error))?;
+        let secret = create_memory_file(unlock.expose_secret())
+            .map_err(|error| VolumeError::io("a file in memory", error))?;
 
-        // Refer to the file by the child's own descriptor, because other processes may not access
-        // the agent's descriptors.
+        // The key file is named by the child's own descriptor (its standard input), because other
+        // processes may not access the agent's descriptors.
         args.extend([
             "--unlock-key-file=/proc/self/fd/0".into(),
             format!("--tpm2-device={}", self.options.tpm2_device).into(),
@@ -232,12 +259,23 @@ impl Luks2 {
         let variable = pin.map(|pin| ("NEWPIN", pin.expose_secret()));
         let program = &self.options.cryptenroll;
         let deadline = self.options.deadline;
-        let result = Program { path: program, deadline }.run_on(&args, &secret, variable).await;
-        result.map(drop).map_err(|error| failed(path, error))
+        Program { path: program, deadline }
+            .run_on(&args, &secret, variable)
+            .await
+            .map_err(|error| tpm_error(path, error))?;
+        Ok(())
     }
 }
 
-fn in_memory(bytes: &[u8]) -> io::Result<File> {
+/// Writes a file in a private directory. The file is removed when it is dropped.
+fn write_temporary_file(dir: &Path, bytes: &[u8]) -> io::Result<tempfile::NamedTempFile> {
+    create_private_dir(dir)?;
+    let mut file = tempfile::NamedTempFile::new_in(dir)?;
+    file.write_all(bytes)?;
+    Ok(file)
+}
+
+fn create_memory_file(bytes: &[u8]) -> io::Result<File> {
     let mut file = File::from(rustix::fs::memfd_create("secret", MemfdFlags::CLOEXEC)?);
     file.write_all(bytes)?;
     Ok(file)

@@ -2,9 +2,9 @@
 //! supplied once, the TPM, and the agent's admin key.
 //!
 //! - A user's input ([`SystemUnlocks::supply`]) is held in memory, and discarded as soon as the
-//!   volume no longer needs it. Only while the volume is waiting for the servers is it also saved,
-//!   and only where an admin key could be: a user should not have to supply it twice because of an
-//!   outage.
+//!   volume no longer needs it. While the volume is waiting for the servers, the input is also
+//!   saved, so that an outage does not make the user supply it twice. It is saved only on machines
+//!   that could store an admin key.
 //! - The **admin key** is the agent's own key, in a separate slot on each volume. It lets the agent
 //!   rotate the recovery key without user interaction, and is stored as an encrypted systemd
 //!   credential.
@@ -107,26 +107,29 @@ impl SystemUnlocks {
             return Err(VolumeError::Tpm { path, reason });
         }
 
-        let content = ContentId::of(volume, self.credentials.deadline()).await?;
+        let content = ContentId::read(volume, self.credentials.deadline()).await?;
         let mut inputs = self.held.lock();
-        let held = inputs.entry(path).or_default();
-        if !held.is_for(&content) {
-            *held = HeldInput::default();
+        let held_input = inputs.entry(path).or_default();
+        if !held_input.is_for(&content) {
+            *held_input = HeldInput::default();
         }
 
-        // An encryption without progress may be rolled back, which restores content that cannot be
-        // read now.
+        // The present content is not recorded for an encryption without progress. That encryption
+        // may be rolled back, which restores the earlier content, whose identity cannot be read
+        // now.
         let may_change = matches!(volume.state, VolumeState::Encrypting(Progress { done: 0, .. }));
-        if !may_change && !held.contents.contains(&content) {
-            held.contents.push(content);
+        if !may_change && !held_input.contents.contains(&content) {
+            held_input.contents.push(content);
         }
 
-        held.tpm2 |= input.tpm2;
-        held.saved_for = None;
+        if input.tpm2 {
+            held_input.tpm2 = true;
+        }
+        held_input.saved_for = None;
         if let Some(secret) = input.secret {
-            match secret.recovery_key(ProtectorKind::Luks2RecoveryKey) {
-                Some(key) => held.recovery = Some(UnlockSecret::of_recovery_key(&key)),
-                None => held.secret = Some(secret),
+            match secret.parse_recovery_key(ProtectorKind::Luks2RecoveryKey) {
+                Some(key) => held_input.recovery = Some(UnlockSecret::of_recovery_key(&key)),
+                None => held_input.secret = Some(secret),
             }
         }
 
@@ -134,16 +137,19 @@ impl SystemUnlocks {
     }
 
     /// Returns the admin key's credential, if it is usable for this volume.
-    fn admin(&self, volume: &Volume, id: VolumeId) -> Option<Credential> {
-        let credential = self.credentials.find(Purpose::Admin, id).unwrap_or_else(|error| {
-            tracing::warn!(
-                path = %volume.path.display(),
-                %error,
-                event = "agent.admin_key_unreadable",
-                "the agent's own key is lost"
-            );
-            None
-        })?;
+    fn find_admin_credential(&self, volume: &Volume, id: VolumeId) -> Option<Credential> {
+        let credential = match self.credentials.find(Purpose::Admin, id) {
+            Ok(credential) => credential?,
+            Err(error) => {
+                tracing::warn!(
+                    path = %volume.path.display(),
+                    %error,
+                    event = "agent.admin_key_unreadable",
+                    "the agent's own key is lost"
+                );
+                return None;
+            }
+        };
 
         let is_lost = self.lost.lock().contains(&credential.name().id);
         (!is_lost).then_some(credential)
@@ -162,8 +168,9 @@ impl SystemUnlocks {
             Err(error) => error,
         };
 
-        // A TPM in lockout can refuse an old credential and still accept a new one, so the round
-        // trip proves nothing in that state.
+        // The key counts as lost only if a test value can be encrypted and decrypted while the key
+        // cannot. During a TPM lockout that test proves nothing, because the TPM can refuse an old
+        // credential and still accept a new one.
         let is_lockout = |error: &VolumeError| {
             matches!(error, VolumeError::Credential { is_tpm_lockout: true, .. })
         };
@@ -193,20 +200,25 @@ impl SystemUnlocks {
     /// Applies a function to the input that was supplied for a volume. For an unencrypted volume,
     /// this does not check that it is still the same volume.
     fn with_held<T>(&self, volume: &Volume, read: impl FnOnce(&HeldInput) -> T) -> Option<T> {
-        let is_for =
-            |held: &&HeldInput| volume.id.is_none_or(|id| held.is_for(&ContentId::Luks2(id)));
-        self.held.lock().get(&volume.path).filter(is_for).map(read)
+        self.held
+            .lock()
+            .get(&volume.path)
+            .filter(|held: &&HeldInput| {
+                volume.id.is_none_or(|id| held.is_for(&ContentId::Luks2(id)))
+            })
+            .map(read)
     }
 
-    /// Records that an unencrypted volume has this id from the start of its encryption, so that its
-    /// input applies to that id too.
+    /// Records the id that an unencrypted volume receives when its encryption starts, so that the
+    /// volume's input applies to that id too. Returns all content identities to which the input
+    /// applies.
     fn bind_to_id(&self, volume: &Volume, id: VolumeId) -> Vec<ContentId> {
         let mut inputs = self.held.lock();
-        let Some(held) = inputs.get_mut(&volume.path) else { return Vec::new() };
-        if !held.is_for(&ContentId::Luks2(id)) {
-            held.contents.push(ContentId::Luks2(id));
+        let Some(held_input) = inputs.get_mut(&volume.path) else { return Vec::new() };
+        if !held_input.is_for(&ContentId::Luks2(id)) {
+            held_input.contents.push(ContentId::Luks2(id));
         }
-        held.contents.clone()
+        held_input.contents.clone()
     }
 
     /// Loads the input that was saved for a volume before the agent started.
@@ -222,7 +234,7 @@ impl SystemUnlocks {
         let tpm2 = credential.behind == Some(SavedUnlockMethod::Tpm2);
         let secret = if tpm2 { None } else { Some(secret) };
 
-        let held = HeldInput {
+        let held_input = HeldInput {
             secret: secret
                 .and_then(|bytes| UnlockSecret::new(UnlockOrigin::Passphrase, bytes).ok()),
             recovery: None,
@@ -232,23 +244,24 @@ impl SystemUnlocks {
             saved_for: Some(id),
         };
 
-        self.held.lock().entry(volume.path.clone()).or_insert(held);
+        self.held.lock().entry(volume.path.clone()).or_insert(held_input);
         Ok(())
     }
 
     /// Returns a supplied secret that should unlock the volume now.
     fn supplied_secret(&self, volume: &Volume) -> Option<UnlockSecret> {
-        // Just after an encryption, the secret has not been added yet, and the volume has no other
-        // unlock method. An externally changed slot of the agent may contain the secret.
+        // The supplied passphrase or key file is offered only if a slot may hold it. Just after an
+        // encryption, the volume has no other unlock method, so the secret has not been added yet.
+        // An externally changed slot of the agent may hold the secret.
         let secret_unlocks = has_other_unlock_method(volume)
             || volume.changed_keys().next().is_some()
             || matches!(volume.state, VolumeState::Encrypting(_));
 
-        let find = |held: &HeldInput| {
-            let secret = held.secret.as_ref().filter(|_| secret_unlocks);
+        self.with_held(volume, |held| {
+            let secret = if secret_unlocks { held.secret.as_ref() } else { None };
             held.recovery.as_ref().or(secret).or(held.local.as_ref()).map(UnlockSecret::duplicate)
-        };
-        self.with_held(volume, find).flatten()
+        })
+        .flatten()
     }
 }
 
@@ -259,9 +272,10 @@ impl UnlockProvider for SystemUnlocks {
             return UnlockAvailability { admin, can_unlock: true, unlock_method_pending: false };
         }
 
-        let stored = self.admin(volume, id).map(|credential| credential.name().id);
-        let is_on_volume = stored.is_some_and(|key| volume.key_status(key).is_some());
-        let admin = match (stored, self.credentials.key_sources(Purpose::Admin)) {
+        let stored_key =
+            self.find_admin_credential(volume, id).map(|credential| credential.name().id);
+        let is_on_volume = stored_key.is_some_and(|key| volume.key_status(key).is_some());
+        let admin = match (stored_key, self.credentials.key_sources(Purpose::Admin)) {
             (Some(key), _) => AdminKeyStatus::Stored(key),
             (None, Ok(_)) => AdminKeyStatus::Possible,
             (None, Err(reason)) => AdminKeyStatus::Impossible(reason),
@@ -271,7 +285,7 @@ impl UnlockProvider for SystemUnlocks {
             admin,
             can_unlock: is_on_volume || self.supplied_secret(volume).is_some(),
             unlock_method_pending: self
-                .with_held(volume, |held| next(volume, held).is_some())
+                .with_held(volume, |held| next_unlock_method(volume, held).is_some())
                 .unwrap_or(false),
         }
     }
@@ -281,9 +295,10 @@ impl UnlockProvider for SystemUnlocks {
             return Ok(Some(UnlockSecret::placeholder()));
         }
 
-        let admin = volume.id.and_then(|id| self.admin(volume, id));
-        if let Some(credential) =
-            admin.filter(|credential| volume.key_status(credential.name().id).is_some())
+        if let Some(credential) = volume
+            .id
+            .and_then(|id| self.find_admin_credential(volume, id))
+            .filter(|credential| volume.key_status(credential.name().id).is_some())
         {
             match self.open_admin(volume, &credential).await {
                 Ok(Some(secret)) => {
@@ -302,23 +317,25 @@ impl UnlockProvider for SystemUnlocks {
         &self,
         volume: &Volume,
     ) -> Result<Option<RegularUnlock>, VolumeError> {
-        let Some(next) = pending_unlock_of(self, volume) else { return Ok(None) };
+        let Some(unlock_method) = pending_unlock_of(self, volume) else { return Ok(None) };
 
-        let content = ContentId::of(volume, self.credentials.deadline()).await?;
-        // Nothing is encrypted without a secret, so this check protects another disk that appears
-        // at the path.
-        match self.with_held(volume, |held| held.is_for(&content)) {
-            Some(true) => Ok(Some(next)),
-            Some(false) | None => Err(VolumeError::Replaced { path: volume.path.clone() }),
+        let content = ContentId::read(volume, self.credentials.deadline()).await?;
+        // Refuse the input if another disk has appeared at the path. That protects the other disk,
+        // because no volume is encrypted without a secret.
+        let is_same_volume = self.with_held(volume, |held| held.is_for(&content)).unwrap_or(false);
+        if !is_same_volume {
+            return Err(VolumeError::Replaced { path: volume.path.clone() });
         }
+        Ok(Some(unlock_method))
     }
 
     async fn admin_key(&self, volume: &Volume) -> Result<Option<SavedKey>, VolumeError> {
         let Some(id) = volume.id else { return Ok(None) };
-        if let Some(credential) = self.admin(volume, id) {
+        if let Some(credential) = self.find_admin_credential(volume, id) {
             let name = credential.name();
             if let Some(secret) = self.open_admin(volume, &credential).await? {
-                return read_key(secret.expose_secret()).map(|key| Some((name, key)));
+                let key = parse_recovery_key(secret.expose_secret())?;
+                return Ok(Some((name, key)));
             }
         }
 
@@ -352,11 +369,11 @@ impl UnlockProvider for SystemUnlocks {
             return Ok(false);
         }
 
-        // The recovery key is rotated afterwards, but a user's passphrase is not, so it is saved
-        // only where a long-lived key may be stored.
+        // The user's passphrase is saved with the key only where a long-lived key may be stored.
+        // Unlike the recovery key, the passphrase is not rotated afterwards.
         let may_store_long_term = self.credentials.key_sources(Purpose::Admin).is_ok();
         let text = key.expose_secret().as_bytes();
-        let (secret, behind) = match pending_unlock_of(self, volume) {
+        let (secret, unlock_method) = match pending_unlock_of(self, volume) {
             Some(RegularUnlock::Tpm) => {
                 (Zeroizing::new(text.to_vec()), Some(SavedUnlockMethod::Tpm2))
             }
@@ -372,7 +389,7 @@ impl UnlockProvider for SystemUnlocks {
             Some(RegularUnlock::Secret(_)) | None => (Zeroizing::new(text.to_vec()), None),
         };
 
-        let metadata = CredentialMetadata { behind, contents };
+        let metadata = CredentialMetadata { behind: unlock_method, contents };
         self.credentials.store(Purpose::InterimKey, id, name, &secret, metadata).await?;
         Ok(true)
     }
@@ -383,42 +400,49 @@ impl UnlockProvider for SystemUnlocks {
         id: VolumeId,
     ) -> Result<Option<SavedKey>, VolumeError> {
         let Some(credential) = self.credentials.find(Purpose::InterimKey, id)? else {
-            return self.load_saved_input(volume, id).await.map(|()| None);
+            self.load_saved_input(volume, id).await?;
+            return Ok(None);
         };
 
         let secret = self.credentials.open(Purpose::InterimKey, &credential).await?;
         let bytes = secret.expose_secret();
+
+        // `save_key` stores the recovery key, optionally followed by a newline and the user's
+        // secret.
         let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
         let (key, suffix) = bytes.split_at(end);
-        let key = read_key(key)?;
+        let key = parse_recovery_key(key)?;
 
         let mut inputs = self.held.lock();
-        let held = inputs.entry(volume.path.clone()).or_default();
-        if held.contents.is_empty() {
-            held.contents.clone_from(&credential.contents);
+        let held_input = inputs.entry(volume.path.clone()).or_default();
+        if held_input.contents.is_empty() {
+            held_input.contents.clone_from(&credential.contents);
         }
-        held.tpm2 |= credential.behind == Some(SavedUnlockMethod::Tpm2);
-        if credential.behind == Some(SavedUnlockMethod::Secret) && held.secret.is_none() {
+        if credential.behind == Some(SavedUnlockMethod::Tpm2) {
+            held_input.tpm2 = true;
+        }
+        if credential.behind == Some(SavedUnlockMethod::Secret) && held_input.secret.is_none() {
             let suffix = Secret::new(suffix.get(1..).unwrap_or_default().to_vec());
-            held.secret = UnlockSecret::new(UnlockOrigin::Passphrase, suffix).ok();
+            held_input.secret = UnlockSecret::new(UnlockOrigin::Passphrase, suffix).ok();
         }
 
         Ok(Some((credential.name(), key)))
     }
 
     async fn save_input(&self, volume: &Volume, id: VolumeId) -> Result<(), VolumeError> {
-        let read = |held: &HeldInput| {
-            let secret = held.secret.as_ref().map(UnlockSecret::duplicate);
-            let is_new = held.saved_for != Some(id) && (secret.is_some() || held.tpm2);
-            is_new.then(|| (secret, held.contents.clone()))
-        };
-        let Some((secret, contents)) = self.with_held(volume, read).flatten() else {
-            return Ok(());
-        };
+        let unsaved_input = self.with_held(volume, |held| {
+            let has_input = held.secret.is_some() || held.tpm2;
+            if !has_input || held.saved_for == Some(id) {
+                return None;
+            }
+            Some((held.secret.as_ref().map(UnlockSecret::duplicate), held.contents.clone()))
+        });
+        let Some((secret, contents)) = unsaved_input.flatten() else { return Ok(()) };
 
-        let behind =
+        let unlock_method =
             if secret.is_some() { SavedUnlockMethod::Secret } else { SavedUnlockMethod::Tpm2 };
-        // An empty secret cannot be encrypted, so use a placeholder.
+        // Input that only requests the TPM has no secret. A placeholder is stored, because an empty
+        // secret cannot be encrypted.
         let bytes = secret.as_ref().map_or(&b"-"[..], UnlockSecret::expose_secret);
         // A user's passphrase is saved only where a long-lived key may be stored.
         if bytes.len() > MAX_SAVED_SECRET_BYTES
@@ -429,7 +453,7 @@ impl UnlockProvider for SystemUnlocks {
 
         let name =
             KeyName { id: ProtectorId::new(uuid::Uuid::new_v4()), version: KeyVersion::NONE };
-        let metadata = CredentialMetadata { behind: Some(behind), contents };
+        let metadata = CredentialMetadata { behind: Some(unlock_method), contents };
         self.credentials.store(Purpose::UserInput, id, name, bytes, metadata).await?;
 
         if let Some(held) = self.held.lock().get_mut(&volume.path) {
@@ -464,23 +488,23 @@ impl UnlockProvider for SystemUnlocks {
         let Some(content) = volume.id.map(ContentId::Luks2) else { return };
 
         let mut inputs = self.held.lock();
-        let held = inputs.entry(volume.path.clone()).or_default();
-        if !held.contents.contains(&content) {
-            *held = HeldInput { contents: vec![content], ..HeldInput::default() };
+        let held_input = inputs.entry(volume.path.clone()).or_default();
+        if !held_input.contents.contains(&content) {
+            *held_input = HeldInput { contents: vec![content], ..HeldInput::default() };
         }
-        held.local = Some(secret);
+        held_input.local = Some(secret);
     }
 
     fn replace_secret(&self, volume: &Volume, secret: UnlockSecret) {
         if let Some(held) = self.held.lock().get_mut(&volume.path) {
-            // The saved copy on disk is now outdated.
+            // `saved_for` is cleared, because the copy on disk still holds the previous secret.
             held.secret = Some(secret);
             held.saved_for = None;
         }
     }
 
     fn mark_admin_key_lost(&self, volume: &Volume) {
-        if let Some(credential) = volume.id.and_then(|id| self.admin(volume, id)) {
+        if let Some(credential) = volume.id.and_then(|id| self.find_admin_credential(volume, id)) {
             self.lost.lock().insert(credential.name().id);
         }
     }
@@ -497,11 +521,11 @@ impl UnlockProvider for SystemUnlocks {
 }
 
 fn pending_unlock_of(unlocks: &SystemUnlocks, volume: &Volume) -> Option<RegularUnlock> {
-    unlocks.with_held(volume, |held| next(volume, held)).flatten()
+    unlocks.with_held(volume, |held| next_unlock_method(volume, held)).flatten()
 }
 
 /// Returns the regular unlock method that still has to be added to the volume.
-fn next(volume: &Volume, held: &HeldInput) -> Option<RegularUnlock> {
+fn next_unlock_method(volume: &Volume, held: &HeldInput) -> Option<RegularUnlock> {
     if !has_other_unlock_method(volume)
         && let Some(secret) = &held.secret
     {
@@ -516,7 +540,7 @@ fn has_other_unlock_method(volume: &Volume) -> bool {
     volume.protectors.iter().any(|protector| protector.is_regular())
 }
 
-fn read_key(text: &[u8]) -> Result<RecoveryKey, VolumeError> {
+fn parse_recovery_key(text: &[u8]) -> Result<RecoveryKey, VolumeError> {
     let text = std::str::from_utf8(text).unwrap_or_default();
     RecoveryKey::parse(ProtectorKind::Luks2RecoveryKey, text).map_err(|error| {
         let reason = error.to_string();

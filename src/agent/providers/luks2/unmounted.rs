@@ -1,4 +1,4 @@
-//! Finds data on a disk from which nothing is mounted, because a thief can read it all the same.
+//! Finds data on disks from which nothing is mounted, because a thief can read unmounted data too.
 //!
 //! The signatures and partition types come from `blkid`, which reads the disk and no cache.
 
@@ -25,49 +25,62 @@ const BOOT_PARTITION_TYPES: [&str; 7] = [
 const NOTHING_FOUND: i32 = 2;
 
 impl Luks2 {
-    /// Gives a volume without an id or a mount point a name in place of the mount point, so that it
-    /// is reported. An empty disk, a boot partition and a read-only image get none.
+    /// Names a volume that has neither an id nor a mount point. The name takes the place of the
+    /// mount point, so that the volume is reported. Empty disks, boot partitions and read-only
+    /// images are not named.
     pub(super) async fn name_unmounted_data(&self, disk: &Disk, volume: &mut Volume) {
         if !disk.is_unassessed || volume.id.is_some() {
             return;
         }
 
-        let tags = self.blkid(&disk.path).await;
-        let tag = |name: &str| {
-            let mut pairs = tags.as_deref().ok()?.lines().filter_map(|line| line.split_once('='));
-            pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
-        };
+        let tags = self.run_blkid(&disk.path).await;
+        let find_tag = |name: &str| tag_value(tags.as_deref().ok()?, name);
 
         let device = disk.path.file_name().unwrap_or_default().to_string_lossy();
-        // The partitions inside a logical volume, such as a virtual machine's, have no devices.
+        // The partitions inside a logical volume, such as a virtual machine's disk, have no devices
+        // of their own. The partition table therefore counts as the logical volume's content.
         let is_logical = device.starts_with("dm-") || device.starts_with("zd");
-        let content = tag("TYPE").or_else(|| tag("PTTYPE").filter(|_| is_logical));
+        let content = match find_tag("TYPE") {
+            None if is_logical => find_tag("PTTYPE"),
+            file_system => file_system,
+        };
         let is_boot =
-            tag("PART_ENTRY_TYPE").is_some_and(|kind| BOOT_PARTITION_TYPES.contains(&kind));
+            find_tag("PART_ENTRY_TYPE").is_some_and(|kind| BOOT_PARTITION_TYPES.contains(&kind));
 
         if matches!(volume.state, VolumeState::Plain { .. }) {
-            match (&tags, content.map(|name| (name, Signature::of(name)))) {
-                (Err(reason), _) => volume.state = VolumeState::Unknown(reason.clone()),
-                _ if is_boot && !disk.removable => return,
-                (_, None | Some((_, Signature::Image))) => return,
-                (_, Some((_, Signature::Plaintext))) => {}
-                (_, Some((name, Signature::Other))) => {
-                    volume.state = VolumeState::Unknown(format!(
-                        "it holds {name} data that is not in use, so the agent cannot tell whether \
-                         it is encrypted: activate it, erase it or exempt it"
-                    ));
+            if let Err(reason) = &tags {
+                volume.state = VolumeState::Unknown(reason.clone());
+            } else {
+                if is_boot && !disk.removable {
+                    return;
+                }
+
+                let Some(name) = content else { return };
+                match Signature::of(name) {
+                    Signature::Image => return,
+                    Signature::Plaintext => {}
+                    Signature::Other => {
+                        volume.state = VolumeState::Unknown(format!(
+                            "it holds {name} data that is not in use, so the agent cannot tell \
+                             whether it is encrypted: activate it, erase it or exempt it"
+                        ));
+                    }
                 }
             }
         }
 
-        // The volume's id derives from this name, and the kernel's name changes between boots.
-        let identity = tag("UUID").or_else(|| tag("PART_ENTRY_UUID")).unwrap_or(&device);
-        let name = [content, Some(identity)].into_iter().flatten().collect::<Vec<_>>();
-        volume.mount_points = vec![unmounted_name(&name.join(" "))];
+        // The volume's id is derived from this name, so a UUID is preferred to the kernel's device
+        // name, which changes between boots.
+        let identity = find_tag("UUID").or_else(|| find_tag("PART_ENTRY_UUID")).unwrap_or(&device);
+        let name = match content {
+            Some(content) => format!("{content} {identity}"),
+            None => identity.to_owned(),
+        };
+        volume.mount_points = vec![unmounted_name(&name)];
     }
 
     /// Returns the `NAME=value` lines that describe a device, or the reason for a failure.
-    async fn blkid(&self, device: &Path) -> Result<String, String> {
+    async fn run_blkid(&self, device: &Path) -> Result<String, String> {
         let program = self.options.kernel.program("blkid");
         let args = ["--probe".into(), "--output=export".into(), device.as_os_str().to_owned()];
         let directory = Path::new("/");
@@ -87,4 +100,13 @@ impl Luks2 {
         };
         Err(format!("blkid cannot tell whether the disk holds data: {reason}"))
     }
+}
+
+/// Returns the value of a tag in the output of `blkid`.
+fn tag_value<'a>(output: &'a str, name: &str) -> Option<&'a str> {
+    output
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .find(|(key, _)| *key == name)
+        .map(|(_, value)| value)
 }

@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::decisions::reconciler::{
     ReconcileError, Reconciler, ReconcilerOptions, ReconcilerParts, VolumeReport, WaitReason,
 };
-use crate::decisions::report::compliance;
+use crate::decisions::report::build_report;
 use crate::platform;
 use crate::platform::machine::{DeviceProfile, Machine};
 use crate::servers::ServerLink;
@@ -92,34 +92,31 @@ impl FleetDevice {
     /// Runs one session with the servers over a dedicated connection: delivers pending entries,
     /// gives the volume a new key if one is due, and sends a compliance report if `report` is set.
     pub async fn call(&mut self, report: bool) -> Result<(), FleetError> {
-        let outcome = self.round(report).await;
+        let outcome = self.run_round(report).await;
         self.link.disconnect();
         let reports = outcome?;
 
         if let Some(delivery_error) = self.reconciler.delivery_error() {
             return Err(FleetError::Pending(delivery_error.message.clone()));
         }
-        let waits =
-            |report: &&VolumeReport| !report.protected || report.waiting != WaitReason::Nothing;
-        match reports.iter().find(waits) {
+        let waiting_volume = reports
+            .iter()
+            .find(|report| !report.protected || report.waiting != WaitReason::Nothing);
+        match waiting_volume {
             Some(report) => Err(FleetError::Pending(report.summary())),
             None => Ok(()),
         }
     }
 
-    async fn round(&mut self, report: bool) -> Result<Vec<VolumeReport>, FleetError> {
+    async fn run_round(&mut self, report: bool) -> Result<Vec<VolumeReport>, FleetError> {
         let paths = [Path::new(PATH)];
         let reports = self.reconciler.round(&paths).await?;
         if !report || self.reconciler.delivery_error().is_some() {
             return Ok(reports);
         }
 
-        self.reconciler.put_report(compliance(
-            &self.profile,
-            &[],
-            &self.volume.discover().await?,
-            &reports,
-        ))?;
+        let volumes = self.volume.discover().await?;
+        self.reconciler.put_report(build_report(&self.profile, &[], &volumes, &reports))?;
         Ok(self.reconciler.round(&paths).await?)
     }
 }

@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::Agent;
+use super::reporting::Reconciled;
 use crate::decisions::reconciler::{ReconcileError, VolumeReport};
 use crate::decisions::status::{BindingSummary, Component};
 use crate::state::unlock_changes::Author;
@@ -31,7 +32,8 @@ use crate::{VolumeError, platform};
 const PASS_TIME_LIMIT: Duration = Duration::from_secs(60);
 /// Maximum number of steps for one volume in a pass. A replacement needs four.
 const MAX_STEPS: usize = 16;
-/// The backoff after a failed test, and that of the additional reports after a failed pass.
+/// The backoff after a failed test of a binding. It also spaces the extra reports after a failed
+/// pass.
 const RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(600), Duration::from_secs(6 * 3600));
 /// Timeout for connecting to a server's port for network unlock.
@@ -62,7 +64,7 @@ enum BindingError {
 /// The time of the next attempt, and the backoff for further failures.
 #[derive(Clone)]
 struct NextAttempt {
-    at: Instant,
+    due_at: Instant,
     backoff: Backoff,
 }
 
@@ -72,7 +74,8 @@ pub(super) struct SuppliedSecret {
     pub(super) secret: UnlockSecret,
 }
 
-/// The state of network unlock between rounds. Its loss only changes when the next test runs.
+/// The state of network unlock between rounds. It is not saved, because losing it only changes when
+/// the next test runs.
 #[derive(Default)]
 pub(super) struct BindingMemory {
     /// The orders at the end of the last pass. No step relies on them.
@@ -95,7 +98,7 @@ impl BindingMemory {
 
     /// Returns true if the round must send a report, to get the orders for a retry.
     pub(super) fn needs_report(&self) -> bool {
-        self.retry.as_ref().is_some_and(|retry| retry.at <= Instant::now())
+        self.retry.as_ref().is_some_and(|retry| retry.due_at <= Instant::now())
     }
 
     /// Makes the next pass repeat the failed tests.
@@ -117,9 +120,9 @@ struct Pass {
 /// The results of one pass. Each text is a sentence for the status.
 #[derive(Default)]
 struct PassOutcome {
-    /// The faults that a retry may end.
+    /// The faults that a retry may resolve.
     failures: Vec<String>,
-    /// The faults that only an administrator can end.
+    /// The faults that only an administrator can resolve.
     conflicts: Vec<String>,
     /// Why data volumes are not bound.
     notes: Vec<String>,
@@ -139,12 +142,17 @@ impl PassOutcome {
             return;
         }
 
+        if matches!(blocker, BindingBlocker::NotAllowed | BindingBlocker::Removable) {
+            return;
+        }
+
         let text = format!("{path} is not bound for network unlock, because {blocker}");
-        match blocker {
-            BindingBlocker::NotAllowed | BindingBlocker::Removable => {}
-            // The administrator and the machine both expect an unattended boot.
-            _ if volume.kind == VolumeKind::OperatingSystem => self.conflicts.push(text),
-            _ => self.notes.push(text),
+        if volume.kind == VolumeKind::OperatingSystem {
+            // An unbound system volume is a fault, not just a note, because both the policy and the
+            // machine's configuration expect an unattended boot.
+            self.conflicts.push(text);
+        } else {
+            self.notes.push(text);
         }
     }
 }
@@ -158,6 +166,12 @@ fn kept_binding_remark(blocker: BindingBlocker) -> String {
 struct VolumePlan<'a> {
     goal: BindingGoal<'a>,
     blocker: Option<BindingBlocker>,
+}
+
+/// The status of a binding, with the text that explains it.
+struct Assessment {
+    status: BindingStatus,
+    cause: String,
 }
 
 impl Pass {
@@ -174,26 +188,38 @@ async fn resolve_servers(addresses: &[String], problems: &mut Vec<String>) -> Ve
 
     let mut servers = Vec::new();
     for address in addresses {
-        let resolve = async {
-            let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-            let port = port.ok_or_else(|| "it has no port".to_owned())?;
-            let resolved =
-                net::resolve(net::host_of(address)).await.map_err(|error| error.to_string())?;
-            Ok::<_, String>(
-                resolved.iter().map(|socket| SocketAddr::new(socket.ip(), port)).collect(),
-            )
-        };
-        servers.push(resolve.await.unwrap_or_else(|reason| {
-            problems.push(format!("{address:?} can't be resolved: {reason}"));
-            Vec::new()
-        }));
+        match resolve_server(address).await {
+            Ok(sockets) => servers.push(sockets),
+            Err(reason) => {
+                problems.push(format!("{address:?} can't be resolved: {reason}"));
+                servers.push(Vec::new());
+            }
+        }
     }
 
     servers
 }
 
-/// Describes each server of a binding that accepts no connection. The test with clevis passes as
-/// long as one server answers.
+/// Resolves the `host:port` of one server.
+async fn resolve_server(address: &str) -> Result<Vec<SocketAddr>, String> {
+    let port: u16 = address
+        .rsplit_once(':')
+        .and_then(|(_, port)| port.parse().ok())
+        .ok_or_else(|| "it has no port".to_owned())?;
+    let sockets = net::resolve(net::host_of(address)).await.map_err(|error| error.to_string())?;
+    Ok(sockets.iter().map(|socket| SocketAddr::new(socket.ip(), port)).collect())
+}
+
+/// Returns the status entry of a listed binding; `None` if its volume is not among `volumes`.
+fn binding_summary(listed: &ListedBinding, volumes: &[Volume]) -> Option<BindingSummary> {
+    let path = volumes.iter().find(|volume| volume.id == Some(listed.volume))?.path.clone();
+    let binding_id = listed.id.to_string();
+    let cause = listed.cause.replace(char::is_control, " ");
+    Some(BindingSummary { path, binding_id, status: listed.status, cause })
+}
+
+/// Describes each server of a binding that accepts no connection. The test with clevis does not
+/// reveal these servers, because it passes as long as one server answers.
 async fn unreachable_servers(volume: &Volume, id: BindingId) -> Vec<String> {
     let urls = volume
         .bindings()
@@ -201,18 +227,21 @@ async fn unreachable_servers(volume: &Volume, id: BindingId) -> Vec<String> {
         .find(|binding| binding.id == id)
         .and_then(|binding| binding.urls.clone());
 
-    let mut failed = Vec::new();
+    let mut problems = Vec::new();
     for server in urls.map(|urls| urls.servers).unwrap_or_default() {
-        if !matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await, Ok(Ok(_))) {
-            failed.push(format!("the machine cannot reach {server}"));
+        let is_reachable =
+            matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await, Ok(Ok(_)));
+        if !is_reachable {
+            problems.push(format!("the machine cannot reach {server}"));
         }
     }
 
-    failed
+    problems
 }
 
-/// Returns true if the header has been read, accepts changes, and has a slot besides its bindings
-/// and the admin key, which may be stored on the volume itself.
+/// Returns true if the header has been read, accepts changes, and has a slot that is neither a
+/// binding nor the admin key. The admin key does not count, because it may be stored on the volume
+/// itself.
 fn is_changeable(volume: &Volume) -> bool {
     matches!(volume.state, VolumeState::Protected | VolumeState::Locked)
         && !volume.is_managed_by_snapd()
@@ -224,19 +253,20 @@ fn is_changeable(volume: &Volume) -> bool {
 }
 
 impl Agent {
-    /// Returns the volumes for a report, in which a binding counts as a foreign one unless marking
-    /// this device as lost revokes it. Until the first orders arrive, the token's URLs decide.
+    /// Returns the volumes for a report. A binding that would not be revoked by marking this device
+    /// as lost is reported as a foreign network protector: it names another device, or the servers'
+    /// orders do not list it. Until the first orders arrive, only the device in the token's URLs is
+    /// checked.
     pub(super) fn with_foreign_bindings(&self, discovered: &[Volume]) -> Vec<Volume> {
         let mut volumes = discovered.to_vec();
         let orders = self.bindings.last_orders.as_ref();
         for protector in volumes.iter_mut().flat_map(|volume| &mut volume.protectors) {
-            if let Some(binding) = protector.binding()
-                && let Some(urls) = &binding.urls
-                && (urls.device != self.profile.device.id
-                    || orders.is_some_and(|orders| {
-                        orders.bindings.iter().all(|listed| listed.id != binding.id)
-                    }))
-            {
+            let Some(binding) = protector.binding() else { continue };
+            let Some(urls) = &binding.urls else { continue };
+
+            let is_unlisted = orders
+                .is_some_and(|orders| orders.bindings.iter().all(|listed| listed.id != binding.id));
+            if urls.device != self.profile.device.id || is_unlisted {
                 protector.kind = ProtectorType::Network;
             }
         }
@@ -246,10 +276,7 @@ impl Agent {
 
     /// Reconciles the bindings of all volumes, if this round has received orders. Returns true if a
     /// header may have been changed.
-    pub(super) async fn reconcile_bindings(
-        &mut self,
-        reconciled: Option<&(Vec<VolumeReport>, Vec<Volume>)>,
-    ) -> bool {
+    pub(super) async fn reconcile_bindings(&mut self, reconciled: Option<&Reconciled>) -> bool {
         let orders = self.link.take_unlock_orders();
         let supplied = self.bindings.supplied.take();
         if !platform::Provider::HAS_NETWORK_UNLOCK {
@@ -257,7 +284,7 @@ impl Agent {
         }
 
         let orders = orders.filter(|orders| orders.device == self.profile.device.id);
-        let (Some(orders), Some((reports, volumes))) = (orders, reconciled) else {
+        let (Some(orders), Some(Reconciled { reports, volumes })) = (orders, reconciled) else {
             if self.bindings.needs_report() {
                 self.schedule_retry();
             }
@@ -282,17 +309,16 @@ impl Agent {
         }
 
         let faults = [failures, conflicts].concat();
-        self.fault(Component::NetworkUnlock, (!faults.is_empty()).then(|| faults.join("; ")));
+        let fault = if faults.is_empty() { None } else { Some(faults.join("; ")) };
+        self.set_fault(Component::NetworkUnlock, fault);
         self.status.lock().network_unlock_notes = notes;
 
-        let summary = |listed: &ListedBinding| {
-            let path = volumes.iter().find(|volume| volume.id == Some(listed.volume))?.path.clone();
-            let binding_id = listed.id.to_string();
-            let cause = listed.cause.replace(char::is_control, " ");
-            Some(BindingSummary { path, binding_id, status: listed.status, cause })
-        };
-        self.status.lock().network_unlock =
-            pass.orders.bindings.iter().filter_map(summary).collect();
+        self.status.lock().network_unlock = pass
+            .orders
+            .bindings
+            .iter()
+            .filter_map(|listed| binding_summary(listed, volumes))
+            .collect();
         self.bindings
             .tests
             .retain(|id, _| pass.orders.bindings.iter().any(|listed| listed.id == *id));
@@ -303,9 +329,9 @@ impl Agent {
     }
 
     fn schedule_retry(&mut self) {
-        let first = NextAttempt { at: Instant::now(), backoff: RETRY_BACKOFF };
-        let retry = self.bindings.retry.get_or_insert(first);
-        retry.at = Instant::now() + retry.backoff.next_delay();
+        let first_attempt = NextAttempt { due_at: Instant::now(), backoff: RETRY_BACKOFF };
+        let retry = self.bindings.retry.get_or_insert(first_attempt);
+        retry.due_at = Instant::now() + retry.backoff.next_delay();
     }
 
     /// Takes all possible steps, and records the results in the pass.
@@ -320,11 +346,14 @@ impl Agent {
         for volume in volumes.iter().filter(|volume| is_changeable(volume)) {
             let Some(id) = volume.id else { continue };
             let report = reports.iter().find(|report| report.volume_id == Some(id));
-            let present = volume.bindings();
-            let mut urls = present.iter().filter_map(|binding| binding.urls.as_ref());
+            let names_this_device = volume
+                .bindings()
+                .iter()
+                .filter_map(|binding| binding.urls.as_ref())
+                .any(|urls| urls.device == pass.orders.device);
             let is_own = report.is_some()
                 || pass.orders.of_volume(id).next().is_some()
-                || urls.any(|token| token.device == pass.orders.device) && !volume.is_foreign;
+                || (names_this_device && !volume.is_foreign);
             if !is_own {
                 continue;
             }
@@ -338,8 +367,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Returns the addresses of each server, of which a refused device has none; `None` if the
-    /// machine must have no binding.
+    /// Returns the addresses of each server. Returns an empty list if the servers do not allow this
+    /// device to bind, and `None` if the machine must have no binding at all.
     async fn servers_to_bind(
         &self,
         pass: &mut Pass,
@@ -348,14 +377,17 @@ impl Agent {
             return Ok(None);
         }
         if self.finder.hosts_server().await? {
-            pass.outcome.conflicts.extend(pass.orders.allowed.then(|| HOSTS_SERVER.to_owned()));
+            if pass.orders.allowed {
+                pass.outcome.conflicts.push(HOSTS_SERVER.to_owned());
+            }
             return Ok(None);
         }
         if !pass.orders.allowed {
             return Ok(Some(Vec::new()));
         }
 
-        Ok(Some(resolve_servers(&pass.orders.addresses, &mut pass.outcome.failures).await))
+        let servers = resolve_servers(&pass.orders.addresses, &mut pass.outcome.failures).await;
+        Ok(Some(servers))
     }
 
     /// Reconciles the bindings of a volume of this machine. `report` is `None` if the volume is not
@@ -383,21 +415,23 @@ impl Agent {
             Some(_) => BindingGoal::Bound(&[]),
         };
 
-        let present = volume.bindings();
-        let mut stepped = Ok(());
-        if next_step(id, &present, &pass.orders, goal).is_some() {
+        let bindings = volume.bindings();
+        let mut outcome = Ok(());
+        if next_step(id, &bindings, &pass.orders, goal).is_some() {
             let plan = VolumePlan { goal, blocker };
-            stepped = self.take_binding_steps(pass, &volume.path, id, plan).await;
+            outcome = self.take_binding_steps(pass, &volume.path, id, plan).await;
         }
 
         if let Some(blocker) = blocker {
-            let mut urls = present.iter().filter_map(|binding| binding.urls.as_ref());
-            let is_bound = pass.orders.of_volume(id).next().is_some()
-                || urls.any(|token| token.device != pass.orders.device);
+            let names_other_device = bindings
+                .iter()
+                .filter_map(|binding| binding.urls.as_ref())
+                .any(|urls| urls.device != pass.orders.device);
+            let is_bound = pass.orders.of_volume(id).next().is_some() || names_other_device;
             pass.outcome.record_blocker(volume, blocker, is_bound);
         }
 
-        stepped
+        outcome
     }
 
     async fn take_binding_steps(
@@ -426,9 +460,9 @@ impl Agent {
                         .begin_unlock_change(&volume, Change::RemoveBinding, Author::Agent)
                         .await?;
                     pass.outcome.has_changed = true;
-                    let removed = self.finder.remove_binding(path, binding).await;
+                    let outcome = self.finder.remove_binding(path, binding).await;
                     self.reconciler.finish_unlock_change(path).await;
-                    removed?;
+                    outcome?;
                     tracing::info!(
                         path = %path.display(),
                         %binding,
@@ -463,11 +497,13 @@ impl Agent {
         let urls = TokenUrls { device, servers };
         self.finder.check_binding_capacity(path, &urls).await?;
 
+        // The supplied secret is consumed only if it was supplied for this volume.
         let supplied = pass.supplied.take_if(|supplied| supplied.path == *path);
         let unlock = match (self.reconciler.unlock_secret(volume, id).await, supplied) {
             (Ok(secret), _) => secret,
             (Err(_), Some(SuppliedSecret { secret, .. })) => {
-                self.finder.test_secret(path, &secret).await.map(|()| secret)?
+                self.finder.test_secret(path, &secret).await?;
+                secret
             }
             (Err(error), None) => self.finder.find_local_secret(path).await?.ok_or(error)?,
         };
@@ -475,13 +511,16 @@ impl Agent {
         let key = self.link.create_binding(device, id).await?;
         pass.orders.record_creation(id, key.thumbprint());
 
-        // What another program has changed during the call must not be attributed to the agent.
-        let current = self.finder.inspect(path).await?;
-        self.reconciler.begin_unlock_change(&current, Change::AddBinding, Author::Agent).await?;
+        // Inspect the volume again, so that changes that another program made during the call are
+        // not attributed to the agent.
+        let current_volume = self.finder.inspect(path).await?;
+        self.reconciler
+            .begin_unlock_change(&current_volume, Change::AddBinding, Author::Agent)
+            .await?;
         pass.outcome.has_changed = true;
-        let added = self.finder.add_binding(path, &unlock, &key, &urls).await;
+        let outcome = self.finder.add_binding(path, &unlock, &key, &urls).await;
         self.reconciler.finish_unlock_change(path).await;
-        added?;
+        outcome?;
 
         tracing::info!(
             path = %path.display(),
@@ -502,64 +541,78 @@ impl Agent {
         let interval = Duration::from_secs(self.config.keys.verify_interval_s);
         let mut failure = (!listed.status.is_tested()).then(|| listed.cause.clone());
 
-        // A start of the agent repeats no passed test, because each test causes an audit record.
-        let first = Instant::now() + if failure.is_none() { interval } else { Duration::ZERO };
-        let known = self.bindings.tests.get(&listed.id).cloned();
-        // The servers have another result than the last one after a restore or a lost response.
-        let known = known.filter(|test| (test.backoff.failures() > 0) == failure.is_some());
-        let NextAttempt { at: mut due, mut backoff } =
-            known.unwrap_or(NextAttempt { at: first, backoff: RETRY_BACKOFF });
+        // After a start of the agent, a binding that has passed its test is not tested again at
+        // once, because each test causes an audit record.
+        let first_test_at =
+            Instant::now() + if failure.is_none() { interval } else { Duration::ZERO };
+        // The remembered schedule is used only if it agrees with the servers on whether the last
+        // test failed. They can disagree after a restore or a lost response.
+        let NextAttempt { mut due_at, mut backoff } = self
+            .bindings
+            .tests
+            .get(&listed.id)
+            .cloned()
+            .filter(|test| (test.backoff.failures() > 0) == failure.is_some())
+            .unwrap_or(NextAttempt { due_at: first_test_at, backoff: RETRY_BACKOFF });
 
-        let is_due = self.bindings.tests_all || due <= Instant::now();
+        let is_due = self.bindings.tests_all || due_at <= Instant::now();
         if is_due {
             pass.check_time()?;
-            let tested = self.finder.test_binding(&volume.path, listed.id).await;
-            failure = tested.err().map(|error| error.to_string());
+            failure = self
+                .finder
+                .test_binding(&volume.path, listed.id)
+                .await
+                .err()
+                .map(|error| error.to_string());
             if failure.is_none() {
                 backoff.reset();
             }
-            due = Instant::now() + if failure.is_none() { interval } else { backoff.next_delay() };
+            let delay = if failure.is_none() { interval } else { backoff.next_delay() };
+            due_at = Instant::now() + delay;
         }
 
-        let (status, mut cause) = match failure {
-            Some(cause) => (BindingStatus::Untested, cause),
-            None => self.boot_status(volume).await,
+        let Assessment { status, mut cause } = match failure {
+            Some(cause) => Assessment { status: BindingStatus::Untested, cause },
+            None => self.assess_boot(volume).await,
         };
         if matches!(status, BindingStatus::Ready | BindingStatus::Tested) {
             let is_advised = status == BindingStatus::Tested && pass.is_root_encrypted;
             let advice = is_advised.then(|| KEY_FILE_ADVICE.to_owned());
             cause = blocker.map(kept_binding_remark).or(advice).unwrap_or_default();
-            // A server that was unreachable is tried again in every pass.
+            // If the listed cause differs, it may name servers that were unreachable. They are
+            // checked again in every pass.
             if is_due || listed.cause != cause {
-                let unreachable = unreachable_servers(volume, listed.id).await;
-                let remark = (!cause.is_empty()).then_some(cause);
-                cause = remark.into_iter().chain(unreachable).collect::<Vec<_>>().join("; ");
+                let mut remarks = unreachable_servers(volume, listed.id).await;
+                if !cause.is_empty() {
+                    remarks.insert(0, cause);
+                }
+                cause = remarks.join("; ");
             }
         }
 
-        // The servers store this form, and any other would differ from their orders in each round.
+        // Normalise the text as the servers do when they store it. Otherwise it would differ from
+        // their orders, and be reported again in each round.
         let cause = VolumeFailure::lossy(0, &cause).text.to_string();
         if (status, &cause) != (listed.status, &listed.cause) {
             self.report_binding(pass, listed.id, status, &cause).await?;
         }
 
-        self.bindings.tests.insert(listed.id, NextAttempt { at: due, backoff });
+        self.bindings.tests.insert(listed.id, NextAttempt { due_at, backoff });
         if status.is_tested() { Ok(()) } else { Err(BindingError::Test(cause)) }
     }
 
     /// Returns the status of a binding that has passed its test, and why the boot cannot use it.
-    async fn boot_status(&self, volume: &Volume) -> (BindingStatus, String) {
+    async fn assess_boot(&self, volume: &Volume) -> Assessment {
         if volume.kind != VolumeKind::OperatingSystem {
-            return (BindingStatus::Tested, String::new());
+            return Assessment { status: BindingStatus::Tested, cause: String::new() };
         }
 
-        match self.finder.boot_blocker(volume).await {
-            Ok(None) => (BindingStatus::Ready, String::new()),
-            Ok(Some(cause)) => (BindingStatus::NotAtBoot, cause.to_owned()),
-            Err(error) => {
-                (BindingStatus::NotAtBoot, format!("the boot can't be examined: {error}"))
-            }
-        }
+        let cause = match self.finder.boot_blocker(volume).await {
+            Ok(None) => return Assessment { status: BindingStatus::Ready, cause: String::new() },
+            Ok(Some(cause)) => cause.to_owned(),
+            Err(error) => format!("the boot can't be examined: {error}"),
+        };
+        Assessment { status: BindingStatus::NotAtBoot, cause }
     }
 
     async fn report_binding(

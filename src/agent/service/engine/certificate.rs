@@ -14,8 +14,8 @@ use crate::servers::enrolment::{self, Certificate, EnrolmentError, expired_messa
 use crate::servers::is_withdrawn;
 use crate::servers::uploader::DeliveryError;
 
-/// The other error reasons after which no retry can renew an expired certificate, apart from those
-/// of [`is_withdrawn`].
+/// Error reasons after which no retry can renew an expired certificate, in addition to the reasons
+/// that [`is_withdrawn`] accepts.
 const NOT_RENEWABLE: [ErrorReason; 2] =
     [ErrorReason::CertificateSuperseded, ErrorReason::CertificateDenied];
 
@@ -25,7 +25,7 @@ impl Agent {
     pub(super) async fn ensure_certificate(
         &mut self,
     ) -> (Option<Certificate>, Option<DeliveryError>) {
-        let certified = self.ensure_certificate_for(&self.identify_machine()).await;
+        let outcome = self.ensure_certificate_for(&self.identify_machine()).await;
 
         // The servers, or a command in the meantime, may have changed the device id.
         let machine = self.identify_machine();
@@ -35,7 +35,7 @@ impl Agent {
         }
         self.machine = machine;
 
-        certified
+        outcome
     }
 
     /// Identifies the machine again: a command may have enrolled it since the agent started.
@@ -50,13 +50,13 @@ impl Agent {
         // On a cloned machine the certificate file was copied too, and must not be used for any
         // call.
         self.link.block_certificate(machine.identity_conflict().as_deref());
-        let certified = self.try_ensure_certificate(machine).await;
-        if let Err(EnrolmentError::Servers(ClientError::Deferred(_))) = &certified {
+        let outcome = self.try_ensure_certificate(machine).await;
+        if let Err(EnrolmentError::Servers(ClientError::Deferred(_))) = &outcome {
             // No server was called, so any previous fault is assumed to persist.
             return (self.known_certificate(machine), None);
         }
 
-        let unanswered = match &certified {
+        let unanswered = match &outcome {
             Err(
                 EnrolmentError::Servers(error) | EnrolmentError::Expired { unanswered: error, .. },
             ) if error.kind() == ErrorKind::Unavailable => {
@@ -66,21 +66,22 @@ impl Agent {
             Ok(_) | Err(_) => None,
         };
 
-        let (certificate, fault) = match certified {
+        let (certificate, fault) = match outcome {
             Ok(Some(certificate)) => {
-                let removed = enrolment::remove_pending_setup(&self.config.state_dir);
-                let fault = |error| format!("the used set-up file can't be removed: {error}");
-                (Some(certificate), removed.err().map(fault))
+                let fault = enrolment::remove_pending_setup(&self.config.state_dir)
+                    .err()
+                    .map(|error| format!("the used set-up file can't be removed: {error}"));
+                (Some(certificate), fault)
             }
             Ok(None) => (None, Some(self.missing_certificate_reason(machine))),
             Err(error @ (EnrolmentError::Expired { .. } | EnrolmentError::NotRenewable { .. })) => {
                 (None, Some(error.to_string()))
             }
-            // The certificate that could not be renewed yet is still valid.
+            // The renewal has failed, but the current certificate is still valid and stays in use.
             Err(error) => (self.known_certificate(machine), Some(error.to_string())),
         };
 
-        self.fault(Component::Certificate, fault);
+        self.set_fault(Component::Certificate, fault);
         (certificate, unanswered)
     }
 
@@ -88,7 +89,7 @@ impl Agent {
     /// minutes.
     pub(super) fn publish_certificate(&self, certificate: Option<&Certificate>) {
         let mut status = self.status.lock();
-        status.device_id = self.machine.enrolled.filter(|_| !self.machine.is_copy);
+        status.device_id = if self.machine.is_copy { None } else { self.machine.enrolled };
         self.profile.device.host_name.as_str().clone_into(&mut status.host_name);
         status.certificate = certificate.map(CertificateStatus::from);
     }
@@ -96,15 +97,16 @@ impl Agent {
     /// Publishes the device id and certificate from disk at startup: a command may have enrolled
     /// the device while no agent was running.
     pub(super) fn publish_enrolment(&self) {
-        let known = self.known_certificate(&self.machine);
+        let certificate = self.known_certificate(&self.machine);
         let mut status = self.status.lock();
-        if known.as_ref().map(CertificateStatus::from) != status.certificate {
-            // Any recorded fault concerned the previous certificate.
-            status.fault(Component::Certificate, None, SystemClock.now());
+        if certificate.as_ref().map(CertificateStatus::from) != status.certificate {
+            // The certificate has changed, so any recorded fault concerned the previous one and is
+            // cleared.
+            status.set_fault(Component::Certificate, None, SystemClock.now());
         }
         drop(status);
 
-        self.publish_certificate(known.as_ref());
+        self.publish_certificate(certificate.as_ref());
     }
 
     fn missing_certificate_reason(&self, machine: &Machine) -> String {
@@ -128,8 +130,8 @@ impl Agent {
         let now = SystemClock.now();
         let is_needed = self.link.needs_new_certificate() || self.link.is_certificate_rejected();
         match enrolment::certificate(&self.config, machine)? {
-            Some(known) if now < known.renewable_from && !is_needed => Ok(Some(known)),
-            Some(known) => self.next_certificate(machine, known, now).await,
+            Some(current) if now < current.renewable_from && !is_needed => Ok(Some(current)),
+            Some(current) => self.next_certificate(machine, current, now).await,
             None => self.enrol_by_file(machine).await,
         }
     }
@@ -140,35 +142,39 @@ impl Agent {
     async fn next_certificate(
         &self,
         machine: &Machine,
-        known: Certificate,
+        current: Certificate,
         now: Timestamp,
     ) -> Result<Option<Certificate>, EnrolmentError> {
-        let has_expired = now >= known.not_after;
-        let error = match self.renew(machine, &known).await {
+        let has_expired = now >= current.not_after;
+        let error = match self.renew(machine, &current).await {
             Err(EnrolmentError::Servers(error)) => error,
             renewed => return renewed,
         };
 
         match error {
             cause @ ClientError::IdentityRefused { .. } => {
-                self.renew_expired(machine, &known, cause, now).await
+                self.renew_expired(machine, &current, cause, now).await
             }
-            // If some servers reject the certificate and another one is down, the error reports the
-            // unreachable server.
+            // `Unreachable` can hide a rejection of the expired certificate: if some servers reject
+            // it and another server is down, the error names only the server that is down.
             cause @ ClientError::Unreachable { .. } if has_expired => {
-                self.renew_expired(machine, &known, cause, now).await
+                self.renew_expired(machine, &current, cause, now).await
             }
-            // This certificate cannot be renewed. If there is no token, an administrator must
-            // supply one.
+            // This certificate cannot be renewed, so enrol again with a stored token. Without a
+            // token, return the error, because an administrator must supply one.
             error if is_withdrawn(&error) => {
                 let enrolled = self.enrol_by_file(machine).await?;
                 enrolled.map(Some).ok_or_else(|| error.into())
             }
             error if error.has_reason(ErrorReason::RenewalTooEarly) => {
-                self.link.certificate_replaced();
-                let ahead = now.as_millis().saturating_sub(known.renewable_from.as_millis());
+                self.link.record_new_certificate();
+                let ahead = now.as_millis().saturating_sub(current.renewable_from.as_millis());
                 // Tolerate a clock skew of up to a day before reporting it.
-                if ahead < DAY_MS { Ok(Some(known)) } else { Err(EnrolmentError::ClockAhead(now)) }
+                if ahead < DAY_MS {
+                    Ok(Some(current))
+                } else {
+                    Err(EnrolmentError::ClockAhead(now))
+                }
             }
             error => Err(error.into()),
         }
@@ -180,18 +186,18 @@ impl Agent {
     async fn renew_expired(
         &self,
         machine: &Machine,
-        known: &Certificate,
+        current: &Certificate,
         cause: ClientError,
         now: Timestamp,
     ) -> Result<Option<Certificate>, EnrolmentError> {
-        let at = known.not_after;
-        let has_expired = now >= known.not_after;
+        let expiry = current.not_after;
+        let has_expired = now >= expiry;
 
         // Keep at most one connection open, and none that uses the expired certificate.
         self.link.disconnect();
-        let error = match enrolment::renew_expired(&self.config, known).await {
+        let error = match enrolment::renew_expired(&self.config, current).await {
             Ok(renewed) => {
-                self.link.certificate_replaced();
+                self.link.record_new_certificate();
                 tracing::info!(until = renewed.not_after_ms, "the expired certificate is renewed");
                 return enrolment::certificate(&self.config, machine);
             }
@@ -202,29 +208,31 @@ impl Agent {
         let is_final =
             is_withdrawn(&error) || ErrorReason::is_among(error.reason(), &NOT_RENEWABLE);
         if error.has_reason(ErrorReason::RenewalTooLate) || (has_expired && is_final) {
-            // A denied device must not come back as a new one without an administrator.
-            let enrolled = match error.has_reason(ErrorReason::CertificateDenied) {
-                true => Ok(None),
-                false => self.enrol_by_file(machine).await,
+            // A denied device does not use its token, because it must not come back as a new device
+            // without an administrator.
+            let enrolment_outcome = if error.has_reason(ErrorReason::CertificateDenied) {
+                Ok(None)
+            } else {
+                self.enrol_by_file(machine).await
             };
-            let token_refusal = match enrolled {
+            let token_refusal = match enrolment_outcome {
                 Ok(None) => None,
                 Err(refusal @ EnrolmentError::Servers(ClientError::Refused(_))) => {
                     Some(refusal.to_string())
                 }
-                enrolled => return enrolled,
+                outcome => return outcome,
             };
             let refusal = Box::new(error);
-            return Err(EnrolmentError::NotRenewable { at, refusal, token_refusal });
+            return Err(EnrolmentError::NotRenewable { at: expiry, refusal, token_refusal });
         }
 
-        Err(match has_expired {
-            true if error.has_reason(ErrorReason::CertificateNotExpired) => {
-                EnrolmentError::ClockAhead(now)
-            }
-            true => EnrolmentError::Expired { at, unanswered: error },
-            false => cause.into(),
-        })
+        if !has_expired {
+            return Err(cause.into());
+        }
+        if error.has_reason(ErrorReason::CertificateNotExpired) {
+            return Err(EnrolmentError::ClockAhead(now));
+        }
+        Err(EnrolmentError::Expired { at: expiry, unanswered: error })
     }
 
     async fn renew(
@@ -236,7 +244,7 @@ impl Agent {
         let renewed = enrolment::renew(&self.config, &client, old).await?;
 
         self.link.disconnect();
-        self.link.certificate_replaced();
+        self.link.record_new_certificate();
         tracing::info!(until = renewed.not_after_ms, "the device's certificate is renewed");
         enrolment::certificate(&self.config, machine)
     }
@@ -247,8 +255,7 @@ impl Agent {
         machine: &Machine,
     ) -> Result<Option<Certificate>, EnrolmentError> {
         let Some(token) = enrolment::stored_token(&self.config)? else { return Ok(None) };
-        let encrypting = |volume: &VolumeStatus| volume.status == ProtectionStatus::Encrypting;
-        if machine.enrolled.is_some() && self.status.lock().volumes.iter().any(encrypting) {
+        if machine.enrolled.is_some() && self.is_encrypting() {
             return Err(EnrolmentError::Encrypting);
         }
 
@@ -256,10 +263,19 @@ impl Agent {
         self.link.disconnect();
         let (machine, enrolled) = enrolment::enrol(&self.config, machine, &token).await?;
 
-        self.link.certificate_replaced();
+        self.link.record_new_certificate();
         self.link.block_certificate(None);
         tracing::info!(device = %enrolled.device, "the device is enrolled");
         enrolment::certificate(&self.config, &machine)
+    }
+
+    /// Returns true if the status lists a volume that is being encrypted.
+    fn is_encrypting(&self) -> bool {
+        self.status
+            .lock()
+            .volumes
+            .iter()
+            .any(|volume: &VolumeStatus| volume.status == ProtectionStatus::Encrypting)
     }
 }
 
@@ -329,19 +345,23 @@ mod tests {
         let (_dir, mut config) = config();
         // The status left by an agent that exited before the device was enrolled.
         let mut before = Status { device_id: Some(DEVICE), ..Status::default() };
-        before.fault(Component::Certificate, Some("not enrolled".to_owned()), SystemClock.now());
+        before.set_fault(
+            Component::Certificate,
+            Some("not enrolled".to_owned()),
+            SystemClock.now(),
+        );
         before.write(&config.state_dir).unwrap();
         let agent = agent_since(&mut config, 1);
 
-        let shown = |agent: &Agent| {
+        let render_status = |agent: &Agent| {
             let view = StatusView { running: true, status: agent.status.lock().clone() };
             view.text_output().as_str().to_owned()
         };
-        let text = shown(&agent);
+        let text = render_status(&agent);
         assert!(text.contains("yes, until") && !text.contains("not enrolled"), "{text}");
 
         *agent.status.lock() = Status::default();
-        let text = shown(&agent);
+        let text = render_status(&agent);
         assert!(text.contains("not known yet") && !text.contains("enrol "), "{text}");
     }
 
@@ -373,7 +393,7 @@ mod tests {
     async fn renewal_fault_persists_while_calls_are_deferred() {
         let (_dir, mut config) = config();
         let agent = agent_since(&mut config, 999);
-        agent.fault(Component::Certificate, Some("refused".to_owned()));
+        agent.set_fault(Component::Certificate, Some("refused".to_owned()));
         agent.link.defer_calls(Some("reports are spread over time"));
 
         let (certificate, _) = agent.ensure_certificate_for(&Machine::from(DEVICE)).await;

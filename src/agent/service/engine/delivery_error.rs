@@ -19,10 +19,10 @@ impl Agent {
             Some(delivery_error)
                 if delivery_error.partial || delivery_error.kind != ErrorKind::Unavailable =>
             {
-                self.fault(Component::Delivery, Some(delivery_error.message.clone()))
+                self.set_fault(Component::Delivery, Some(delivery_error.message.clone()))
             }
             Some(_) => {}
-            None => self.fault(Component::Delivery, None),
+            None => self.set_fault(Component::Delivery, None),
         }
     }
 
@@ -30,9 +30,10 @@ impl Agent {
     /// nothing about its volumes, and request no rotations.
     pub(super) fn update_report_fault(&self, outcome: Option<Result<(), &str>>) {
         if let Some(outcome) = outcome {
-            let describe =
-                |reason| format!("the servers refuse the compliance report permanently: {reason}");
-            self.fault(Component::Report, outcome.err().map(describe));
+            let problem = outcome.err().map(|reason| {
+                format!("the servers refuse the compliance report permanently: {reason}")
+            });
+            self.set_fault(Component::Report, problem);
         }
     }
 
@@ -47,24 +48,25 @@ impl Agent {
                  remove it"
             )
         });
-        self.fault(Component::Spool, problem);
+        self.set_fault(Component::Spool, problem);
     }
 
-    /// Returns the error that a retry may resolve, with the longest delay that the servers
-    /// requested. They may have requested it in the response to any call of the round, even one
-    /// made before there was anything to deliver.
+    /// Returns the error that a retry may resolve. Its retry delay is at least `pause`, the longest
+    /// delay that the servers requested in any call of the round, including calls made before there
+    /// was anything to deliver.
     pub(super) fn delivery_error(
         &self,
         reports: &[VolumeReport],
         pause: Option<Duration>,
     ) -> Option<DeliveryError> {
-        let waiting = reports.iter().find_map(|report| match &report.waiting {
+        let escrow_wait = reports.iter().find_map(|report| match &report.waiting {
             WaitReason::Escrow(reason) => Some(reason.clone().unwrap_or_default()),
             _ => None,
         });
 
-        let known = self.reconciler.delivery_error().cloned().or_else(|| waiting.map(unavailable));
-        known.map(|known| DeliveryError { retry_after: known.retry_after.max(pause), ..known })
+        let error =
+            self.reconciler.delivery_error().cloned().or_else(|| escrow_wait.map(unavailable))?;
+        Some(DeliveryError { retry_after: error.retry_after.max(pause), ..error })
     }
 }
 
@@ -88,55 +90,57 @@ mod tests {
         write(&file, "HFSP");
         let mut agent = Agent::open(&config, SharedStatus::default()).unwrap();
         let status = Arc::clone(&agent.status);
-        let fault =
+        let find_spool_fault =
             || status.lock().faults.iter().find(|fault| fault.of == Component::Spool).cloned();
 
         agent.round(false).await.unwrap();
-        let problem = fault().unwrap().what;
+        let problem = find_spool_fault().unwrap().what;
         assert!(problem.contains(file.to_str().unwrap()), "{problem}");
         assert!(!status.lock().is_healthy(), "`status --check` says so");
 
         std::fs::remove_file(&file).unwrap();
         agent.round(false).await.unwrap();
-        assert_eq!(fault(), None);
+        assert_eq!(find_spool_fault(), None);
     }
 
     #[test]
     fn undeliverable_key_is_a_fault_until_it_is_accepted() {
         let (_dir, config) = config();
         let agent = Agent::open(&config, SharedStatus::default()).unwrap();
-        let faults = || agent.status.lock().faults.clone();
+        let current_faults = || agent.status.lock().faults.clone();
 
         let unreachable = unavailable("nobody is there".to_owned());
         agent.update_delivery_fault(Some(&unreachable));
-        assert!(faults().is_empty(), "that is no fault of this machine");
+        assert!(current_faults().is_empty(), "that is no fault of this machine");
 
         let message = "version 2 of the key of volume 7: the receipt doesn't verify".to_owned();
         let refused = DeliveryError { message, partial: true, ..unreachable.clone() };
         for delivery_error in [&refused, &unreachable] {
             agent.update_delivery_fault(Some(delivery_error));
-            assert!(matches!(&faults()[..], [fault] if fault.what == refused.message));
+            assert!(matches!(&current_faults()[..], [fault] if fault.what == refused.message));
             assert!(!agent.status.lock().is_healthy());
         }
 
         agent.update_delivery_fault(None);
-        assert!(faults().is_empty());
+        assert!(current_faults().is_empty());
     }
 
     #[test]
     fn permanently_rejected_report_is_a_fault_until_one_is_accepted() {
         let (_dir, config) = config();
         let agent = Agent::open(&config, SharedStatus::default()).unwrap();
-        let faults = || agent.status.lock().faults.clone();
+        let current_faults = || agent.status.lock().faults.clone();
 
         for outcome in [Some(Err("volumes[1].volume_id: is listed before")), None] {
             agent.update_report_fault(outcome);
-            assert!(matches!(&faults()[..], [fault] if fault.what.contains("is listed before")));
+            assert!(
+                matches!(&current_faults()[..], [fault] if fault.what.contains("is listed before"))
+            );
             assert!(!agent.status.lock().is_healthy(), "`status --check` says so");
         }
 
         agent.update_report_fault(Some(Ok(())));
-        assert!(faults().is_empty());
+        assert!(current_faults().is_empty());
     }
 
     #[test]

@@ -11,28 +11,35 @@ use crate::volume::other_keys::OtherOwner;
 use crate::volume::{Change, UnlockSecret, Volume, VolumeProvider as _, VolumeState};
 
 impl Agent {
-    /// Returns the configured volumes and, unless that is turned off, the system's and those that
-    /// the policy requires.
+    /// Returns the configured volumes. If `manage_system_volumes` is set, also returns the system
+    /// volumes and the volumes that the policy requires.
     pub(super) fn wanted_volumes(&self, volumes: &[Volume]) -> Vec<PathBuf> {
         let mut wanted = self.config.volumes.clone();
         if self.config.manage_system_volumes {
             wanted.extend(self.finder.system_volumes(volumes));
 
-            // A system volume that cannot be inspected now must not vanish from the status.
-            let was_encrypted = |path: &&PathBuf| {
-                let mut records = self.reconciler.volume_store().records();
-                records.any(|record| record.encrypted && record.path == **path)
-            };
-            let is_unknown = |volume: &&Volume| {
-                matches!(volume.state, VolumeState::Unknown(_)) && !volume.mount_points.is_empty()
-            };
-            let unknown = volumes.iter().filter(is_unknown).map(|volume| &volume.path);
-            wanted.extend(unknown.filter(was_encrypted).cloned());
+            // A mounted volume that cannot be inspected now stays wanted if it was encrypted
+            // before, so that it does not vanish from the status.
+            for volume in volumes {
+                let is_unknown = matches!(volume.state, VolumeState::Unknown(_));
+                if is_unknown && !volume.mount_points.is_empty() && self.was_encrypted(&volume.path)
+                {
+                    wanted.push(volume.path.clone());
+                }
+            }
 
             wanted.extend(self.finder.required_volumes(volumes, &self.link.rules()));
         }
 
         wanted
+    }
+
+    /// Returns true if the agent's records list an encrypted volume at `path`.
+    fn was_encrypted(&self, path: &Path) -> bool {
+        self.reconciler
+            .volume_store()
+            .records()
+            .any(|record| record.encrypted && record.path == *path)
     }
 
     /// Returns true if an encrypted volume waits because the agent has no secret that unlocks it.
@@ -43,8 +50,9 @@ impl Agent {
             && volume.id.is_some_and(|id| !unlocks.availability(volume, id).can_unlock)
     }
 
-    /// Runs a round, and a second one if the machine has a secret that the first one lacked. The
-    /// installer's secret is dealt with before a report can call a volume protected.
+    /// Runs a round, and a second one if the machine has a secret that the first round lacked. Then
+    /// tests the slots with the installer's secret, so that the results are known before a report
+    /// describes a volume as protected.
     pub(super) async fn round_with_local_secrets(
         &mut self,
         paths: &[&Path],
@@ -56,15 +64,7 @@ impl Agent {
         for report in
             reports.iter().filter(|report| matches!(report.waiting, WaitReason::Person(_)))
         {
-            let find = async {
-                let volume = self.finder.inspect(&report.path).await?;
-                if !self.lacks_secret(report, &volume) {
-                    return Ok(None);
-                }
-                let secret = self.finder.find_local_secret(&volume.path).await;
-                secret.map(|secret| secret.map(|secret| (volume, secret)))
-            };
-            match find.await {
+            match self.find_missing_secret(report).await {
                 Ok(Some((volume, secret))) => {
                     self.reconciler.unlocks().hold_local_secret(&volume, secret);
                     has_new_secret = true;
@@ -73,19 +73,34 @@ impl Agent {
                 Err(error) => fault = Some(format!("no local secret can be read: {error}")),
             }
         }
-        self.fault(Component::Secrets, fault);
+        self.set_fault(Component::Secrets, fault);
         let reports = if has_new_secret { self.reconciler.round(paths).await? } else { reports };
 
-        let tracked = match self.finder.installer_secret() {
+        let outcome = match self.finder.installer_secret() {
             Ok(Some(secret)) => self.remove_installer_secret(&reports, &secret).await,
             Ok(None) => self.test_new_slots(&reports).await,
             Err(error) => Err(error),
         };
-        let describe =
-            |error| format!("the installer's secret can't be tested or removed: {error}");
-        self.fault(Component::Installer, tracked.err().map(describe));
+        let fault = outcome
+            .err()
+            .map(|error| format!("the installer's secret can't be tested or removed: {error}"));
+        self.set_fault(Component::Installer, fault);
 
         Ok(reports)
+    }
+
+    /// Returns the volume of `report` with a secret from the machine, if the agent lacks one.
+    async fn find_missing_secret(
+        &self,
+        report: &VolumeReport,
+    ) -> Result<Option<(Volume, UnlockSecret)>, VolumeError> {
+        let volume = self.finder.inspect(&report.path).await?;
+        if !self.lacks_secret(report, &volume) {
+            return Ok(None);
+        }
+
+        let secret = self.finder.find_local_secret(&volume.path).await?;
+        Ok(secret.map(|secret| (volume, secret)))
     }
 
     /// Returns the installer's secret, from its file or else from its credential.
@@ -112,7 +127,7 @@ impl Agent {
                 self.check_repair(&report.path).await?;
                 protected.push(report.path.as_path());
             } else if matches!(report.waiting, WaitReason::Inspection(_)) {
-                // A volume that cannot be inspected now may need the secret.
+                // Keep the file, because a volume that cannot be inspected now may need the secret.
                 return Ok(());
             } else if is_encrypted(&self.finder.inspect(&report.path).await?) {
                 waiting.push(report.path.as_path());
@@ -135,27 +150,30 @@ impl Agent {
 
     /// Tests the key slots that were written since the last round with the installer's secret.
     async fn test_new_slots(&self, reports: &[VolumeReport]) -> Result<(), VolumeError> {
-        let unlocks = self.reconciler.unlocks();
-        if !unlocks.has_installer_secret()? {
+        if !self.reconciler.unlocks().has_installer_secret()? {
             return Ok(());
         }
 
         let mut outcome = Ok(());
-        for VolumeReport { path, .. } in reports.iter().filter(|report| report.protected) {
-            let test = async {
-                if self.finder.has_untested_slot(path).await?
-                    && let Some(secret) = unlocks.installer_secret().await?
-                {
-                    self.check_repair(path).await?;
-                    self.finder.test_new_slots(path, &secret).await?;
-                }
-                Ok::<_, VolumeError>(())
-            };
-            // The failure of one volume must not leave the others untested.
-            outcome = outcome.and(test.await);
+        for report in reports.iter().filter(|report| report.protected) {
+            // Continue after a failure, so that the other volumes are tested too. The first error
+            // is returned.
+            let volume_outcome = self.test_new_slots_of(&report.path).await;
+            outcome = outcome.and(volume_outcome);
         }
 
         outcome
+    }
+
+    /// Tests the untested key slots of one volume with the installer's secret.
+    async fn test_new_slots_of(&self, path: &Path) -> Result<(), VolumeError> {
+        if self.finder.has_untested_slot(path).await?
+            && let Some(secret) = self.reconciler.unlocks().installer_secret().await?
+        {
+            self.check_repair(path).await?;
+            self.finder.test_new_slots(path, &secret).await?;
+        }
+        Ok(())
     }
 }
 

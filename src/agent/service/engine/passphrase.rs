@@ -4,9 +4,9 @@
 //! keys are rotated last. After an interruption, one passphrase therefore unlocks every volume, the
 //! disclosed keys are still valid, and the request can be repeated.
 //!
-//! A passphrase authorises changes only to the volumes that it unlocks. This system's recovery
-//! key of a volume that the boot needs authorises changes to all such volumes, which the agent then
-//! unlocks with its own secrets.
+//! A passphrase authorises changes only to the volumes that it unlocks. A recovery key authorises
+//! more if it is this system's own key for a volume that the boot needs. It then authorises changes
+//! to all volumes that the boot needs, which the agent unlocks with its own secrets.
 
 use std::collections::BTreeSet;
 
@@ -65,7 +65,10 @@ impl Target {
     /// Returns the slots whose removal the user may confirm. Only a recovery key allows the removal
     /// of passphrases that the user does not know.
     fn offered(&self, has_key: bool) -> BTreeSet<u8> {
-        self.slots.removable.difference(&self.obsolete).copied().filter(|_| has_key).collect()
+        if !has_key {
+            return BTreeSet::new();
+        }
+        self.slots.removable.difference(&self.obsolete).copied().collect()
     }
 }
 
@@ -94,19 +97,23 @@ impl Agent {
     /// Returns the volumes that would get a new passphrase with these secrets, and those that would
     /// not. Fails with [`Exit::Denied`] if one of the secrets unlocks no volume.
     pub(crate) async fn plan_passphrase(&self, answer: Answer) -> Result<Reply, CliError> {
-        let plan = self.plan(answer.secret, answer.more_secrets).await?;
+        let plan = self.make_plan(answer.secret, answer.more_secrets).await?;
 
-        let planned = |target: &Target| PlannedVolume {
-            id: target.id,
-            name: name_of(&target.volume),
-            old_slots: plan.offered(target).into_iter().collect(),
-        };
-        let volumes = plan.targets.iter().map(planned).collect();
+        let volumes = plan
+            .targets
+            .iter()
+            .map(|target: &Target| PlannedVolume {
+                id: target.id,
+                name: name_of(&target.volume),
+                old_slots: plan.offered(target).into_iter().collect(),
+            })
+            .collect();
         Ok(Reply::PassphrasePlan(PassphrasePlan { volumes, left_out: plan.left_out }))
     }
 
     /// Sets the new passphrase, removes the old ones, and requests the rotation of disclosed keys.
-    /// The secrets are the authority, so this works before the servers have reported a disclosure.
+    /// The typed secrets alone authorise this, so it works even before the servers have reported a
+    /// disclosure.
     pub(crate) async fn set_passphrase(
         &mut self,
         answer: Answer,
@@ -115,27 +122,27 @@ impl Agent {
     ) -> Result<Reply, CliError> {
         check_new_passphrase(&answer.new_secret)?;
         let new = secret_of(answer.new_secret)?;
-        let mut plan = self.plan(answer.secret, answer.more_secrets).await?;
+        let mut plan = self.make_plan(answer.secret, answer.more_secrets).await?;
         let copies = self.slots_of_new_passphrase(&plan, &new).await?;
 
-        let changed = async {
+        let replacement = async {
             for target in &plan.targets {
                 self.begin_unlock_change(&target.volume, Change::UserPassphrase, author.clone())
                     .await?;
             }
-            self.replace(&plan, &new, &copies, confirmed).await.map_err(|error| {
+            self.replace_passphrases(&plan, &new, &copies, confirmed).await.map_err(|error| {
                 CliError::failed(format!(
                     "the passphrase was not replaced on every disk: {error}. Keep the recovery \
                      key and both passphrases, and run holdfast-agent set-passphrase again"
                 ))
             })
-        };
-        let changed = changed.await;
+        }
+        .await;
 
         for target in &plan.targets {
             self.reconciler.finish_unlock_change(&target.volume.path).await;
         }
-        let removed = changed?;
+        let removed = replacement?;
 
         let mut outcome = PassphraseOutcome {
             volumes: plan.targets.iter().map(|target| name_of(&target.volume)).collect(),
@@ -145,9 +152,10 @@ impl Agent {
         };
         for target in plan.targets {
             tracing::info!(path = %target.volume.path.display(), "a user has set a new passphrase");
-            outcome.left_out.extend(kept_slot(&target));
+            outcome.left_out.extend(describe_kept_slot(&target));
             self.prompts.retain(|prompt| prompt.volume != target.id);
-            // An agent without an admin key needs a secret for the next recovery key.
+            // Keep a secret for adding the next recovery key: the typed recovery key if there is
+            // one, or else the new passphrase if the volume has no admin key.
             if target.unlock.origin() == UnlockOrigin::RecoveryKey {
                 self.supply(&target.volume, target.unlock).await?;
             } else if target
@@ -160,10 +168,18 @@ impl Agent {
             }
         }
 
-        for id in plan.rotations.into_iter().filter(|_| !plan.may_be_repeated) {
-            let requested = self.reconciler.request_rotation(id);
-            outcome.rotates_keys |=
-                requested.map_err(|error| CliError::failed(error.to_string()))?;
+        // The keys are not rotated while a second attempt may follow, because it may need the typed
+        // key.
+        if !plan.may_be_repeated {
+            for id in plan.rotations {
+                let will_rotate = self
+                    .reconciler
+                    .request_rotation(id)
+                    .map_err(|error| CliError::failed(error.to_string()))?;
+                if will_rotate {
+                    outcome.rotates_keys = true;
+                }
+            }
         }
 
         Ok(Reply::PassphraseSet(outcome))
@@ -176,30 +192,31 @@ impl Agent {
         plan: &Plan,
         new: &UnlockSecret,
     ) -> Result<Vec<BTreeSet<u8>>, CliError> {
-        let refusal = || {
+        let reused_passphrase_error = || {
             CliError::usage(
                 "the new passphrase must differ from the installer's, which other people know",
             )
         };
 
-        // A credential that can't be read now must not block the user. A later round tests the
-        // new slot, and reports the fault until it can.
+        // A failure to read the installer's credential is ignored, so that it does not block the
+        // user. A later round tests the new slot, and reports a fault for as long as it cannot.
         if let Ok(Some(installer)) = self.installer_secret().await {
             let bytes = installer.expose_secret();
             if without_line_end(bytes).unwrap_or(bytes) == new.expose_secret() {
-                return Err(refusal());
+                return Err(reused_passphrase_error());
             }
         }
 
         let mut copies_by_target = Vec::new();
         for Target { volume, slots, .. } in &plan.targets {
-            let matched = self.finder.match_secret(&volume.path, new).await;
-            let copies = match matched.map_err(volume_cli_error)? {
+            let secret_match =
+                self.finder.match_secret(&volume.path, new).await.map_err(volume_cli_error)?;
+            let copies = match secret_match {
                 Some(SecretMatch::Passphrase(copies)) => copies,
                 Some(SecretMatch::RecoveryKey(..)) | None => BTreeSet::new(),
             };
             if !(copies.is_disjoint(&slots.known) && copies.is_disjoint(&slots.unexamined)) {
-                return Err(refusal());
+                return Err(reused_passphrase_error());
             }
             copies_by_target.push(&copies & &slots.removable);
         }
@@ -208,7 +225,7 @@ impl Agent {
     }
 
     /// Changes the volumes. Returns the number of removed slots that held another passphrase.
-    async fn replace(
+    async fn replace_passphrases(
         &self,
         plan: &Plan,
         new: &UnlockSecret,
@@ -217,11 +234,13 @@ impl Agent {
     ) -> Result<usize, VolumeError> {
         for (target, copies) in plan.targets.iter().zip(copies) {
             let path = &target.volume.path;
-            // A slot that already has the passphrase may be one that the boot loader can't use.
+            // The passphrase is added even if some slots already hold it (`copies`), because the
+            // boot loader may be unable to use those slots. The copies are then removed.
             self.finder.add_passphrase(path, &target.unlock, new, &target.slots).await?;
             self.finder.remove_passphrases(path, &target.slots, copies).await?;
         }
 
+        // The old passphrases are removed only now that every volume has the new one.
         let mut removed = 0;
         for (target, copies) in plan.targets.iter().zip(copies) {
             let mut old = plan.offered(target);
@@ -235,8 +254,8 @@ impl Agent {
         Ok(removed)
     }
 
-    async fn plan(&self, first: Typed, more: Vec<Typed>) -> Result<Plan, CliError> {
-        let mut candidates = self.candidates().await;
+    async fn make_plan(&self, first: Typed, more: Vec<Typed>) -> Result<Plan, CliError> {
+        let mut candidates = self.find_candidates().await;
         for typed in [first].into_iter().chain(more) {
             self.test_on_all(&mut candidates, &typed_secret(typed)?).await?;
         }
@@ -255,9 +274,12 @@ impl Agent {
         for candidate in candidates {
             let store = self.reconciler.volume_store();
             if let Some(record) = candidate.volume.id.and_then(|id| store.get(id)) {
-                plan.typed_keys.extend(candidate.key.map(|_| record.volume));
-                // One call discloses the keys of all volumes that the boot needs, and the agent may
-                // not have learned of that yet.
+                if candidate.key.is_some() {
+                    plan.typed_keys.insert(record.volume);
+                }
+                // With a boot key, the keys of all volumes that the boot needs are rotated. One
+                // request discloses all of these keys, and the agent may not have learned of that
+                // yet.
                 if candidate.key.is_some()
                     || (has_boot_key && candidate.is_needed_at_boot)
                     || self.reconciler.deferred_until(record).is_some()
@@ -268,27 +290,28 @@ impl Agent {
 
             let is_supported = !matches!(candidate.volume.state, VolumeState::Unsupported(_));
             let may_be_included = is_supported && candidate.is_managed;
-            match self.target(candidate, has_boot_key).await {
-                Ok(target) => plan.targets.extend(target),
+            match self.plan_target(candidate, has_boot_key).await {
+                Ok(Some(target)) => plan.targets.push(target),
+                Ok(None) => {}
                 Err(left_out) => {
-                    plan.may_be_repeated |= may_be_included;
+                    if may_be_included {
+                        plan.may_be_repeated = true;
+                    }
                     plan.left_out.push(left_out);
                 }
             }
         }
 
-        match plan
-            .left_out
-            .iter()
-            .find(|left_out| plan.targets.is_empty() && !left_out.needs_secret)
+        if plan.targets.is_empty()
+            && let Some(obstacle) = plan.left_out.iter().find(|left_out| !left_out.needs_secret)
         {
-            Some(first) => Err(CliError::new(Exit::Conflict, first.to_string())),
-            None => Ok(plan),
+            return Err(CliError::new(Exit::Conflict, obstacle.to_string()));
         }
+        Ok(plan)
     }
 
     /// Returns the volumes that the boot needs, in boot order, and then the other managed ones.
-    async fn candidates(&self) -> Vec<Candidate> {
+    async fn find_candidates(&self) -> Vec<Candidate> {
         let discovered = self.discover(None).await;
         let boot = self.finder.boot_order(&discovered.volumes);
         let system = self.finder.system_volumes(&discovered.volumes);
@@ -297,10 +320,11 @@ impl Agent {
         for volume in discovered.volumes.into_iter().filter(|volume| !volume.is_managed_by_snapd())
         {
             let is_managed = discovered.paths.contains(&volume.path);
-            // The boot may need a volume that can't be inspected now.
+            // A fixed volume that cannot be inspected now is assumed to be needed at boot if it is
+            // managed.
             let is_unknown = matches!(volume.state, VolumeState::Unknown(_))
                 && volume.kind != VolumeKind::RemovableData;
-            // The boot order lists only volumes with an id, which a damaged header does not have.
+            // A volume with a damaged header has no id, so the boot order cannot list it.
             let is_needed_at_boot = match volume.id {
                 Some(id) => boot.contains(&id),
                 None => system.contains(&volume.path) || (is_managed && is_unknown),
@@ -319,9 +343,9 @@ impl Agent {
             }
         }
 
-        let position =
-            |candidate: &Candidate| boot.iter().position(|id| Some(*id) == candidate.volume.id);
-        candidates.sort_by_key(|candidate| position(candidate).unwrap_or(usize::MAX));
+        candidates.sort_by_key(|candidate| {
+            boot.iter().position(|id| Some(*id) == candidate.volume.id).unwrap_or(usize::MAX)
+        });
         candidates
     }
 
@@ -335,7 +359,9 @@ impl Agent {
         let mut failure = None;
         for candidate in candidates.iter_mut().filter(|candidate| candidate.is_managed) {
             let volume = &candidate.volume;
-            // A data disk keeps its passphrase when the user changes the same one for the boot.
+            // A typed passphrase is not tested on data disks, so that they keep their passphrase
+            // even if it equals the boot passphrase. The exception is a disk that may have the
+            // installer's passphrase.
             let is_in_scope = secret.origin() == UnlockOrigin::RecoveryKey
                 || candidate.is_needed_at_boot
                 || volume.may_have_installer_passphrase();
@@ -363,41 +389,41 @@ impl Agent {
             }
         }
 
-        let wrong = "this is not a current recovery key or startup passphrase of this computer: \
+        let denial = "this is not a current recovery key or startup passphrase of this computer: \
              check it, or get the current key from the help desk or the self-service portal";
         if is_accepted {
             return Ok(());
         }
-        Err(failure.unwrap_or_else(|| CliError::new(Exit::Denied, wrong)))
+        Err(failure.unwrap_or_else(|| CliError::new(Exit::Denied, denial)))
     }
 
-    /// Returns true if the user's key opened the very slot that this system has verified. A
-    /// volume that two systems share also has the other system's key, and a header can be replaced.
+    /// Returns true if the user's key opened exactly the slot that this system has verified.
+    /// Opening any slot is not enough: a volume that two systems share also has the other system's
+    /// key, and a header can be replaced.
     fn is_own_key(&self, candidate: &Candidate) -> bool {
         let record = candidate.volume.id.and_then(|id| self.reconciler.volume_store().get(id));
         let verification = record.and_then(|record| record.verification.as_ref());
-        verification.zip(candidate.key).is_some_and(|(verified, TypedKey { id, slot })| {
-            verified.protector == id && verified.fingerprint == hex::encode(slot.as_bytes())
-        })
+        let (Some(verification), Some(key)) = (verification, candidate.key) else { return false };
+        verification.protector == key.id
+            && verification.fingerprint == hex::encode(key.slot.as_bytes())
     }
 
     /// Returns how a volume gets the new passphrase; `None` if it needs none.
-    async fn target(
+    async fn plan_target(
         &self,
         candidate: Candidate,
         has_boot_key: bool,
     ) -> Result<Option<Target>, LeftOut> {
         let Candidate { volume, is_managed, secret, typed_slots, failure, .. } = candidate;
         let name = name_of(&volume);
-        let left_out = |reason: String, needs_secret| LeftOut {
-            name: name.clone(),
-            why: reason,
-            needs_secret,
-        };
-        let failed = |error: VolumeError| left_out(error.to_string(), false);
+        let left_out =
+            |reason: String| LeftOut { name: name.clone(), why: reason, needs_secret: false };
+        let lacks_secret = |reason: String| LeftOut { needs_secret: true, ..left_out(reason) };
+        let left_out_for_error = |error: VolumeError| left_out(error.to_string());
 
-        let slots = self.finder.passphrase_slots(&volume.path).await.map_err(failed)?;
-        // A volume without a key of this system may belong to another system.
+        let slots = self.finder.passphrase_slots(&volume.path).await.map_err(left_out_for_error)?;
+        // The agent uses its own secret only on a volume with a verified key of this system,
+        // because any other volume may belong to another system.
         let record = volume.id.and_then(|id| self.reconciler.volume_store().get(id));
         let may_use_own_secret =
             has_boot_key && record.is_some_and(|record| record.verification.is_some());
@@ -406,20 +432,23 @@ impl Agent {
             return Ok(None);
         }
 
-        let Some(id) = volume.id.filter(|_| is_managed) else {
-            let reason = "the agent does not manage it: use cryptsetup luksChangeKey";
-            return Err(left_out(reason.to_owned(), false));
+        let id = match volume.id {
+            Some(id) if is_managed => id,
+            Some(_) | None => {
+                let reason = "the agent does not manage it: use cryptsetup luksChangeKey";
+                return Err(left_out(reason.to_owned()));
+            }
         };
 
-        self.finder.check_passphrase_capacity(&volume.path).await.map_err(failed)?;
+        self.finder.check_passphrase_capacity(&volume.path).await.map_err(left_out_for_error)?;
         let unlock = match (secret, failure) {
             (Some(secret), _) => secret,
-            (None, Some(error)) => return Err(failed(error)),
+            (None, Some(error)) => return Err(left_out_for_error(error)),
             (None, None) if may_use_own_secret => {
-                self.own_secret(&volume).await.map_err(|reason| left_out(reason, true))?
+                self.own_secret(&volume).await.map_err(lacks_secret)?
             }
             (None, None) => {
-                return Err(left_out("what you entered does not unlock it".to_owned(), true));
+                return Err(lacks_secret("what you entered does not unlock it".to_owned()));
             }
         };
 
@@ -429,26 +458,34 @@ impl Agent {
 
     /// Returns the admin key, or else another tested secret that the machine has for the volume.
     async fn own_secret(&self, volume: &Volume) -> Result<UnlockSecret, String> {
-        let stored = async {
-            let secret = self.reconciler.unlocks().unlock_secret(volume).await?;
-            if let Some(secret) = &secret {
-                self.finder.test_secret(&volume.path, secret).await?;
-            }
-            Ok::<_, VolumeError>(secret)
-        };
-        let reason = match stored.await {
+        let reason = match self.test_stored_secret(volume).await {
             Ok(Some(secret)) => return Ok(secret),
             Ok(None) => "the agent has no key of its own for it".to_owned(),
             Err(error) => format!("the agent's own key can't be used ({error})"),
         };
 
-        let local = self.finder.find_local_secret(&volume.path).await;
-        local.map_err(|error| error.to_string())?.ok_or(reason)
+        self.finder
+            .find_local_secret(&volume.path)
+            .await
+            .map_err(|error| error.to_string())?
+            .ok_or(reason)
+    }
+
+    /// Tests the secret that the agent stores for the volume, if there is one, and returns it.
+    async fn test_stored_secret(
+        &self,
+        volume: &Volume,
+    ) -> Result<Option<UnlockSecret>, VolumeError> {
+        let secret = self.reconciler.unlocks().unlock_secret(volume).await?;
+        if let Some(secret) = &secret {
+            self.finder.test_secret(&volume.path, secret).await?;
+        }
+        Ok(secret)
     }
 }
 
 /// Returns the description of an old passphrase that had to be removed and could not be.
-fn kept_slot(target: &Target) -> Option<LeftOut> {
+fn describe_kept_slot(target: &Target) -> Option<LeftOut> {
     let slot = target.obsolete.difference(&target.slots.removable).next()?;
     let reason = format!(
         "it has the new passphrase, but the old one stays in key slot {slot}, because the key in \

@@ -34,7 +34,8 @@ impl Agent {
         for prompt in prompts.iter_mut().filter(|prompt| prompt.kind.is_pin()) {
             match self.finder.min_pin_digits(&prompt.path).await {
                 Ok(digits) => prompt.min_pin_digits = digits,
-                // The minimum is read again to check the answer, which shows a lasting failure.
+                // A failure is only logged. The minimum is read again when the answer is checked,
+                // so a lasting failure is reported then.
                 Err(error) => tracing::info!(%error, "the prompt states the default PIN length"),
             }
         }
@@ -46,7 +47,7 @@ impl Agent {
     fn prompt_for(&self, report: &VolumeReport, volumes: &[Volume]) -> Option<Prompt> {
         let volume = volumes.iter().find(|volume| volume.path == report.path)?;
         let id = volume.id?;
-        let prompt = |kind, until_ms| Prompt {
+        let build_prompt = |kind, until_ms| Prompt {
             kind,
             volume: id,
             path: volume.path.clone(),
@@ -60,20 +61,30 @@ impl Agent {
         }
         if report.waiting == WaitReason::Pin {
             let until_ms = self.reconciler.grace_ends().map(Timestamp::as_millis);
-            return Some(prompt(PromptKind::NewPin, until_ms));
+            return Some(build_prompt(PromptKind::NewPin, until_ms));
         }
 
-        let record = self.reconciler.volume_store().get(id);
-        let until_ms = record.and_then(|record| self.reconciler.deferred_until(record));
-        let until_ms = until_ms.or_else(|| self.reconciler.earlier_key_deferred_until(volume));
+        let until_ms = self
+            .reconciler
+            .volume_store()
+            .get(id)
+            .and_then(|record| self.reconciler.deferred_until(record))
+            .or_else(|| self.reconciler.earlier_key_deferred_until(volume));
         let has_passphrase =
             volume.protectors.iter().any(|protector| protector.kind == ProtectorType::Passphrase);
 
-        // The policy can also defer the rotation of a key with which the user can set nothing.
+        // A deferred rotation leads to a prompt only if the user can set a new PIN or passphrase
+        // with the key. The policy also defers rotations on volumes where that is impossible.
         let kind = if until_ms.is_some() && platform::Provider::ENFORCES_POLICY {
-            volume.asks_for_pin().then_some(PromptKind::ForgottenPin)?
+            if !volume.asks_for_pin() {
+                return None;
+            }
+            PromptKind::ForgottenPin
         } else if until_ms.is_some() {
-            (!volume.is_managed_by_snapd()).then_some(PromptKind::NewPassphrase)?
+            if volume.is_managed_by_snapd() {
+                return None;
+            }
+            PromptKind::NewPassphrase
         } else if volume.changed_keys().any(|(_, slot)| slot.is_some()) {
             PromptKind::OverwrittenSlot
         } else if has_passphrase && self.lacks_secret(report, volume) {
@@ -83,7 +94,7 @@ impl Agent {
         } else {
             return None;
         };
-        Some(prompt(kind, until_ms))
+        Some(build_prompt(kind, until_ms))
     }
 
     /// Tests a user's answer to a pending prompt, and keeps it for the next round. A wrong secret
@@ -95,12 +106,18 @@ impl Agent {
         answer: Answer,
         author: Author,
     ) -> Result<Reply, CliError> {
-        let gone = || CliError::new(Exit::NotFound, "the agent no longer needs this answer");
-        let prompt = self.prompts.iter().find(|prompt| prompt.kind == kind && prompt.volume == id);
-        let path = prompt.ok_or_else(gone)?.path.clone();
+        let obsolete_prompt_error =
+            || CliError::new(Exit::NotFound, "the agent no longer needs this answer");
+        let path = self
+            .prompts
+            .iter()
+            .find(|prompt| prompt.kind == kind && prompt.volume == id)
+            .ok_or_else(obsolete_prompt_error)?
+            .path
+            .clone();
         let volume = self.finder.inspect(&path).await.map_err(volume_cli_error)?;
         if volume.id != Some(id) {
-            return Err(gone());
+            return Err(obsolete_prompt_error());
         }
 
         if kind.is_pin() {
@@ -108,7 +125,7 @@ impl Agent {
         }
 
         let secret = typed_secret(answer.secret)?;
-        let tested = match kind {
+        let test_outcome = match kind {
             PromptKind::CurrentPassphrase => self.finder.test_secret(&path, &secret).await,
             PromptKind::OverwrittenSlot => self.resolve_changed_slot(&volume, &secret).await,
             PromptKind::NewPassphrase
@@ -118,7 +135,7 @@ impl Agent {
                 return Err(CliError::usage("kind: use holdfast-agent set-passphrase instead"));
             }
         };
-        tested.map_err(|error| match error {
+        test_outcome.map_err(|error| match error {
             VolumeError::WrongSecret { .. } => {
                 CliError::new(Exit::Denied, "this passphrase is not the right one")
             }
@@ -133,10 +150,11 @@ impl Agent {
 
     /// Uses an accepted passphrase for all other volumes that wait for one and that it unlocks.
     async fn answer_for_other_volumes(&mut self, secret: &UnlockSecret) -> Result<(), CliError> {
-        let mut waiting = self.prompts.clone();
-        waiting.retain(|prompt| prompt.kind == PromptKind::CurrentPassphrase);
-        for prompt in waiting {
-            // After a failure the prompt stays, and its own answer shows the user what is wrong.
+        let mut passphrase_prompts = self.prompts.clone();
+        passphrase_prompts.retain(|prompt| prompt.kind == PromptKind::CurrentPassphrase);
+        for prompt in passphrase_prompts {
+            // Failures are ignored: the volume's prompt stays, and the user sees the error when
+            // answering that prompt.
             if let Ok(volume) = self.finder.inspect(&prompt.path).await
                 && volume.id == Some(prompt.volume)
                 && self.finder.test_secret(&prompt.path, secret).await.is_ok()
@@ -149,8 +167,9 @@ impl Agent {
         Ok(())
     }
 
-    /// Sets the PIN. Only an invalid PIN ([`Exit::Usage`]) and a wrong recovery key
-    /// ([`Exit::Denied`]) leave the prompt pending until the next round.
+    /// Sets the PIN. After an invalid PIN ([`Exit::Usage`]) or a wrong recovery key
+    /// ([`Exit::Denied`]), the prompt stays so that the user can try again. Any other outcome
+    /// removes the prompt until the next round.
     async fn set_pin(
         &mut self,
         volume: &Volume,
@@ -158,9 +177,9 @@ impl Agent {
         author: Author,
     ) -> Result<Reply, CliError> {
         let pin = Secret::new(std::mem::take(&mut *answer.secret));
-        let typed = answer.more_secrets.pop().map(secret_of).transpose()?;
-        let key =
-            typed.and_then(|secret| secret.recovery_key(ProtectorKind::BitLockerRecoveryPassword));
+        let typed_key = answer.more_secrets.pop().map(secret_of).transpose()?;
+        let key = typed_key
+            .and_then(|secret| secret.parse_recovery_key(ProtectorKind::BitLockerRecoveryPassword));
 
         self.begin_unlock_change(volume, Change::RequestedUnlockMethod, author).await?;
         let outcome = self.reconciler.set_pin(&volume.path, pin, key).await;
@@ -177,7 +196,8 @@ impl Agent {
         }
 
         self.prompts.retain(|prompt| Some(prompt.volume) != volume.id);
-        outcome.map(|()| Reply::Done).map_err(|error| CliError::failed(error.to_string()))
+        outcome.map_err(|error| CliError::failed(error.to_string()))?;
+        Ok(Reply::Done)
     }
 
     /// Fails with [`VolumeError::WrongSecret`] unless the secret unlocks a changed slot.
@@ -189,8 +209,8 @@ impl Agent {
         self.reconciler.check_change(volume, Change::Repair).await?;
         self.finder.reclaim_changed_slot(&volume.path, secret).await?;
 
-        let after = self.finder.inspect(&volume.path).await?;
-        if after.changed_keys().count() < volume.changed_keys().count() {
+        let updated_volume = self.finder.inspect(&volume.path).await?;
+        if updated_volume.changed_keys().count() < volume.changed_keys().count() {
             return Ok(());
         }
         Err(VolumeError::WrongSecret { path: volume.path.clone() })
@@ -224,13 +244,15 @@ impl Agent {
 /// Wraps what a user typed. A recovery key gets the dashes and the case that its slot requires.
 pub(super) fn typed_secret(typed: Typed) -> Result<UnlockSecret, CliError> {
     let secret = secret_of(typed)?;
-    let key = secret.recovery_key(ProtectorKind::Luks2RecoveryKey);
+    let key = secret.parse_recovery_key(ProtectorKind::Luks2RecoveryKey);
     Ok(key.map_or(secret, |key| UnlockSecret::of_recovery_key(&key)))
 }
 
 /// Returns the name by which a user knows a volume.
 pub(super) fn name_of(volume: &Volume) -> String {
     let path = volume.path.display();
+
+    // Choose the shortest mount point, and prefer absolute paths.
     let mount_point = volume
         .mount_points
         .iter()

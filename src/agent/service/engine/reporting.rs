@@ -7,37 +7,40 @@ use holdfast_core::domain::ProtectorId;
 
 use super::{Agent, DiscoveredVolumes, is_encrypting};
 use crate::decisions::reconciler::{ReconcileError, VolumeReport, WaitReason};
-use crate::decisions::report::{compliance, reported_findings, set_boot_order};
+use crate::decisions::report::{build_report, reported_findings, set_boot_order};
 use crate::platform;
 use crate::volume::other_keys::OtherOwner;
 use crate::volume::{Volume, VolumeProvider as _};
 
-impl Agent {
-    /// Reconciles the managed volumes, and then those that the response to the report has added by
-    /// changing the policy.
-    pub(super) async fn reconcile(
-        &mut self,
-        report: bool,
-    ) -> Result<(Vec<VolumeReport>, Vec<Volume>), ReconcileError> {
-        let rules = self.link.rules();
-        let (reports, volumes) = self.reconcile_managed(report).await?;
+/// The outcome of reconciling the managed volumes.
+pub(super) struct Reconciled {
+    pub(super) reports: Vec<VolumeReport>,
+    /// The volumes as they were last discovered.
+    pub(super) volumes: Vec<Volume>,
+}
 
-        let required = |rules| self.finder.required_volumes(&volumes, rules);
-        if required(&rules) == required(&self.link.rules()) {
-            return Ok((reports, volumes));
+impl Agent {
+    /// Reconciles the managed volumes. If the response to the report changes which volumes the
+    /// policy requires, reconciles them again, without a report.
+    pub(super) async fn reconcile(&mut self, report: bool) -> Result<Reconciled, ReconcileError> {
+        let rules = self.link.rules();
+        let reconciled = self.reconcile_managed(report).await?;
+
+        let volumes_required_by = |rules| self.finder.required_volumes(&reconciled.volumes, rules);
+        if volumes_required_by(&rules) == volumes_required_by(&self.link.rules()) {
+            return Ok(reconciled);
         }
-        self.reconcile_managed(false).await
+        let is_report_due = false;
+        self.reconcile_managed(is_report_due).await
     }
 
     /// Reconciles the managed volumes, and sends a report if `report` is set. Rotations requested
     /// in the response are performed immediately.
     ///
-    /// The response also lists the exempt volumes. A new encryption therefore waits for the report
-    /// of this round, and causes one if the servers have answered none since the agent started.
-    async fn reconcile_managed(
-        &mut self,
-        report: bool,
-    ) -> Result<(Vec<VolumeReport>, Vec<Volume>), ReconcileError> {
+    /// The response also lists the exempt volumes, so a new encryption waits for this round's
+    /// report. If the servers have answered no report since the agent started, a waiting encryption
+    /// causes a report even if `report` is not set.
+    async fn reconcile_managed(&mut self, report: bool) -> Result<Reconciled, ReconcileError> {
         let DiscoveredVolumes { paths, volumes, .. } = self.discover(None).await;
         self.reconciler.set_unrequested(self.managed.unrequested(&self.config.volumes, &volumes));
         let paths: Vec<&Path> = paths.iter().map(PathBuf::as_path).collect();
@@ -45,43 +48,44 @@ impl Agent {
         self.reconciler.report_follows = report;
         self.reconciler.postpones_encryption =
             report || self.reconciler.last_report_outcome().is_none();
-        let reports = self.round_with_local_secrets(&paths).await;
+        let outcome = self.round_with_local_secrets(&paths).await;
         self.reconciler.report_follows = false;
         self.reconciler.postpones_encryption = false;
-        let mut reports = reports?;
+        let mut reports = outcome?;
 
         let is_postponed = reports.iter().any(|report| report.waiting == WaitReason::Report);
-        // Only the response to a report shows whether another system relies on a key.
+        // A volume whose owner is unconfirmed needs a report, because only the response shows
+        // whether another system relies on one of its keys.
         let unconfirmed = WaitReason::OtherSystem(OtherOwner::Unconfirmed);
-        let report = report
-            || (self.reconciler.last_report_outcome().is_none()
-                && reports.iter().any(|report| report.waiting == unconfirmed));
+        let needs_first_report = self.reconciler.last_report_outcome().is_none()
+            && reports.iter().any(|report| report.waiting == unconfirmed);
 
         // Discover again, because the round may have changed the volumes.
         let mut volumes = self.discover(None).await.volumes;
-        if report || is_postponed {
+        if report || needs_first_report || is_postponed {
             self.spool_report(&volumes, &reports).await?;
-            // If no server accepted a key just now, none will accept the report either: leave it in
-            // the spool.
+            // The second round delivers the report. It is skipped if the servers could not take a
+            // key just now, because the report would fail too. The report then stays in the spool.
             if is_postponed || self.reconciler.delivery_error().is_none_or(|error| error.partial) {
                 reports = self.round_with_local_secrets(&paths).await?;
             }
         }
 
-        // The report was made before the encryption started.
+        // The postponed encryption has now started. Report again, because the first report was made
+        // before that.
         if is_postponed && is_encrypting(&reports) {
             volumes = self.discover(None).await.volumes;
             self.spool_report(&volumes, &reports).await?;
             reports = self.reconciler.round(&paths).await?;
         }
 
-        // The servers derive the status of a key and the verdict from the latest report, so a
-        // milestone must not wait for the next scheduled one.
-        if self
+        // A new milestone is reported at once, because the servers derive the status of a key and
+        // the verdict from the latest report.
+        let has_new_milestone = self
             .reported
             .as_ref()
-            .is_some_and(|reported| *reported != milestones(&reports, &volumes))
-        {
+            .is_some_and(|reported| *reported != milestones(&reports, &volumes));
+        if has_new_milestone {
             volumes = self.discover(None).await.volumes;
             self.spool_report(&volumes, &reports).await?;
             if self.reconciler.delivery_error().is_none_or(|error| error.partial) {
@@ -89,7 +93,7 @@ impl Agent {
             }
         }
 
-        Ok((reports, volumes))
+        Ok(Reconciled { reports, volumes })
     }
 
     async fn spool_report(
@@ -99,7 +103,7 @@ impl Agent {
     ) -> Result<(), ReconcileError> {
         self.logins.refresh().await;
         let volumes = self.with_foreign_bindings(discovered);
-        let mut report = compliance(&self.profile, &self.logins.logins(), &volumes, reports);
+        let mut report = build_report(&self.profile, &self.logins.logins(), &volumes, reports);
         set_boot_order(&mut report, &self.finder.boot_order(discovered));
 
         self.reported = Some(milestones(reports, discovered));
@@ -119,6 +123,19 @@ pub(super) struct Milestone {
     protectors: Option<Vec<String>>,
 }
 
+impl Milestone {
+    /// Returns the milestone that the volume of `report` has reached.
+    fn of(report: &VolumeReport) -> Self {
+        Self {
+            key: report.key_id,
+            is_protected: report.protected || report.key_lost,
+            is_encrypting: matches!(report.waiting, WaitReason::Encryption { .. }),
+            failure_code: report.waiting.failure().map(|failure| failure.code),
+            protectors: platform::Provider::ENFORCES_POLICY.then(|| report.opened_by.clone()),
+        }
+    }
+}
+
 /// The milestones of the managed volumes, and the ids of their findings.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Milestones {
@@ -127,22 +144,16 @@ pub(super) struct Milestones {
 }
 
 fn milestones(reports: &[VolumeReport], volumes: &[Volume]) -> Milestones {
-    let managed =
-        volumes.iter().filter(|volume| reports.iter().any(|report| report.path == volume.path));
-    let findings = managed.flat_map(reported_findings).map(|finding| finding.id);
-
-    let milestone = |report: &VolumeReport| Milestone {
-        key: report.key_id,
-        is_protected: report.protected || report.key_lost,
-        is_encrypting: matches!(report.waiting, WaitReason::Encryption { .. }),
-        failure_code: report.waiting.failure().map(|failure| failure.code),
-        protectors: platform::Provider::ENFORCES_POLICY.then(|| report.opened_by.clone()),
-    };
-
-    let is_news =
-        |milestone: &Milestone| milestone.key.is_some() || milestone.failure_code.is_some();
-    Milestones {
-        volumes: reports.iter().map(milestone).filter(is_news).collect(),
-        findings: findings.collect(),
-    }
+    let volume_milestones = reports
+        .iter()
+        .map(Milestone::of)
+        .filter(|milestone| milestone.key.is_some() || milestone.failure_code.is_some())
+        .collect();
+    let findings = volumes
+        .iter()
+        .filter(|volume| reports.iter().any(|report| report.path == volume.path))
+        .flat_map(reported_findings)
+        .map(|finding| finding.id)
+        .collect();
+    Milestones { volumes: volume_milestones, findings }
 }

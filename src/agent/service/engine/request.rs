@@ -65,7 +65,7 @@ impl Agent {
         request: ControlRequest,
         input: UnlockInput,
     ) -> Result<Option<RoundOutcome>, CliError> {
-        let reports = request.sends_report();
+        let sends_report = request.sends_report();
         match request {
             ControlRequest::Status | ControlRequest::Reconcile => {}
             ControlRequest::Protect { path, take_over, .. } => {
@@ -83,13 +83,15 @@ impl Agent {
             }
         }
 
-        let outcome = self.round(reports).await;
-        outcome.map(Some).map_err(|error| CliError::failed(error.to_string()))
+        self.round(sends_report)
+            .await
+            .map(Some)
+            .map_err(|error| CliError::failed(error.to_string()))
     }
 
     async fn request_exemption(&self, user: Option<String>, reason: &str) -> Result<(), CliError> {
         let device = &self.profile.device;
-        let requested = user.map(|user| user.parse::<User>()).transpose()?;
+        let requested_user = user.map(|user| user.parse::<User>()).transpose()?;
         let mut users = device.users.clone();
         for login in self.logins.logins() {
             if !users.iter().any(|user| user.is_same(&login.user)) {
@@ -97,11 +99,12 @@ impl Agent {
             }
         }
 
-        let is_match = |user: &User, requested: &User| {
+        if let Some(requested_user) = &requested_user {
             let domains = UserDomains::default();
-            domains.finds(requested, user) || domains.finds(user, requested)
-        };
-        users.retain(|user| requested.as_ref().is_none_or(|requested| is_match(user, requested)));
+            users.retain(|user| {
+                domains.finds(requested_user, user) || domains.finds(user, requested_user)
+            });
+        }
         if users.is_empty() {
             return Err(CliError::usage(
                 "an exemption can only be requested for users that this machine reports: let them \
@@ -129,48 +132,57 @@ impl Agent {
         input: UnlockInput,
         take_over: bool,
     ) -> Result<(), CliError> {
-        let named = self.finder.inspect(path).await.map_err(volume_cli_error)?;
+        let named_volume = self.finder.inspect(path).await.map_err(volume_cli_error)?;
         let DiscoveredVolumes { volumes, duplicate_volumes, .. } =
-            self.discover(Some(&named)).await;
-        let duplicate = duplicate_volumes.iter().find(|duplicate| duplicate.path == named.path);
-        if let Some(copy) = duplicate.filter(|duplicate| !duplicate.is_same_storage) {
+            self.discover(Some(&named_volume)).await;
+        let duplicate =
+            duplicate_volumes.iter().find(|duplicate| duplicate.path == named_volume.path);
+        if let Some(copy) = duplicate
+            && !copy.is_same_storage
+        {
             return Err(CliError::new(Exit::Conflict, copy.to_string()));
         }
 
-        // A secret supplied for a file applies to the loop device through which the file is in use.
+        // If the named file is in use through a loop device, the loop device is protected instead,
+        // and receives the supplied secret.
         let volume = duplicate
-            .and_then(|duplicate| volumes.iter().find(|volume| volume.path == duplicate.original));
-        let volume = volume.unwrap_or(&named);
+            .and_then(|duplicate| volumes.iter().find(|volume| volume.path == duplicate.original))
+            .unwrap_or(&named_volume);
 
         if take_over {
-            let saved = self.reconciler.take_over(volume);
-            saved.map_err(|error| CliError::failed(error.to_string()))?;
+            self.reconciler
+                .take_over(volume)
+                .map_err(|error| CliError::failed(error.to_string()))?;
         }
 
-        if let Some(secret) =
-            input.secret.as_ref().filter(|_| volume.changed_keys().next().is_some())
+        if let Some(secret) = &input.secret
+            && volume.changed_keys().next().is_some()
         {
-            let reclaimed = match self.reconciler.check_change(volume, Change::Repair).await {
+            let outcome = match self.reconciler.check_change(volume, Change::Repair).await {
                 Ok(()) => self.finder.reclaim_changed_slot(&volume.path, secret).await,
-                // The next round reports that another system manages the volume.
+                // A refusal is ignored here, because the next round reports that another system
+                // manages the volume.
                 Err(VolumeError::Refused { .. }) => Ok(()),
                 Err(error) => Err(error),
             };
-            reclaimed.map_err(volume_cli_error)?;
+            outcome.map_err(volume_cli_error)?;
         }
 
         if input.tpm2 {
             self.reconciler.request_tpm_repair(volume);
         }
 
-        let secret = input.secret.as_ref().filter(|_| self.config.network_unlock);
-        let supplied = secret
-            .map(|secret| SuppliedSecret { path: volume.path.clone(), secret: secret.duplicate() });
+        let supplied = match &input.secret {
+            Some(secret) if self.config.network_unlock => {
+                Some(SuppliedSecret { path: volume.path.clone(), secret: secret.duplicate() })
+            }
+            Some(_) | None => None,
+        };
         self.reconciler.unlocks().supply(volume, input).await.map_err(volume_cli_error)?;
         self.reconciler.try_again();
 
         self.managed
-            .add(&named.path, named.id)
+            .add(&named_volume.path, named_volume.id)
             .map_err(|error| CliError::failed(error.to_string()))?;
         self.bindings.supplied = supplied;
         Ok(())
@@ -187,13 +199,19 @@ impl Agent {
 
         let mut is_requested = false;
         for volume in volumes {
-            let requested = self.reconciler.request_rotation(volume);
-            is_requested |= requested.map_err(|error| CliError::failed(error.to_string()))?;
+            let will_rotate = self
+                .reconciler
+                .request_rotation(volume)
+                .map_err(|error| CliError::failed(error.to_string()))?;
+            if will_rotate {
+                is_requested = true;
+            }
         }
 
-        let no_key = || {
-            CliError::new(Exit::NotFound, "the agent manages no key there that could be rotated")
-        };
-        if is_requested { Ok(()) } else { Err(no_key()) }
+        if !is_requested {
+            let problem = "the agent manages no key there that could be rotated";
+            return Err(CliError::new(Exit::NotFound, problem));
+        }
+        Ok(())
     }
 }

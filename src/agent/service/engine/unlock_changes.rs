@@ -9,8 +9,9 @@ use crate::servers::uploader::DeliveryError;
 const NAME: &str = "a change of unlock methods";
 
 impl Agent {
-    /// Sends the queued changes in order. This follows the round's keys and report, which need the
-    /// device's rate limit more urgently, and which name the users to notify.
+    /// Sends the queued changes in order. This runs after the round's keys and report are sent.
+    /// They have priority within the device's rate limit, and they tell the servers which users to
+    /// notify.
     ///
     /// # Errors
     /// Fails at the first change that is not delivered. It stays queued whatever the reason.
@@ -21,8 +22,10 @@ impl Agent {
 
         while let Some((volume, change)) = self.reconciler.next_unlock_change() {
             let request_id = change.request_id.clone();
-            let sent = self.link.report_unlock_change(change).await;
-            sent.map_err(|error| DeliveryError::of(NAME, &error))?;
+            self.link
+                .report_unlock_change(change)
+                .await
+                .map_err(|error| DeliveryError::of(NAME, &error))?;
 
             self.reconciler.unlock_change_delivered(volume, &request_id).map_err(|error| {
                 let kind = ErrorKind::Internal;

@@ -12,8 +12,8 @@ const MAX_FAILURES: usize = 5;
 /// The sliding window in which wrong secrets are counted.
 const FAILURE_WINDOW: Duration = Duration::from_secs(15 * 60);
 
-/// The times of the latest wrong secrets. Users share a limit, because one user can act under many
-/// user ids.
+/// The times of the latest wrong secrets. All users share one limit, because one person can act
+/// under many user ids.
 #[derive(Debug, Default)]
 pub(crate) struct AttemptLimiter(VecDeque<Instant>);
 
@@ -21,9 +21,10 @@ impl AttemptLimiter {
     /// Fails if no further secret may be tested now.
     pub(crate) fn check(&mut self) -> Result<(), CliError> {
         self.0.retain(|failure| failure.elapsed() < FAILURE_WINDOW);
-        let Some(oldest) = self.0.front().filter(|_| self.0.len() >= MAX_FAILURES) else {
+        if self.0.len() < MAX_FAILURES {
             return Ok(());
-        };
+        }
+        let Some(oldest) = self.0.front() else { return Ok(()) };
 
         let minutes = FAILURE_WINDOW.saturating_sub(oldest.elapsed()).as_secs().div_ceil(60).max(1);
         let problem = format!("too many wrong attempts: try again in {minutes} min");

@@ -58,15 +58,15 @@ impl PromptClient {
 
     /// Returns the prompts as of the agent's last round, which costs the agent no work.
     pub(crate) async fn listed(&self) -> Result<Vec<Prompt>, CliError> {
-        self.prompts(&UserRequest::List).await
+        self.fetch_prompts(&UserRequest::List).await
     }
 
     /// Returns the prompts that may be shown now.
     pub(crate) async fn current(&self) -> Result<Vec<Prompt>, CliError> {
-        self.prompts(&UserRequest::Refresh).await
+        self.fetch_prompts(&UserRequest::Refresh).await
     }
 
-    async fn prompts(&self, request: &UserRequest) -> Result<Vec<Prompt>, CliError> {
+    async fn fetch_prompts(&self, request: &UserRequest) -> Result<Vec<Prompt>, CliError> {
         match self.send(request, &Answer::default()).await? {
             Reply::Prompts(prompts) => Ok(prompts),
             _ => Err(unexpected_reply()),

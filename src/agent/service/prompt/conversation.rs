@@ -38,7 +38,8 @@ impl Conversation<'_> {
                      people know. To replace it with your own, first enter the current \
                      passphrase."
                 );
-                return self.set_passphrase(&text, false).await;
+                let asks_for_key = false;
+                return self.set_passphrase(&text, asks_for_key).await;
             }
             PromptKind::NewPin => return self.require_pin(prompt).await,
             PromptKind::ForgottenPin => return self.offer_pin(prompt).await,
@@ -55,8 +56,10 @@ impl Conversation<'_> {
         };
 
         let request = UserRequest::Answer { kind: prompt.kind, volume: prompt.volume };
-        if self.ask_until_accepted(&text, false, &request, &mut Answer::default()).await?.is_none()
-        {
+        let asks_for_key = false;
+        let reply =
+            self.ask_until_accepted(&text, asks_for_key, &request, &mut Answer::default()).await?;
+        if reply.is_none() {
             return Ok(Outcome::Postponed);
         }
 
@@ -65,8 +68,9 @@ impl Conversation<'_> {
     }
 
     async fn require_pin(&mut self, prompt: &Prompt) -> Result<Outcome, CliError> {
-        let days_until = |end: u64| end.saturating_sub(SystemClock.now().as_millis()) / DAY_MS;
-        let deadline = match prompt.until_ms.map(days_until) {
+        let days_left =
+            prompt.until_ms.map(|end| end.saturating_sub(SystemClock.now().as_millis()) / DAY_MS);
+        let deadline = match days_left {
             Some(0 | 1) => "You can postpone this for less than two days.".to_owned(),
             Some(days) => format!("You can postpone this for {days} more days."),
             None => "This can no longer be postponed.".to_owned(),
@@ -92,9 +96,10 @@ impl Conversation<'_> {
         self.agent.send(&UserRequest::CheckSeat, &Answer::default()).await?;
         let question = format!("Choose a new PIN of {} to 20 digits.", prompt.min_pin_digits);
 
+        let is_long = true;
         let mut refusal = None;
         for _ in 0..MAX_TRIES {
-            let Some(key) = self.ask_again(&text, true, refusal.take())? else { break };
+            let Some(key) = self.ask_again(&text, is_long, refusal.take())? else { break };
             let answer = Answer { more_secrets: vec![key], ..Answer::default() };
             match self.choose_pin(prompt, &question, answer).await {
                 Err(error) if error.exit() == Exit::Denied => refusal = Some(error),
@@ -154,12 +159,13 @@ impl Conversation<'_> {
              {until}. If you have forgotten the passphrase, enter that recovery key now to set a \
              new one. If nobody asked for the key, tell your help desk."
         );
-        self.set_passphrase(&text, true).await
+        let asks_for_key = true;
+        self.set_passphrase(&text, asks_for_key).await
     }
 
-    /// Asks for a passphrase or recovery key with this text, then for a new passphrase and which
-    /// old ones to remove. Fails with [`Exit::Partial`] if a volume was left out. A dialog shows
-    /// the first secret as it is typed only if the text `asks_for_key`.
+    /// Shows `text` to ask for a passphrase or recovery key. Then asks for a new passphrase, and
+    /// which old ones to remove. Fails with [`Exit::Partial`] if a volume was left out. If
+    /// `asks_for_key` is true, a dialog may show the first secret as it is typed.
     pub(crate) async fn set_passphrase(
         &mut self,
         text: &str,
@@ -178,14 +184,15 @@ impl Conversation<'_> {
             plan.names()
         );
 
+        let is_long = false;
         let mut refusal = None;
         let mut removals = plan.removals();
         let mut remove_slots = Vec::new();
         for _ in 0..MAX_TRIES {
-            let Some(passphrase) = self.ask_again(&text, false, refusal.take())? else {
+            let Some(passphrase) = self.ask_again(&text, is_long, refusal.take())? else {
                 return Ok(Outcome::Postponed);
             };
-            let Some(repeated) = self.user.ask("Repeat the new passphrase.", false)? else {
+            let Some(repeated) = self.user.ask("Repeat the new passphrase.", is_long)? else {
                 return Ok(Outcome::Postponed);
             };
 
@@ -197,9 +204,11 @@ impl Conversation<'_> {
                 continue;
             }
 
-            for (question, slots) in std::mem::take(&mut removals) {
-                if self.user.confirm(&question)? {
-                    remove_slots.extend(slots);
+            // The list is emptied, so that these questions are not repeated if the agent refuses
+            // the passphrase.
+            for removal in std::mem::take(&mut removals) {
+                if self.user.confirm(&removal.question)? {
+                    remove_slots.extend(removal.slots);
                 }
             }
 
@@ -207,7 +216,8 @@ impl Conversation<'_> {
             let request = UserRequest::SetPassphrase { remove_slots: remove_slots.clone() };
             match self.agent.send(&request, &answer).await {
                 Ok(Reply::PassphraseSet(outcome)) => {
-                    return self.user.inform(&outcome.message()?).map(|()| Outcome::Done);
+                    self.user.inform(&outcome.format_message()?)?;
+                    return Ok(Outcome::Done);
                 }
                 Ok(_) => return Err(unexpected_reply()),
                 Err(error) if error.exit() == Exit::Usage => refusal = Some(error),
@@ -232,9 +242,13 @@ impl Conversation<'_> {
             .ask_until_accepted(&text, asks_for_key, &UserRequest::PlanPassphrase, answer)
             .await?
         {
-            let Reply::PassphrasePlan(latest) = reply else { return Err(unexpected_reply()) };
-            let lacking = plan.insert(latest).left_out.iter().find(|volume| volume.needs_secret);
-            let Some(lacking) = lacking.filter(|_| answer.more_secrets.len() < MAX_MORE_SECRETS)
+            let Reply::PassphrasePlan(new_plan) = reply else { return Err(unexpected_reply()) };
+            let current_plan = plan.insert(new_plan);
+            if answer.more_secrets.len() >= MAX_MORE_SECRETS {
+                break;
+            }
+            let Some(locked_volume) =
+                current_plan.left_out.iter().find(|volume| volume.needs_secret)
             else {
                 break;
             };
@@ -242,7 +256,7 @@ impl Conversation<'_> {
             text = format!(
                 "This computer also needs {} to start, but {}. Enter the passphrase or the \
                  recovery key of that disk.",
-                lacking.name, lacking.why
+                locked_volume.name, locked_volume.why
             );
         }
 
@@ -268,7 +282,7 @@ impl Conversation<'_> {
         request: &UserRequest,
         answer: &mut Answer,
     ) -> Result<Option<Reply>, CliError> {
-        // Fail before the user has typed a long key.
+        // Check the seat first, so that a refusal comes before the user has typed a long key.
         if request.needs_seat() {
             self.agent.send(&UserRequest::CheckSeat, &Answer::default()).await?;
         }
@@ -292,6 +306,9 @@ impl Conversation<'_> {
                 Err(error) if error.exit() == Exit::Denied => refusal = Some(error),
                 Err(error) => return Err(error),
             }
+
+            // Drop the refused secret. A refused first secret is overwritten by the next try
+            // instead.
             answer.more_secrets.pop();
         }
 

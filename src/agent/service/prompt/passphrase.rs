@@ -54,7 +54,7 @@ pub(crate) struct PassphraseOutcome {
 
 impl PassphraseOutcome {
     /// Returns the message for the user, which is an error if a volume was left out.
-    pub(super) fn message(&self) -> Result<String, CliError> {
+    pub(super) fn format_message(&self) -> Result<String, CliError> {
         let names = self.volumes.join(" and ");
         if !self.left_out.is_empty() {
             let left_out: Vec<String> = self.left_out.iter().map(ToString::to_string).collect();
@@ -81,8 +81,13 @@ impl PassphraseOutcome {
     }
 }
 
-/// A question about old passphrases, and the key slots that are removed if the user confirms it.
-pub(super) type Removal = (String, Vec<(VolumeId, u8)>);
+/// A question about old passphrases.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Removal {
+    pub(super) question: String,
+    /// The key slots that are removed if the user confirms the question.
+    pub(super) slots: Vec<(VolumeId, u8)>,
+}
 
 impl PassphrasePlan {
     /// Returns the names of the volumes as a part of a sentence.
@@ -90,32 +95,34 @@ impl PassphrasePlan {
         names(self.volumes.iter())
     }
 
-    /// Returns one question for all volumes with a single old passphrase, and one for each old
-    /// passphrase of the other volumes.
+    /// Returns the questions about removing old passphrases. All volumes with a single old
+    /// passphrase share one question. A volume with several gets one question for each.
     pub(super) fn removals(&self) -> Vec<Removal> {
         let (single, several): (Vec<_>, Vec<_>) =
             self.volumes.iter().partition(|volume| volume.old_slots.len() == 1);
 
         let mut removals = Vec::new();
         if !single.is_empty() {
-            let text = format!(
+            let question = format!(
                 "Remove the old passphrase from {}? Keep it if you or another person still uses \
                  it.",
                 names(single.iter().copied())
             );
-            let slots =
-                single.iter().filter_map(|volume| Some((volume.id, *volume.old_slots.first()?)));
-            removals.push((text, slots.collect()));
+            let slots = single
+                .iter()
+                .filter_map(|volume| Some((volume.id, *volume.old_slots.first()?)))
+                .collect();
+            removals.push(Removal { question, slots });
         }
 
         for PlannedVolume { id, name, old_slots } in several {
             for slot in old_slots {
-                let text = format!(
+                let question = format!(
                     "Remove the old passphrase in key slot {slot} of {name}? The disk has \
                      several, and the agent can't tell whose each one is. Slot 0 usually holds \
                      the one from the installation. Keep any that may still be in use."
                 );
-                removals.push((text, vec![(*id, *slot)]));
+                removals.push(Removal { question, slots: vec![(*id, *slot)] });
             }
         }
 

@@ -1,5 +1,5 @@
 //! The service's end of the prompt channel. It has its own limits and queue, so that a user cannot
-//! keep an administrator from the control socket.
+//! block an administrator's access to the control socket.
 
 use std::io;
 use std::sync::Arc;
@@ -54,7 +54,8 @@ pub(crate) async fn serve(
                     event = "agent.control_accept_failed",
                     "failed to accept a connection on the prompt channel"
                 );
-                // Usually caused by too many open files, which an immediate retry does not fix.
+                // Pause before the next attempt. The usual cause is too many open files, which an
+                // immediate retry does not fix.
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 continue;
             }
@@ -63,7 +64,7 @@ pub(crate) async fn serve(
         let prompts = Arc::clone(&prompts);
         let tasks = tasks.clone();
         tokio::spawn(async move {
-            if let Err(error) = respond(stream, &prompts, &tasks).await {
+            if let Err(error) = handle_connection(stream, &prompts, &tasks).await {
                 tracing::debug!(%error, "a user's request was not completed");
             }
             drop(caller);
@@ -71,7 +72,7 @@ pub(crate) async fn serve(
     }
 }
 
-async fn respond(
+async fn handle_connection(
     mut stream: Stream,
     prompts: &SharedPrompts,
     tasks: &mpsc::Sender<UserTask>,
@@ -89,7 +90,7 @@ async fn respond(
 
     let outcome = match serde_json::from_slice(&request) {
         Ok(UserRequest::List) => Ok(Reply::Prompts(prompts.lock().clone())),
-        Ok(request) => forward(&stream, peer, request, answer, tasks).await,
+        Ok(request) => forward_request(&stream, peer, request, answer, tasks).await,
         Err(error) => {
             Err(CliError::usage(format!("the agent does not support this request: {error}")))
         }
@@ -115,7 +116,7 @@ async fn read_more_secrets(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<
 
 /// Passes a request to the agent if the client may send it. A client without a seat is refused
 /// here, so that the refusal does not count against the attempts of the user at the seat.
-async fn forward(
+async fn forward_request(
     stream: &Stream,
     peer: Peer,
     request: UserRequest,
@@ -134,10 +135,13 @@ async fn forward(
         return Ok(Reply::Done);
     }
 
-    let ending = || CliError::new(Exit::Unavailable, "the agent is shutting down");
-    let (reply, replied) = oneshot::channel();
-    tasks.send(UserTask { request, answer, peer, author, reply }).await.map_err(|_| ending())?;
-    replied.await.unwrap_or_else(|_| Err(ending()))
+    let shutdown_error = || CliError::new(Exit::Unavailable, "the agent is shutting down");
+    let (reply, reply_receiver) = oneshot::channel();
+    tasks
+        .send(UserTask { request, answer, peer, author, reply })
+        .await
+        .map_err(|_| shutdown_error())?;
+    reply_receiver.await.unwrap_or_else(|_| Err(shutdown_error()))
 }
 
 #[cfg(test)]

@@ -12,25 +12,26 @@ pub(crate) struct Terminal;
 
 impl Interface for Terminal {
     fn ask(&mut self, text: &str, _: bool) -> Result<Option<Typed>, CliError> {
-        writeln!(stderr(), "{}", wrap(text)).map_err(failed)?;
+        writeln!(stderr(), "{}", wrap(text)).map_err(input_error)?;
 
-        let typed = if self.is_script() {
-            read_line()
+        let line = if self.is_script() {
+            read_line().map_err(input_error)?
         } else {
-            let typed = rpassword::prompt_password("(not shown; Enter alone postpones) > ");
-            typed.map(|typed| Zeroizing::new(typed.into_bytes()))
+            let prompt = "(not shown; Enter alone postpones) > ";
+            let password = rpassword::prompt_password(prompt).map_err(input_error)?;
+            Zeroizing::new(password.into_bytes())
         };
-        Ok(Some(typed.map_err(failed)?).filter(|typed| !typed.is_empty()))
+        Ok(if line.is_empty() { None } else { Some(line) })
     }
 
     fn confirm(&mut self, text: &str) -> Result<bool, CliError> {
-        write!(stderr(), "{} [y/N] ", wrap(text)).map_err(failed)?;
-        let line = read_line().map_err(failed)?;
+        write!(stderr(), "{} [y/N] ", wrap(text)).map_err(input_error)?;
+        let line = read_line().map_err(input_error)?;
         Ok([&b"y"[..], b"yes"].iter().any(|yes| line.trim_ascii().eq_ignore_ascii_case(yes)))
     }
 
     fn inform(&mut self, text: &str) -> Result<(), CliError> {
-        writeln!(stdout(), "{}", wrap(text)).map_err(failed)
+        writeln!(stdout(), "{}", wrap(text)).map_err(input_error)
     }
 
     fn is_script(&self) -> bool {
@@ -40,7 +41,8 @@ impl Interface for Terminal {
 
 /// Reads a line without its ending. The line is empty at the end of the input.
 fn read_line() -> io::Result<Typed> {
-    // The capacity suffices, so that no reallocation leaves a copy of a secret.
+    // The buffer is allocated at its full size, so that no reallocation leaves a copy of a secret
+    // in freed memory. The extra byte is for the carriage return of a CRLF line ending.
     let max_bytes = MAX_TYPED_BYTES + 1;
     let mut line = Zeroizing::new(Vec::with_capacity(max_bytes));
     for byte in stdin().lock().bytes() {
@@ -55,6 +57,6 @@ fn read_line() -> io::Result<Typed> {
     Ok(line)
 }
 
-fn failed(error: io::Error) -> CliError {
+fn input_error(error: io::Error) -> CliError {
     CliError::usage(format!("the answer can't be read: {error}"))
 }

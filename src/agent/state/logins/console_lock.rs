@@ -35,12 +35,15 @@ impl ConsoleLock {
             SessionEvent::Unlocked => self.locked.remove(&session),
             SessionEvent::Attached => self.detached.remove(&session),
             SessionEvent::Detached => self.detached.insert(session),
+
+            // `|` instead of `||`, so that the session is removed from both sets.
             SessionEvent::Ended => self.locked.remove(&session) | self.detached.remove(&session),
         };
     }
 
     /// Returns true if the session at the console is locked.
     pub(crate) fn is_locked(&self) -> bool {
+        // A locked session that is not detached must be the one at the console.
         !self.locked.is_subset(&self.detached)
     }
 }

@@ -83,13 +83,13 @@ impl SpooledEscrow {
             created_at_ms: created_at.as_millis(),
             request: Some(sealed.message().clone()),
         };
-        frame(ESCROW, &message)
+        encode_frame(ESCROW, &message)
     }
 
     /// Decodes and validates the spool file of an encrypted key. Fails if the file is damaged or
     /// belongs to another device.
     pub(super) fn decode(number: u64, bytes: &[u8], device: DeviceId) -> Result<Self, Damage> {
-        let message: EscrowMessage = unframe(ESCROW, bytes)?;
+        let message: EscrowMessage = decode_frame(ESCROW, bytes)?;
         let cluster = ClusterId::from_slice(&message.cluster).map_err(malformed)?;
         let request = message.request.ok_or_else(|| missing("request"))?;
         let sealed = SealedEscrow::from_message(cluster, request).map_err(malformed)?;
@@ -110,18 +110,18 @@ impl SpooledReport {
             created_at_ms: self.created_at.as_millis(),
             request: Some(self.request.clone()),
         };
-        frame(REPORT, &message)
+        encode_frame(REPORT, &message)
     }
 
     /// Decodes and validates the spool file of a compliance report. Fails if the file is damaged or
     /// belongs to another device.
     pub(super) fn decode(bytes: &[u8], device: DeviceId) -> Result<Self, Damage> {
-        let message: ReportMessage = unframe(REPORT, bytes)?;
+        let message: ReportMessage = decode_frame(REPORT, bytes)?;
         let request = message.request.ok_or_else(|| missing("request"))?;
-        let stated: DeviceId = request.device_id.parse().map_err(malformed)?;
+        let stated_device: DeviceId = request.device_id.parse().map_err(malformed)?;
 
-        if stated != device {
-            return Err(Damage::ForeignDevice(stated));
+        if stated_device != device {
+            return Err(Damage::ForeignDevice(stated_device));
         }
 
         let created_at = Timestamp::from_millis(message.created_at_ms);
@@ -137,7 +137,7 @@ fn missing(name: &str) -> Damage {
     Damage::Malformed(format!("{name} is missing"))
 }
 
-fn frame(kind: u8, message: &impl Message) -> Vec<u8> {
+fn encode_frame(kind: u8, message: &impl Message) -> Vec<u8> {
     let length = message.encoded_len();
     let mut bytes = Vec::with_capacity(HEADER_BYTES.saturating_add(length));
 
@@ -154,7 +154,7 @@ fn frame(kind: u8, message: &impl Message) -> Vec<u8> {
     bytes
 }
 
-fn unframe<M: Message + Default>(kind: u8, bytes: &[u8]) -> Result<M, Damage> {
+fn decode_frame<M: Message + Default>(kind: u8, bytes: &[u8]) -> Result<M, Damage> {
     let (header, payload) = bytes.split_at_checked(HEADER_BYTES).ok_or(Damage::NoEntry)?;
     let (covered, sum) =
         header.split_at_checked(CHECKSUMMED_HEADER_BYTES).ok_or(Damage::NoEntry)?;
@@ -166,14 +166,14 @@ fn unframe<M: Message + Default>(kind: u8, bytes: &[u8]) -> Result<M, Damage> {
     }
 
     let format = u16::from_le_bytes([f0, f1]);
-    let computed = crc32c::crc32c_append(crc32c::crc32c(covered), payload);
+    let computed_sum = crc32c::crc32c_append(crc32c::crc32c(covered), payload);
     // Check the version first: a later format may store its checksum elsewhere.
     if format > FORMAT {
         return Err(Damage::Newer(format));
     }
 
     let length = usize::try_from(u32::from_le_bytes([l0, l1, l2, l3])).unwrap_or(usize::MAX);
-    if sum != computed.to_le_bytes() || length != payload.len() || format != FORMAT {
+    if sum != computed_sum.to_le_bytes() || length != payload.len() || format != FORMAT {
         return Err(Damage::Corrupt);
     }
     if stated_kind != kind {

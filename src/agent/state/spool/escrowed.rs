@@ -1,4 +1,5 @@
-//! The evidence without which no BitLocker volume is encrypted or protected.
+//! Evidence that a recovery key is escrowed. A BitLocker volume is encrypted or protected only with
+//! this evidence.
 
 use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
 use serde::Deserialize;
@@ -40,11 +41,8 @@ impl Spool {
         volume: VolumeId,
         version: KeyVersion,
     ) -> Result<Option<EscrowedKey>, SpoolError> {
-        let file = self.receipt(volume, version)?;
-        let subject = file.and_then(|file| serde_json::from_slice::<ReceiptSubject>(&file).ok());
-        Ok(subject.map(|subject| EscrowedKey {
-            volume: subject.volume_id,
-            protector: subject.protector_id,
-        }))
+        let Some(file) = self.receipt(volume, version)? else { return Ok(None) };
+        let Ok(subject) = serde_json::from_slice::<ReceiptSubject>(&file) else { return Ok(None) };
+        Ok(Some(EscrowedKey { volume: subject.volume_id, protector: subject.protector_id }))
     }
 }

@@ -1,6 +1,7 @@
 //! Delivered escrow requests that are kept, so that a key can be sent again after the servers were
 //! restored from a backup that lacks it. The agent cannot decrypt them.
 
+use std::io;
 use std::path::PathBuf;
 
 use holdfast_client::{SealedEscrow, new_request_id};
@@ -9,10 +10,14 @@ use holdfast_proto::v1;
 
 use super::{KEPT_DIR, SEALED, Spool, SpoolError, SpooledEscrow};
 
+/// The entry number with which a kept copy is decoded. A copy is not queued, so it has no number.
+const NO_ENTRY_NUMBER: u64 = 0;
+
 impl Spool {
     /// Stores the copy of a delivered request.
-    pub(super) fn keep(&mut self, entry: &SpooledEscrow) -> Result<(), SpoolError> {
-        // The copy may be sent years later, and must not bring back a former host name or user.
+    pub(super) fn store_kept_copy(&mut self, entry: &SpooledEscrow) -> Result<(), SpoolError> {
+        // The host name and the users are left out. The copy may be sent years later, and must not
+        // overwrite the current values with outdated ones.
         let request = v1::EscrowRecoveryKeyRequest {
             request_id: new_request_id(),
             host_name: String::new(),
@@ -28,9 +33,9 @@ impl Spool {
     /// Returns the request with which a key was escrowed; `None` if there is no usable copy.
     pub fn kept(&self, volume: VolumeId, key: ProtectorId) -> Option<SealedEscrow> {
         let path = self.kept_path(volume, key);
-        let read = self.read_small(&path).map_err(|error| error.to_string());
-        let entry = read.and_then(|bytes| {
-            SpooledEscrow::decode(0, &bytes, self.device).map_err(|damage| damage.to_string())
+        let entry = self.read_small(&path).map_err(|error| error.to_string()).and_then(|bytes| {
+            SpooledEscrow::decode(NO_ENTRY_NUMBER, &bytes, self.device)
+                .map_err(|damage| damage.to_string())
         });
 
         match entry {
@@ -49,22 +54,28 @@ impl Spool {
 
     /// Removes the kept requests of a volume, except that of the key that is verified on it.
     pub fn keep_only(&self, volume: VolumeId, key: ProtectorId) {
-        let dir = self.dir.join(KEPT_DIR);
-        let kept = self.kept_path(volume, key);
-
-        let removed = self.fs.read_dir(&dir).and_then(|names| {
-            let of_volume = names.iter().filter(|name| name.starts_with(&volume.to_string()));
-            let mut others = of_volume.map(|name| dir.join(name)).filter(|path| *path != kept);
-            others.try_for_each(|path| self.fs.remove_file(&path))
-        });
-
-        if let Err(error) = removed {
+        if let Err(error) = self.remove_other_copies(volume, key) {
             tracing::warn!(
                 %error,
                 event = "agent.spool_entry_remove_failed",
                 "a finished entry can't be removed from the spool"
             );
         }
+    }
+
+    /// Removes the copies of a volume's other keys, and stops at the first failure.
+    fn remove_other_copies(&self, volume: VolumeId, key: ProtectorId) -> io::Result<()> {
+        let dir = self.dir.join(KEPT_DIR);
+        let current_path = self.kept_path(volume, key);
+        let prefix = volume.to_string();
+
+        for name in self.fs.read_dir(&dir)? {
+            let path = dir.join(&name);
+            if name.starts_with(&prefix) && path != current_path {
+                self.fs.remove_file(&path)?;
+            }
+        }
+        Ok(())
     }
 
     fn kept_path(&self, volume: VolumeId, key: ProtectorId) -> PathBuf {

@@ -31,16 +31,16 @@ impl Spool {
 
     /// Removes the temporary files of interrupted writes, which were never acknowledged, and
     /// returns the names of the remaining files.
-    pub(super) fn sweep(&self, dir: &Path) -> Result<Vec<String>, SpoolError> {
-        let mut kept = Vec::new();
+    pub(super) fn remove_temporary_files(&self, dir: &Path) -> Result<Vec<String>, SpoolError> {
+        let mut remaining_names = Vec::new();
         for name in self.fs.read_dir(dir)? {
             if name.ends_with(TEMPORARY) {
                 unless_unwritable(self.fs.remove_file(&dir.join(&name)))?;
             } else {
-                kept.push(name);
+                remaining_names.push(name);
             }
         }
-        Ok(kept)
+        Ok(remaining_names)
     }
 
     pub(super) fn read_escrows(
@@ -48,7 +48,7 @@ impl Spool {
         dir: &str,
     ) -> Result<BTreeMap<u64, SpooledEscrow>, SpoolError> {
         let mut entries = BTreeMap::new();
-        for name in self.sweep(&self.dir.join(dir))? {
+        for name in self.remove_temporary_files(&self.dir.join(dir))? {
             let path = self.dir.join(dir).join(&name);
             let number =
                 name.strip_suffix(SEALED).and_then(|digits| u64::from_str_radix(digits, 16).ok());
@@ -57,18 +57,12 @@ impl Spool {
                 continue;
             };
 
-            // Count damaged entries too, because their files must never be overwritten.
+            // The next number is raised past damaged entries too, so that their files are never
+            // overwritten.
             self.next_number = self.next_number.max(number.saturating_add(1));
 
-            let read =
-                self.read_small(&path).map_err(|error| Damage::Unreadable(error.to_string()));
-            let entry = read.and_then(|bytes| {
-                let entry = SpooledEscrow::decode(number, &bytes, self.device)?;
-                Ok((entry, length(&bytes)))
-            });
-            match entry {
-                Ok((entry, length)) => {
-                    self.bytes = self.bytes.saturating_add(length);
+            match self.load_escrow(&path, number) {
+                Ok(entry) => {
                     entries.insert(number, entry);
                 }
                 Err(damage) => self.damaged.push(DamagedFile { path, damage }),
@@ -78,19 +72,30 @@ impl Spool {
         Ok(entries)
     }
 
+    /// Reads the file of an entry, and adds its length to the spool's size if it is usable.
+    fn load_escrow(&mut self, path: &Path, number: u64) -> Result<SpooledEscrow, Damage> {
+        let bytes = self.read_small(path).map_err(|error| Damage::Unreadable(error.to_string()))?;
+        let entry = SpooledEscrow::decode(number, &bytes, self.device)?;
+        self.bytes = self.bytes.saturating_add(length(&bytes));
+        Ok(entry)
+    }
+
     pub(super) fn read_report(&mut self) -> Result<(), SpoolError> {
         let path = self.dir.join(REPORT_FILE);
         if !self.fs.exists(&path)? {
             return Ok(());
         }
 
-        let read = self.read_small(&path).map_err(|error| Damage::Unreadable(error.to_string()));
-        match read.and_then(|bytes| SpooledReport::decode(&bytes, self.device)) {
+        let report = self
+            .read_small(&path)
+            .map_err(|error| Damage::Unreadable(error.to_string()))
+            .and_then(|bytes| SpooledReport::decode(&bytes, self.device));
+        match report {
             Ok(report) => {
                 self.next_report = report.number.saturating_add(1);
                 self.report = Some(report);
             }
-            // The next report replaces the damaged one: it is newer and from this device.
+            // The unusable file is only listed. This device's next report overwrites it.
             Err(damage) => self.damaged.push(DamagedFile { path, damage }),
         }
 

@@ -160,8 +160,8 @@ fn only_a_certain_change_of_addresses_causes_rebinding() {
 fn addresses_are_limited_and_malformed_orders_are_ignored() {
     let server_addresses = vec!["keys:7406".to_owned(); MAX_URLS + 1];
     let mut sent = v1::NetworkUnlockOrders { server_addresses, ..Default::default() };
-    assert_eq!(UnlockOrders::of(&DEVICE.to_string(), &sent).unwrap().addresses.len(), MAX_URLS);
+    assert_eq!(UnlockOrders::parse(&DEVICE.to_string(), &sent).unwrap().addresses.len(), MAX_URLS);
 
     sent.bindings.push(v1::BindingOrder::default());
-    assert_eq!(UnlockOrders::of(&DEVICE.to_string(), &sent), None);
+    assert_eq!(UnlockOrders::parse(&DEVICE.to_string(), &sent), None);
 }

@@ -28,7 +28,7 @@ impl Desktop {
     }
 }
 
-/// Returns false, because Windows ends the processes of a session with it.
+/// Returns false, because Windows ends all processes of a session when the session ends.
 pub(crate) const fn session_has_ended() -> bool {
     false
 }
@@ -45,7 +45,7 @@ fn add_label(window: &gui::WindowMain, text: &str, top: i32, width: i32, height:
         control_style: co::SS::LEFT | co::SS::NOPREFIX,
         ..Default::default()
     };
-    // The window keeps the control alive.
+    // The handle can be dropped, because the window keeps the control alive.
     drop(gui::Label::new(window, options));
 }
 
@@ -88,13 +88,15 @@ fn add_button(
 
 /// Shows a dialog with a field for each label, and returns their contents; `None` if the user
 /// closes it.
-fn ask(
+fn show_form(
     text: &str,
     labels: &[&str],
     is_visible: bool,
     may_postpone: bool,
 ) -> Result<Option<Vec<Typed>>, CliError> {
     let rows = (0..).map(|row| MARGIN + TEXT_HEIGHT + row * ROW_HEIGHT);
+
+    // The fallback is unreachable, because `rows` is endless.
     let bottom = rows.clone().nth(labels.len()).unwrap_or_default() + 8;
     let window = gui::WindowMain::new(gui::WindowMainOpts {
         title: TITLE,
@@ -111,25 +113,31 @@ fn ask(
         .collect();
 
     let typed = Rc::new(RefCell::new(None));
-    let first = fields.first().cloned();
+    let first_field = fields.first().cloned();
     window.on().wm_set_focus(move |_| {
-        first.iter().try_for_each(GuiControl::focus)?;
+        first_field.iter().try_for_each(GuiControl::focus)?;
         Ok(())
     });
 
     let result = Rc::clone(&typed);
     let owner = window.clone();
+
+    // Columns are counted from the right, so OK moves to column 2 if "Later" takes column 1.
     let accept = add_button(&window, "OK", co::DLGID::OK, 1 + i32::from(may_postpone), bottom);
     accept.on().bn_clicked(move || {
-        let read = |field: &gui::Edit| field.text().map(|text| Typed::new(text.into_bytes()));
-        *result.borrow_mut() = Some(fields.iter().map(read).collect::<Result<Vec<_>, _>>()?);
+        let mut answers = Vec::new();
+        for field in &fields {
+            answers.push(Typed::new(field.text()?.into_bytes()));
+        }
+        *result.borrow_mut() = Some(answers);
         owner.close();
         Ok(())
     });
 
     if may_postpone {
         let owner = window.clone();
-        add_button(&window, "Later", co::DLGID::CANCEL, 1, bottom).on().bn_clicked(move || {
+        let postpone = add_button(&window, "Later", co::DLGID::CANCEL, 1, bottom);
+        postpone.on().bn_clicked(move || {
             owner.close();
             Ok(())
         });
@@ -145,13 +153,20 @@ fn show_message(text: &str, style: co::MB) -> Result<co::DLGID, CliError> {
 
 impl Interface for Desktop {
     fn ask(&mut self, text: &str, is_long: bool) -> Result<Option<Typed>, CliError> {
-        Ok(ask(text, &["Answer:"], is_long, true)?.and_then(|mut typed| typed.pop()))
+        let may_postpone = true;
+        let answers = show_form(text, &["Answer:"], is_long, may_postpone)?;
+        Ok(answers.and_then(|mut answers| answers.pop()))
     }
 
     fn ask_pin(&mut self, text: &str, may_postpone: bool) -> Result<Option<TypedPin>, CliError> {
-        let typed = ask(text, &["PIN:", "Repeat the PIN:"], false, may_postpone)?;
-        let fields = typed.and_then(|typed| <[Typed; 2]>::try_from(typed).ok());
-        Ok(fields.map(|[pin, repeated]| TypedPin { pin, repeated }))
+        let is_visible = false;
+        let Some(answers) =
+            show_form(text, &["PIN:", "Repeat the PIN:"], is_visible, may_postpone)?
+        else {
+            return Ok(None);
+        };
+        let Ok([pin, repeated]) = <[Typed; 2]>::try_from(answers) else { return Ok(None) };
+        Ok(Some(TypedPin { pin, repeated }))
     }
 
     fn confirm(&mut self, text: &str) -> Result<bool, CliError> {
@@ -160,6 +175,7 @@ impl Interface for Desktop {
     }
 
     fn inform(&mut self, text: &str) -> Result<(), CliError> {
-        show_message(text, co::MB::OK | co::MB::ICONINFORMATION).map(drop)
+        show_message(text, co::MB::OK | co::MB::ICONINFORMATION)?;
+        Ok(())
     }
 }

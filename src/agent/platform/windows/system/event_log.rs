@@ -16,9 +16,9 @@ pub(crate) fn record_event(entry: &Event) {
     };
 
     let id = entry.kind as u32;
-    let written = HEVENTLOG::RegisterEventSource(None, SOURCE)
+    let result = HEVENTLOG::RegisterEventSource(None, SOURCE)
         .and_then(|log| log.ReportEvent(severity, 0, id, None, &[&entry.text], &[]));
-    if let Err(error) = written {
+    if let Err(error) = result {
         tracing::warn!(
             %error,
             id,

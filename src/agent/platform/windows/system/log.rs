@@ -27,8 +27,8 @@ pub(crate) fn log_to_files(
     format: LogFormat,
     level: &str,
 ) -> Result<(), TelemetryError> {
-    let failed = |error: String| TelemetryError::Files(state_dir.join("log"), error);
-    create_private_dir(state_dir).map_err(|error| failed(error.to_string()))?;
+    let log_files_error = |error: String| TelemetryError::Files(state_dir.join("log"), error);
+    create_private_dir(state_dir).map_err(|error| log_files_error(error.to_string()))?;
 
     let files = RollingFileAppender::builder()
         .rotation(Rotation::DAILY)
@@ -36,6 +36,6 @@ pub(crate) fn log_to_files(
         .filename_suffix("log")
         .max_log_files(MAX_LOG_FILES)
         .build(state_dir.join("log"))
-        .map_err(|error| failed(error.to_string()))?;
+        .map_err(|error| log_files_error(error.to_string()))?;
     telemetry::init_to(files, format, level, "")
 }

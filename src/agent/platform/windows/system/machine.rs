@@ -12,8 +12,8 @@ use crate::platform::timeouts;
 
 /// The name of WMI as a dependency.
 pub(super) const WMI: &str = "WMI";
-/// Timeout of a WMI query. WMI is slow shortly after boot, and is then queried again a minute
-/// later.
+/// Timeout of a WMI query. WMI can be slow shortly after boot; a query that times out then is
+/// repeated a minute later.
 pub(super) const WMI_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Deserialize)]
@@ -47,6 +47,8 @@ struct ComputerSystem {
     kind: Option<u16>,
 }
 
+/// `PCSystemType` of a computer whose type is unspecified.
+const UNSPECIFIED_TYPE: u16 = 0;
 /// `PCSystemType` of a portable computer, and of a tablet.
 const PORTABLE: [u16; 2] = [2, 8];
 
@@ -87,19 +89,18 @@ const MACHINE_GUID: ValueName =
 /// If WMI does not respond, this fails instead of guessing, because the device may have enrolled
 /// under its firmware UUID.
 pub(crate) fn machine() -> io::Result<MachineInfo> {
-    static KNOWN: OnceLock<MachineInfo> = OnceLock::new();
-    if let Some(known) = KNOWN.get() {
-        return Ok(known.clone());
+    static CACHE: OnceLock<MachineInfo> = OnceLock::new();
+    if let Some(info) = CACHE.get() {
+        return Ok(info.clone());
     }
 
-    let info = timeouts::call_sync(WMI, WMI_TIMEOUT, || Ok(ask()));
-    let info = info?.map_err(|error| {
+    let info = timeouts::call_sync(WMI, WMI_TIMEOUT, || Ok(query_machine()))?.map_err(|error| {
         io::Error::other(format!("failed to read the machine's identity from Windows: {error}"))
     })?;
-    Ok(KNOWN.get_or_init(|| info).clone())
+    Ok(CACHE.get_or_init(|| info).clone())
 }
 
-fn ask() -> Result<MachineInfo, WMIError> {
+fn query_machine() -> Result<MachineInfo, WMIError> {
     let connection = WMIConnection::new()?;
     let products: Vec<ComputerSystemProduct> = connection.query()?;
     let systems: Vec<OperatingSystem> = connection.query()?;
@@ -109,12 +110,14 @@ fn ask() -> Result<MachineInfo, WMIError> {
         connection.exec_class_method::<StdRegProv, _>("GetStringValue", &MACHINE_GUID)?;
 
     let mut info = MachineInfo { system_id: guid.text, ..MachineInfo::default() };
-    // If these two queries fail, the values are unknown; nothing else depends on them.
+    // A failure of the TPM query or the computer type query only leaves that value unknown, because
+    // the device's identity does not depend on either.
     info.has_tpm = tpms.ok().map(|tpms| tpms.iter().any(|tpm| tpm.enabled != Some(false)));
     let kind = computers
         .ok()
         .and_then(|computers| computers.into_iter().find_map(|computer| computer.kind));
-    info.is_portable = kind.filter(|kind| *kind != 0).map(|kind| PORTABLE.contains(&kind));
+    info.is_portable =
+        kind.filter(|kind| *kind != UNSPECIFIED_TYPE).map(|kind| PORTABLE.contains(&kind));
 
     if let Some(product) = products.into_iter().next() {
         info.firmware_id = product.uuid;
@@ -124,8 +127,8 @@ fn ask() -> Result<MachineInfo, WMIError> {
     }
     if let Some(system) = systems.into_iter().next() {
         info.host_name = system.computer;
-        let name = [system.caption, system.version].into_iter().flatten();
-        info.operating_system = Some(name.collect::<Vec<_>>().join(" "));
+        let name_parts: Vec<_> = [system.caption, system.version].into_iter().flatten().collect();
+        info.operating_system = Some(name_parts.join(" "));
     }
 
     Ok(info)

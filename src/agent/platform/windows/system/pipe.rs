@@ -28,8 +28,9 @@ use crate::state::unlock_changes::Author;
 
 /// The control pipe's ACL in SDDL: full control for SYSTEM and administrators only.
 const ACCESS: &str = "D:P(A;;FA;;;SY)(A;;FA;;;BA)";
-/// The rights that a user needs on a pipe: `FILE_GENERIC_READ` and `FILE_GENERIC_WRITE` without
-/// `FILE_CREATE_PIPE_INSTANCE`, with which one user could receive the PIN of another.
+/// The rights that a user needs on a pipe: `FILE_GENERIC_READ` and `FILE_GENERIC_WRITE`.
+/// `FILE_CREATE_PIPE_INSTANCE` is left out, because it would let a user act as the pipe's server
+/// and receive another user's PIN.
 const USER_RIGHTS: u32 = 0x0012_019B;
 /// The ACL of the prompt channel. It adds [`USER_RIGHTS`] for the group Console Logon. Services
 /// have that group too, so [`author_at_seat`] checks the client before any change.
@@ -58,15 +59,17 @@ impl Listener {
     pub(crate) async fn accept(&mut self) -> io::Result<Stream> {
         loop {
             match self.next.connect().await {
-                // The departed client occupies the instance until it is disconnected.
+                // The client disconnected before it was accepted. The pipe instance stays occupied
+                // until the server disconnects it too.
                 Err(error) if error.raw_os_error() == Some(ERROR_NO_DATA) => {
                     self.next.disconnect()?
                 }
-                connected => break connected?,
+                result => break result?,
             }
         }
 
-        let next = instance(&self.name, self.access, false)?;
+        let is_first = false;
+        let next = create_instance(&self.name, self.access, is_first)?;
         Ok(std::mem::replace(&mut self.next, next))
     }
 }
@@ -92,19 +95,25 @@ fn is_at_console(stream: &Stream) -> io::Result<bool> {
     let handle = stream.as_handle().try_clone_to_owned()?;
     let pipe = DuplexPipeStream::<pipe_mode::Bytes>::try_from(handle)?;
 
-    // The thread does nothing else while it has the client's identity.
+    // Impersonation changes the identity of the whole thread, so it ends as soon as the client's
+    // token is open.
     let impersonation = pipe.impersonate_client()?;
-    let token = HTHREAD::GetCurrentThread().OpenThreadToken(co::TOKEN::QUERY, true);
+    let open_as_self = true;
+    let token = HTHREAD::GetCurrentThread().OpenThreadToken(co::TOKEN::QUERY, open_as_self);
     drop(impersonation);
 
-    let judge = |token: &HACCESSTOKEN| {
-        let has_group = |sid: &str| token.CheckTokenMembership(&*ConvertStringSidToSid(sid)?);
-        match token.GetTokenInformation(co::TOKEN_INFORMATION_CLASS::SessionId)? {
-            TokenInfo::SessionId(session) => may_set_pin(*session, has_group),
-            _ => Err(co::ERROR::INVALID_DATA),
-        }
-    };
-    token.and_then(|token| judge(&token)).map_err(io::Error::other)
+    let token = token.map_err(io::Error::other)?;
+    token_may_set_pin(&token).map_err(io::Error::other)
+}
+
+/// Returns true if the session and the groups of a token permit it to set a PIN.
+fn token_may_set_pin(token: &HACCESSTOKEN) -> Result<bool, co::ERROR> {
+    match token.GetTokenInformation(co::TOKEN_INFORMATION_CLASS::SessionId)? {
+        TokenInfo::SessionId(session) => may_set_pin(*session, |sid: &str| {
+            token.CheckTokenMembership(&*ConvertStringSidToSid(sid)?)
+        }),
+        _ => Err(co::ERROR::INVALID_DATA),
+    }
 }
 
 /// Returns the user at the console as the author of a request.
@@ -112,15 +121,18 @@ fn is_at_console(stream: &Stream) -> io::Result<bool> {
 /// # Errors
 /// Fails unless the client is an administrator or has logged on interactively at the console.
 pub(crate) async fn author_at_seat(stream: &Stream) -> Result<Author, CliError> {
-    let unknown = |error| CliError::failed(format!("your logon session can't be checked: {error}"));
-    if !is_at_console(stream).map_err(unknown)? {
+    let is_permitted = is_at_console(stream).map_err(|error| {
+        CliError::failed(format!("your logon session can't be checked: {error}"))
+    })?;
+    if !is_permitted {
         let problem =
             "only an administrator, or a user who has logged on at this computer, may do this";
         return Err(CliError::new(Exit::Denied, problem));
     }
 
-    let sessions = console_sessions().await;
-    let sessions = sessions.map_err(|error| CliError::new(Exit::Unavailable, error.to_string()))?;
+    let sessions = console_sessions()
+        .await
+        .map_err(|error| CliError::new(Exit::Unavailable, error.to_string()))?;
     Ok(sessions.first().map_or(Author::Unknown, |session| Author::from(&session.user)))
 }
 
@@ -137,15 +149,16 @@ async fn listen_with(name: &Path, access: &'static str) -> Result<Listener, CliE
         }
     }
 
-    let next = instance(name, access, true);
-    let next = next.map_err(|error| CliError::failed(format!("{path}: {error}")))?;
+    let is_first = true;
+    let next = create_instance(name, access, is_first)
+        .map_err(|error| CliError::failed(format!("{path}: {error}")))?;
     Ok(Listener { name: name.to_owned(), access, next })
 }
 
-/// Creates the pipe instance for the next client. For a moment it has the default ACL, which lets
-/// any user read from it. However, nothing is written to a client that has sent no request, and
-/// only administrators can write even then.
-fn instance(name: &Path, access: &str, is_first: bool) -> io::Result<NamedPipeServer> {
+/// Creates the pipe instance for the next client. Until its ACL is set, the instance has the
+/// default ACL, which lets any user read from it. This leaks nothing: the agent writes only in
+/// response to a request, and the default ACL lets only administrators write a request.
+fn create_instance(name: &Path, access: &str, is_first: bool) -> io::Result<NamedPipeServer> {
     let mut options = ServerOptions::new();
     options.first_pipe_instance(is_first).reject_remote_clients(true).write_dac(true);
     let mut pipe = options.create(name)?;
@@ -158,7 +171,7 @@ fn instance(name: &Path, access: &str, is_first: bool) -> io::Result<NamedPipeSe
 }
 
 pub(crate) async fn connect(name: &Path) -> io::Result<NamedPipeClient> {
-    when_free(|| ClientOptions::new().open(name)).await
+    open_when_free(|| ClientOptions::new().open(name)).await
 }
 
 /// Connects to the prompt channel. The pipe is opened as a file, because [`ClientOptions`] asks for
@@ -166,11 +179,11 @@ pub(crate) async fn connect(name: &Path) -> io::Result<NamedPipeClient> {
 pub(crate) async fn connect_as_user(name: &Path) -> io::Result<tokio::fs::File> {
     let mut options = std::fs::OpenOptions::new();
     options.access_mode(USER_RIGHTS).security_qos_flags(IDENTIFICATION_ONLY);
-    when_free(|| options.open(name)).await.map(tokio::fs::File::from_std)
+    open_when_free(|| options.open(name)).await.map(tokio::fs::File::from_std)
 }
 
 /// Opens a pipe, and tries again while all its instances are busy.
-async fn when_free<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
+async fn open_when_free<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     loop {
         match open() {

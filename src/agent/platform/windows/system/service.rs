@@ -32,6 +32,9 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before the service is restarted after a failure.
 const RESTART_DELAY: Duration = Duration::from_secs(60);
 
+/// The exit code that is reported while the service has not failed.
+const NO_ERROR_CODE: u32 = 0;
+
 /// The error code for a program that was not started as a service
 /// (`ERROR_FAILED_SERVICE_CONTROLLER_CONNECT`).
 const NOT_A_SERVICE: i32 = 1063;
@@ -73,7 +76,8 @@ pub(crate) fn is_running() -> bool {
 /// Waits until the service control manager requests a stop. Never completes if the agent is not
 /// running as a service.
 pub(super) async fn told_to_stop() {
-    // The sender is never dropped.
+    // The result is ignored: `wait_for` fails only if the sender is dropped, and the sender is a
+    // static.
     drop(STATE.subscribe().wait_for(|state| *state == State::Ends).await);
 }
 
@@ -110,13 +114,13 @@ pub(crate) fn host(work: impl FnOnce() -> CommandResult + Send + 'static) -> Com
     *AGENT.lock() = Some(Box::new(work));
     match service_dispatcher::start(NAME, service_main) {
         Ok(()) => Ok(Exit::Ok),
-        Err(Error::Winapi(error)) if error.raw_os_error() == Some(NOT_A_SERVICE) => work_now(),
+        Err(Error::Winapi(error)) if error.raw_os_error() == Some(NOT_A_SERVICE) => run_agent(),
         Err(error) => Err(failed("run", &error)),
     }
 }
 
 /// Runs the function that was passed to [`host`], at most once.
-fn work_now() -> CommandResult {
+fn run_agent() -> CommandResult {
     let agent = AGENT.lock().take();
     agent.map_or(Ok(Exit::Ok), |agent| agent())
 }
@@ -138,12 +142,34 @@ fn serve(_: Vec<OsString>) {
 fn serve_until_stopped() -> windows_service::Result<()> {
     let handle_cell = Arc::new(OnceLock::new());
     let listener_cell = Arc::clone(&handle_cell);
-    let listen = move |control| match control {
+
+    STATE.send_replace(State::Runs);
+    let handle = service_control_handler::register(NAME, move |control| {
+        handle_control(control, &listener_cell)
+    })?;
+    handle_cell.get_or_init(|| handle);
+    report_status(handle, ServiceState::Running, NO_ERROR_CODE)?;
+
+    let exit = run_agent().unwrap_or_else(|error| {
+        record_event(&EventKind::Fault.with(format!("the agent can't run: {error}")));
+        tracing::error!(%error, event = "agent.service_failed", "the agent can't run");
+        error.exit()
+    });
+    report_status(handle, ServiceState::Stopped, exit as u32)
+}
+
+/// Handles a request from the service control manager. The cell is empty until the handler is
+/// registered.
+fn handle_control(
+    control: ServiceControl,
+    handle_cell: &OnceLock<ServiceStatusHandle>,
+) -> ServiceControlHandlerResult {
+    match control {
         ServiceControl::Stop | ServiceControl::Shutdown => {
             // Report "stop pending", so that the caller waits instead of seeing a service that is
             // still running.
-            if let Some(handle) = listener_cell.get() {
-                drop(report(*handle, ServiceState::StopPending, 0));
+            if let Some(handle) = handle_cell.get() {
+                drop(report_status(*handle, ServiceState::StopPending, NO_ERROR_CODE));
             }
             STATE.send_replace(State::Ends);
             ServiceControlHandlerResult::NoError
@@ -155,22 +181,10 @@ fn serve_until_stopped() -> windows_service::Result<()> {
         }
         ServiceControl::Interrogate => ServiceControlHandlerResult::NoError,
         _ => ServiceControlHandlerResult::NotImplemented,
-    };
-
-    STATE.send_replace(State::Runs);
-    let handle = service_control_handler::register(NAME, listen)?;
-    handle_cell.get_or_init(|| handle);
-    report(handle, ServiceState::Running, 0)?;
-
-    let exit = work_now().unwrap_or_else(|error| {
-        record_event(&EventKind::Fault.with(format!("the agent can't run: {error}")));
-        tracing::error!(%error, event = "agent.service_failed", "the agent can't run");
-        error.exit()
-    });
-    report(handle, ServiceState::Stopped, exit as u32)
+    }
 }
 
-fn report(
+fn report_status(
     handle: ServiceStatusHandle,
     current_state: ServiceState,
     code: u32,
@@ -183,8 +197,11 @@ fn report(
         }
         _ => ServiceControlAccept::empty(),
     };
-    let exit_code =
-        if code == 0 { ServiceExitCode::NO_ERROR } else { ServiceExitCode::ServiceSpecific(code) };
+    let exit_code = if code == NO_ERROR_CODE {
+        ServiceExitCode::NO_ERROR
+    } else {
+        ServiceExitCode::ServiceSpecific(code)
+    };
 
     handle.set_service_status(ServiceStatus {
         service_type: ServiceType::OWN_PROCESS,
@@ -200,66 +217,75 @@ fn report(
 /// Applies the settings that an MSI cannot declare reliably: a restart after each failure, and a
 /// delayed start, so that the service's prerequisites start first.
 pub(crate) fn configure() -> Result<(), CliError> {
-    let configure = || {
-        // Configuring a restart action requires the right to start the service.
-        let service = open(ServiceAccess::CHANGE_CONFIG | ServiceAccess::START)?;
-        let restart =
-            ServiceAction { action_type: ServiceActionType::Restart, delay: RESTART_DELAY };
-        service.update_failure_actions(ServiceFailureActions {
-            reset_period: ServiceFailureResetPeriod::Never,
-            reboot_msg: None,
-            command: None,
-            actions: Some(vec![restart]),
-        })?;
+    apply_settings().map_err(|error| failed("configured", &error))
+}
 
-        accept(&[UNKNOWN_SETTING], service.set_failure_actions_on_non_crash_failures(true))?;
-        accept(&[UNKNOWN_SETTING], service.set_delayed_auto_start(true))
-    };
+/// Sets the failure actions and the delayed start of the service.
+fn apply_settings() -> windows_service::Result<()> {
+    // Configuring a restart action requires the right to start the service.
+    let service = open_service(ServiceAccess::CHANGE_CONFIG | ServiceAccess::START)?;
+    let restart = ServiceAction { action_type: ServiceActionType::Restart, delay: RESTART_DELAY };
+    service.update_failure_actions(ServiceFailureActions {
+        reset_period: ServiceFailureResetPeriod::Never,
+        reboot_msg: None,
+        command: None,
+        actions: Some(vec![restart]),
+    })?;
 
-    configure().map_err(|error| failed("configured", &error))
+    service
+        .set_failure_actions_on_non_crash_failures(true)
+        .or_else(|error| ignore_codes(&[UNKNOWN_SETTING], error))?;
+    service.set_delayed_auto_start(true).or_else(|error| ignore_codes(&[UNKNOWN_SETTING], error))
 }
 
 /// Starts the service, or restarts it if `restart` is set. Returns false if it is not installed.
 pub(crate) fn start_service(restart: bool) -> Result<bool, CliError> {
-    let start = || {
-        let service =
-            open(ServiceAccess::START | ServiceAccess::STOP | ServiceAccess::QUERY_STATUS)?;
-        if restart {
-            accept(&ALREADY_STOPPING_CODES, service.stop().map(drop))?;
-
-            let deadline = Instant::now() + STOP_TIMEOUT;
-            while service.query_status()?.current_state != ServiceState::Stopped {
-                if Instant::now() >= deadline {
-                    return Err(Error::Winapi(std::io::ErrorKind::TimedOut.into()));
-                }
-                std::thread::sleep(STOP_POLL_INTERVAL);
-            }
-        }
-
-        accept(&[ALREADY_RUNNING], service.start::<&str>(&[]))
-    };
-
-    match start() {
+    match request_start(restart) {
         Ok(()) => Ok(true),
         Err(Error::Winapi(error)) if error.raw_os_error() == Some(NOT_INSTALLED) => Ok(false),
         Err(error) => Err(failed("started", &error)),
     }
 }
 
-fn open(access: ServiceAccess) -> windows_service::Result<Service> {
+/// Asks the service control manager to start the service, after a stop if `restart` is set.
+fn request_start(restart: bool) -> windows_service::Result<()> {
+    let service =
+        open_service(ServiceAccess::START | ServiceAccess::STOP | ServiceAccess::QUERY_STATUS)?;
+    if restart {
+        stop_and_wait(&service)?;
+    }
+
+    service.start::<&str>(&[]).or_else(|error| ignore_codes(&[ALREADY_RUNNING], error))
+}
+
+/// Asks the service to stop, and waits until it has stopped.
+fn stop_and_wait(service: &Service) -> windows_service::Result<()> {
+    if let Err(error) = service.stop() {
+        ignore_codes(&ALREADY_STOPPING_CODES, error)?;
+    }
+
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while service.query_status()?.current_state != ServiceState::Stopped {
+        if Instant::now() >= deadline {
+            return Err(Error::Winapi(std::io::ErrorKind::TimedOut.into()));
+        }
+        std::thread::sleep(STOP_POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+fn open_service(access: ServiceAccess) -> windows_service::Result<Service> {
     let manager = ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CONNECT)?;
     manager.open_service(NAME, access)
 }
 
 /// Treats the errors with these codes as success.
-fn accept(codes: &[i32], result: windows_service::Result<()>) -> windows_service::Result<()> {
-    match result {
-        Err(Error::Winapi(error))
-            if error.raw_os_error().is_some_and(|code| codes.contains(&code)) =>
-        {
+fn ignore_codes(codes: &[i32], error: Error) -> windows_service::Result<()> {
+    match error {
+        Error::Winapi(error) if error.raw_os_error().is_some_and(|code| codes.contains(&code)) => {
             Ok(())
         }
-        result => result,
+        error => Err(error),
     }
 }
 

@@ -33,45 +33,64 @@ struct ComputerSystem {
 
 /// Returns the session of the person at the console, if there is one.
 pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
-    let queried = timeouts::call(WMI, WMI_TIMEOUT, || Ok(ask())).await?;
-    let systems = queried.map_err(|error| {
-        io::Error::other(format!("failed to read the console user from Windows: {error}"))
-    })?;
+    let systems = timeouts::call(WMI, WMI_TIMEOUT, || Ok(query_computer_systems()))
+        .await?
+        .map_err(|error| {
+            io::Error::other(format!("failed to read the console user from Windows: {error}"))
+        })?;
 
-    let names = systems.into_iter().filter_map(|system| system.user_name);
-    let users = names.filter_map(|name| name.parse::<User>().ok());
-    let mut people: Vec<_> = users.filter(|user| !is_windows_system_account(user)).collect();
+    let mut people: Vec<_> = systems
+        .into_iter()
+        .filter_map(|system| system.user_name)
+        .filter_map(|name| name.parse::<User>().ok())
+        .filter(|user| !is_windows_system_account(user))
+        .collect();
     for user in people.iter_mut().filter(|user| user.is_display_name()) {
-        let accounts = timeouts::call("the account lookup", WMI_TIMEOUT, entra_accounts).await?;
-        let ambiguous = || io::Error::other(format!("{user} is not exactly one logged-on account"));
-        *user = unique_name(user, &accounts).ok_or_else(ambiguous)?;
+        let accounts =
+            timeouts::call("the account lookup", WMI_TIMEOUT, list_entra_accounts).await?;
+        *user = unique_name(user, &accounts).ok_or_else(|| {
+            io::Error::other(format!("{user} is not exactly one logged-on account"))
+        })?;
     }
 
     // A service cannot see the input of a desktop, so only a logon and an unlock count as input.
     let is_active = !is_console_locked();
-    let session = |user| ConsoleSession {
-        user,
-        started: None,
-        is_active,
-        input_marker: String::new(),
-        lock_error: None,
-    };
-    Ok(people.into_iter().map(session).collect())
+    let mut sessions = Vec::new();
+    for user in people {
+        sessions.push(ConsoleSession {
+            user,
+            started: None,
+            is_active,
+            input_marker: String::new(),
+            lock_error: None,
+        });
+    }
+    Ok(sessions)
 }
 
 /// Returns the accounts of Entra ID whose profiles are loaded. Each name is looked up by its SID,
 /// because the opposite lookup could return another account of the same name.
-fn entra_accounts() -> io::Result<Vec<EntraAccount>> {
-    let is_account = |key: &String| key.starts_with(User::ENTRA_SID_PREFIX) && !key.contains('_');
-    let account = |sid: String| {
-        let lookup = ConvertStringSidToSid(&sid).and_then(|sid| LookupAccountSid(None, &sid));
-        let (name, ..) = lookup.map_err(|error| io::Error::other(format!("{sid}: {error}")))?;
-        Ok(EntraAccount { name, upn: cached_upn(&sid).map_err(io::Error::other)?, sid })
-    };
-    USERS.keys().map_err(io::Error::other)?.filter(is_account).map(account).collect()
+fn list_entra_accounts() -> io::Result<Vec<EntraAccount>> {
+    // Each loaded profile has a key that is named after its SID. Keys with an underscore, such as
+    // `<SID>_Classes`, are not accounts.
+    USERS
+        .keys()
+        .map_err(io::Error::other)?
+        .filter(|key| key.starts_with(User::ENTRA_SID_PREFIX) && !key.contains('_'))
+        .map(look_up_account)
+        .collect()
 }
 
-fn ask() -> Result<Vec<ComputerSystem>, WMIError> {
+/// Looks up the name and the cached UPN of the account with this SID.
+fn look_up_account(sid: String) -> io::Result<EntraAccount> {
+    let (name, ..) = ConvertStringSidToSid(&sid)
+        .and_then(|sid| LookupAccountSid(None, &sid))
+        .map_err(|error| io::Error::other(format!("{sid}: {error}")))?;
+    let upn = cached_upn(&sid).map_err(io::Error::other)?;
+    Ok(EntraAccount { sid, name, upn })
+}
+
+fn query_computer_systems() -> Result<Vec<ComputerSystem>, WMIError> {
     let connection = WMIConnection::new()?;
     let systems: Vec<ComputerSystem> = connection.query()?;
     Ok(systems)

@@ -13,19 +13,20 @@ use crate::state::spool::EscrowedKey;
 /// below 720896 and divisible by 11.
 fn is_numerical_password(text: &str) -> bool {
     let digits: String = text.chars().filter(|letter| !" -".contains(*letter)).collect();
-    let is_group = |group: &[u8]| {
-        let number = group.iter().fold(0, |number, digit| number * 10 + u32::from(digit - b'0'));
-        number < 720_896 && number % 11 == 0
-    };
-
     digits.len() == 48
         && digits.bytes().all(|digit| digit.is_ascii_digit())
-        && digits.as_bytes().chunks(6).all(is_group)
+        && digits.as_bytes().chunks(6).all(is_password_group)
+}
+
+/// Returns true if six digits form a valid group of a recovery password.
+fn is_password_group(group: &[u8]) -> bool {
+    let number = group.iter().fold(0, |number, digit| number * 10 + u32::from(digit - b'0'));
+    number < 720_896 && number % 11 == 0
 }
 
 impl EncryptableVolumes for FakeWindows {
     fn instances(&self) -> Result<Vec<Instance>, BitLockerError> {
-        self.enter("instances")?;
+        self.inject_faults("instances")?;
         Ok(self.0.lock().volumes.iter().map(|volume| volume.instance.clone()).collect())
     }
 
@@ -55,29 +56,32 @@ impl EncryptableVolumes for FakeWindows {
     }
 
     fn bus_type(&self, volume: &str) -> Result<Option<u16>, BitLockerError> {
-        self.access("BusType", volume, |volume| Ok(volume.bus_type))
+        self.access_volume("BusType", volume, |volume| Ok(volume.bus_type))
     }
 
-    /// Takes every path below an entry of the root directory to exist.
+    /// Treats a path as existing if it starts with the name of an entry in the root directory.
     fn has_file(&self, volume: &str, path: &str) -> std::io::Result<bool> {
         Ok(self.root_file_names(volume)?.iter().any(|name| path.starts_with(name)))
     }
 
     fn root_file_names(&self, volume: &str) -> std::io::Result<Vec<String>> {
         let machine = self.0.lock();
-        let fake = machine.volumes.iter().find(|fake| fake.instance.device_id == volume);
-        let names = fake.and_then(|fake| fake.root_files.clone());
-        names.ok_or_else(|| std::io::ErrorKind::PermissionDenied.into())
+        machine
+            .volumes
+            .iter()
+            .find(|fake| fake.instance.device_id == volume)
+            .and_then(|fake| fake.root_files.clone())
+            .ok_or_else(|| std::io::ErrorKind::PermissionDenied.into())
     }
 
     fn get_lock_status(&self, volume: &str) -> Result<u32, BitLockerError> {
-        self.access("GetLockStatus", volume, |volume| Ok(u32::from(volume.locked)))
+        self.access_volume("GetLockStatus", volume, |volume| Ok(u32::from(volume.locked)))
     }
 
     fn get_conversion_status(&self, volume: &str) -> Result<Conversion, BitLockerError> {
         let percent_per_poll = self.0.lock().percent_per_poll;
-        self.access("GetConversionStatus", volume, |volume| {
-            let volume = volume.unlocked()?;
+        self.access_volume("GetConversionStatus", volume, |volume| {
+            let volume = volume.require_unlocked()?;
             if volume.conversion.status == 2 {
                 volume.conversion.percentage =
                     (volume.conversion.percentage + percent_per_poll).min(100);
@@ -91,33 +95,40 @@ impl EncryptableVolumes for FakeWindows {
     }
 
     fn get_protection_status(&self, volume: &str) -> Result<u32, BitLockerError> {
-        self.access("GetProtectionStatus", volume, |volume| {
+        self.access_volume("GetProtectionStatus", volume, |volume| {
             Ok(if volume.locked { 2 } else { u32::from(volume.is_protected()) })
         })
     }
 
     fn get_encryption_method(&self, volume: &str) -> Result<u32, BitLockerError> {
-        self.access("GetEncryptionMethod", volume, |volume| Ok(volume.method))
+        self.access_volume("GetEncryptionMethod", volume, |volume| Ok(volume.method))
     }
 
     fn get_suspend_count(&self, volume: &str) -> Result<u32, BitLockerError> {
-        self.access("GetSuspendCount", volume, |volume| {
-            let suspended = volume.conversion.status == 1 && volume.clear_key;
-            // ERROR_NOT_SUPPORTED
-            let supported = suspended && volume.instance.volume_type == 0;
-            volume.suspend_count.filter(|_| supported).ok_or(Code::new(50).into())
+        self.access_volume("GetSuspendCount", volume, |volume| {
+            let is_suspended = volume.conversion.status == 1 && volume.clear_key;
+            match volume.suspend_count {
+                Some(count) if is_suspended && volume.instance.volume_type == 0 => Ok(count),
+                // The code is `ERROR_NOT_SUPPORTED`.
+                _ => Err(Code::new(50).into()),
+            }
         })
     }
 
     fn get_key_protectors(&self, volume: &str) -> Result<Vec<String>, BitLockerError> {
-        self.access("GetKeyProtectors", volume, |volume| {
-            Ok(volume.active()?.protectors.iter().map(|protector| protector.id.clone()).collect())
+        self.access_volume("GetKeyProtectors", volume, |volume| {
+            Ok(volume
+                .require_active()?
+                .protectors
+                .iter()
+                .map(|protector| protector.id.clone())
+                .collect())
         })
     }
 
     fn get_key_protector_type(&self, volume: &str, protector: &str) -> Result<u32, BitLockerError> {
-        self.access("GetKeyProtectorType", volume, |volume| {
-            Ok(volume.active()?.protector(protector)?.kind)
+        self.access_volume("GetKeyProtectorType", volume, |volume| {
+            Ok(volume.require_active()?.protector(protector)?.kind)
         })
     }
 
@@ -126,8 +137,8 @@ impl EncryptableVolumes for FakeWindows {
         volume: &str,
         protector: &str,
     ) -> Result<String, BitLockerError> {
-        self.access("GetKeyProtectorFriendlyName", volume, |volume| {
-            Ok(volume.active()?.protector(protector)?.name.clone())
+        self.access_volume("GetKeyProtectorFriendlyName", volume, |volume| {
+            Ok(volume.require_active()?.protector(protector)?.name.clone())
         })
     }
 
@@ -136,18 +147,24 @@ impl EncryptableVolumes for FakeWindows {
         volume: &str,
         protector: &str,
     ) -> Result<Zeroizing<String>, BitLockerError> {
-        self.access("GetKeyProtectorNumericalPassword", volume, |volume| {
-            let stored = volume.unlocked()?.active()?.protector(protector)?;
-            let is_password = stored.kind == NUMERICAL_PASSWORD;
-            let password = is_password.then(|| Zeroizing::new(stored.password.clone()));
-            password.ok_or(BitLockerError::Code(Code::E_INVALIDARG))
+        self.access_volume("GetKeyProtectorNumericalPassword", volume, |volume| {
+            let stored = volume.require_unlocked()?.require_active()?.protector(protector)?;
+            if stored.kind != NUMERICAL_PASSWORD {
+                return Err(Code::E_INVALIDARG.into());
+            }
+
+            Ok(Zeroizing::new(stored.password.clone()))
         })
     }
 
     fn get_key_package(&self, volume: &str, protector: &str) -> Result<Secret, BitLockerError> {
-        self.access("GetKeyPackage", volume, |volume| {
-            let stored = volume.unlocked()?.active()?.protector(protector);
-            match stored.map_err(|_| Code::FVE_E_PROTECTOR_NOT_FOUND)?.kind {
+        self.access_volume("GetKeyPackage", volume, |volume| {
+            let stored = volume
+                .require_unlocked()?
+                .require_active()?
+                .protector(protector)
+                .map_err(|_| Code::FVE_E_PROTECTOR_NOT_FOUND)?;
+            match stored.kind {
                 EXTERNAL_KEY | NUMERICAL_PASSWORD => Ok(Secret::new(protector.into())),
                 _ => Err(Code::FVE_E_INVALID_PROTECTOR_TYPE.into()),
             }
@@ -160,7 +177,7 @@ impl EncryptableVolumes for FakeWindows {
         password: &str,
     ) -> Result<bool, BitLockerError> {
         let takes_passwords = self.0.lock().accepts_passwords;
-        self.access("IsNumericalPasswordValid", volume, |_| {
+        self.access_volume("IsNumericalPasswordValid", volume, |_| {
             Ok(takes_passwords && is_numerical_password(password))
         })
     }
@@ -172,14 +189,14 @@ impl EncryptableVolumes for FakeWindows {
         password: &str,
     ) -> Result<String, BitLockerError> {
         let next_id = self.0.lock().next_id.take();
-        self.change("ProtectKeyWithNumericalPassword", volume, |volume| {
+        self.change_volume("ProtectKeyWithNumericalPassword", volume, |volume| {
             if !is_numerical_password(password) {
                 return Err(Code::FVE_E_INVALID_PASSWORD_FORMAT.into());
             }
 
-            let mut added = FakeProtector::new(NUMERICAL_PASSWORD, friendly_name, password);
-            added.id = next_id.unwrap_or(added.id);
-            Ok(volume.unlocked()?.add(added))
+            let mut protector = FakeProtector::new(NUMERICAL_PASSWORD, friendly_name, password);
+            protector.id = next_id.unwrap_or(protector.id);
+            Ok(volume.require_unlocked()?.add_protector(protector))
         })
     }
 
@@ -191,8 +208,8 @@ impl EncryptableVolumes for FakeWindows {
         let has_tpm = self.0.lock().has_tpm;
         let needs_pin = self.policy("UseTPMPIN") == Some(1);
 
-        self.change("ProtectKeyWithTPM", volume, |volume| {
-            let volume = volume.unlocked()?;
+        self.change_volume("ProtectKeyWithTPM", volume, |volume| {
+            let volume = volume.require_unlocked()?;
             if needs_pin {
                 return Err(Code::FVE_E_POLICY_STARTUP_PIN_REQUIRED.into());
             }
@@ -206,7 +223,7 @@ impl EncryptableVolumes for FakeWindows {
                 return Err(Code::FVE_E_PROTECTOR_EXISTS.into());
             }
 
-            Ok(volume.add(FakeProtector::new(TPM, friendly_name, "")))
+            Ok(volume.add_protector(FakeProtector::new(TPM, friendly_name, "")))
         })
     }
 
@@ -219,8 +236,8 @@ impl EncryptableVolumes for FakeWindows {
         let is_allowed =
             self.policy("UseAdvancedStartup") == Some(1) && self.policy("UseTPMPIN") != Some(0);
 
-        self.change("ProtectKeyWithTPMAndPIN", volume, |volume| {
-            let volume = volume.unlocked()?;
+        self.change_volume("ProtectKeyWithTPMAndPIN", volume, |volume| {
+            let volume = volume.require_unlocked()?;
             if !is_allowed {
                 return Err(Code::FVE_E_POLICY_STARTUP_PIN_NOT_ALLOWED.into());
             }
@@ -231,18 +248,19 @@ impl EncryptableVolumes for FakeWindows {
                 return Err(Code::FVE_E_PROTECTOR_EXISTS.into());
             }
 
-            Ok(volume.add(FakeProtector::new(TPM_AND_PIN, friendly_name, pin)))
+            Ok(volume.add_protector(FakeProtector::new(TPM_AND_PIN, friendly_name, pin)))
         })
     }
 
     fn change_pin(&self, volume: &str, protector: &str, pin: &str) -> Result<(), BitLockerError> {
-        self.change("ChangePIN", volume, |volume| {
+        self.change_volume("ChangePIN", volume, |volume| {
             let stored = volume
-                .unlocked()?
+                .require_unlocked()?
                 .protectors
                 .iter_mut()
-                .find(|candidate| candidate.id == protector);
-            pin.clone_into(&mut stored.ok_or(Code::FVE_E_PROTECTOR_NOT_FOUND)?.password);
+                .find(|candidate| candidate.id == protector)
+                .ok_or(Code::FVE_E_PROTECTOR_NOT_FOUND)?;
+            pin.clone_into(&mut stored.password);
             Ok(())
         })
     }
@@ -253,23 +271,23 @@ impl EncryptableVolumes for FakeWindows {
         friendly_name: &str,
     ) -> Result<String, BitLockerError> {
         let is_forbidden = self.policy("FDVRecoveryKey") == Some(0);
-        self.change("ProtectKeyWithExternalKey", volume, |volume| {
+        self.change_volume("ProtectKeyWithExternalKey", volume, |volume| {
             if is_forbidden {
                 return Err(Code::FVE_E_POLICY_RECOVERY_KEY_NOT_ALLOWED.into());
             }
 
-            let added = FakeProtector::new(EXTERNAL_KEY, friendly_name, "");
-            Ok(volume.unlocked()?.active()?.add(added))
+            let protector = FakeProtector::new(EXTERNAL_KEY, friendly_name, "");
+            Ok(volume.require_unlocked()?.require_active()?.add_protector(protector))
         })
     }
 
     fn is_auto_unlock_enabled(&self, volume: &str) -> Result<bool, BitLockerError> {
-        self.access("IsAutoUnlockEnabled", volume, |volume| {
+        self.access_volume("IsAutoUnlockEnabled", volume, |volume| {
             if volume.instance.volume_type == 0 {
                 return Err(Code::FVE_E_NOT_DATA_VOLUME.into());
             }
 
-            Ok(volume.active()?.auto_unlock.is_some())
+            Ok(volume.require_active()?.auto_unlock.is_some())
         })
     }
 
@@ -277,8 +295,8 @@ impl EncryptableVolumes for FakeWindows {
         let is_system_protected =
             self.with("C:", |system| system.is_protected() || system.conversion.status == 2);
 
-        self.change("EnableAutoUnlock", volume, |volume| {
-            let volume = volume.unlocked()?.active()?;
+        self.change_volume("EnableAutoUnlock", volume, |volume| {
+            let volume = volume.require_unlocked()?.require_active()?;
             if volume.instance.volume_type == 0 {
                 return Err(Code::FVE_E_NOT_DATA_VOLUME.into());
             }
@@ -298,8 +316,8 @@ impl EncryptableVolumes for FakeWindows {
     }
 
     fn delete_key_protector(&self, volume: &str, protector: &str) -> Result<(), BitLockerError> {
-        self.change("DeleteKeyProtector", volume, |volume| {
-            let volume = volume.unlocked()?.active()?;
+        self.change_volume("DeleteKeyProtector", volume, |volume| {
+            let volume = volume.require_unlocked()?.require_active()?;
             volume.protector(protector)?;
             if volume.auto_unlock.as_deref() == Some(protector) {
                 return Err(Code::FVE_E_VOLUME_BOUND_ALREADY.into());
@@ -322,21 +340,26 @@ impl EncryptableVolumes for FakeWindows {
     ) -> Result<(), BitLockerError> {
         let policy = self.0.lock().policy.clone();
 
-        self.change("Encrypt", volume, |volume| {
-            let volume = volume.unlocked()?;
+        self.change_volume("Encrypt", volume, |volume| {
+            let volume = volume.require_unlocked()?;
 
             let (kind, suffix) =
                 if volume.instance.volume_type == 0 { ("OS", "Os") } else { ("FDV", "Fdv") };
-            let setting = |name: String| policy.get(&name).copied();
-            let selected = setting(format!("EncryptionMethodWithXts{suffix}"));
+            let read_policy_setting = |name: String| policy.get(&name).copied();
+            let selected = read_policy_setting(format!("EncryptionMethodWithXts{suffix}"));
+
+            // Reject a method or flags that contradict Group Policy. Its `EncryptionType` is 1 for
+            // full encryption and 2 for used space only, which is one more than the corresponding
+            // flags.
             if selected.is_some_and(|selected| method != 0 && method != selected)
-                || setting(format!("{kind}EncryptionType")).is_some_and(|kind| kind != flags + 1)
+                || read_policy_setting(format!("{kind}EncryptionType"))
+                    .is_some_and(|kind| kind != flags + 1)
             {
                 return Err(Code::E_INVALIDARG.into());
             }
 
-            // The machine is away from its domain.
-            if setting(format!("{kind}RequireActiveDirectoryBackup")) == Some(1) {
+            // The fake machine cannot reach its domain, so a required backup always fails.
+            if read_policy_setting(format!("{kind}RequireActiveDirectoryBackup")) == Some(1) {
                 return Err(Code::ERROR_NO_SUCH_DOMAIN.into());
             }
             if volume.thin && flags == 0 {
@@ -352,7 +375,10 @@ impl EncryptableVolumes for FakeWindows {
             match volume.conversion.status {
                 1 | 2 => {}
                 status => {
-                    volume.clear_key |= status == 0;
+                    // A fully decrypted volume starts its encryption with a clear key.
+                    if status == 0 {
+                        volume.clear_key = true;
+                    }
                     volume.method = if method == 0 { selected.unwrap_or(6) } else { method };
                     volume.flags = Some(flags);
                     volume.conversion.status = 2;
@@ -364,8 +390,8 @@ impl EncryptableVolumes for FakeWindows {
     }
 
     fn resume_conversion(&self, volume: &str, _: &EscrowedKey) -> Result<(), BitLockerError> {
-        self.change("ResumeConversion", volume, |volume| {
-            let status = &mut volume.unlocked()?.conversion.status;
+        self.change_volume("ResumeConversion", volume, |volume| {
+            let status = &mut volume.require_unlocked()?.conversion.status;
             *status = match *status {
                 4 => 2,
                 5 => 3,
@@ -376,8 +402,8 @@ impl EncryptableVolumes for FakeWindows {
     }
 
     fn enable_key_protectors(&self, volume: &str, _: &EscrowedKey) -> Result<(), BitLockerError> {
-        self.change("EnableKeyProtectors", volume, |volume| {
-            let volume = volume.active()?;
+        self.change_volume("EnableKeyProtectors", volume, |volume| {
+            let volume = volume.require_active()?;
             if volume.protectors.is_empty() {
                 return Err(Code::FVE_E_SECURE_KEY_REQUIRED.into());
             }

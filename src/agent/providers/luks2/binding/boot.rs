@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use zeroize::Zeroizing;
@@ -62,15 +63,22 @@ struct Image {
 }
 
 fn known_file(name: &str) -> Option<&'static str> {
-    let mut known = PROGRAMS.into_iter().chain(DRACUT_HOOKS).chain([INITRAMFS_TOOLS_HOOK]);
-    known.find(|end| name.ends_with(end))
+    PROGRAMS
+        .into_iter()
+        .chain(DRACUT_HOOKS)
+        .chain([INITRAMFS_TOOLS_HOOK])
+        .find(|end| name.ends_with(end))
 }
 
+/// Returns true if the last `rd.neednet` in these kernel arguments turns the network on.
 fn starts_network(arguments: &[u8]) -> bool {
     let text = String::from_utf8_lossy(arguments);
-    let words = text.lines().filter(|line| !line.starts_with('#')).flat_map(str::split_whitespace);
-    let last = words.rev().find_map(|word| word.strip_prefix("rd.neednet"));
-    last.is_some_and(|value| !matches!(value, "=0" | "=no" | "=off"))
+    text.lines()
+        .filter(|line| !line.starts_with('#'))
+        .flat_map(str::split_whitespace)
+        .rev()
+        .find_map(|word| word.strip_prefix("rd.neednet"))
+        .is_some_and(|value| !matches!(value, "=0" | "=no" | "=off"))
 }
 
 impl Visitor for Image {
@@ -79,9 +87,10 @@ impl Visitor for Image {
     }
 
     fn visit(&mut self, name: String, content: Zeroizing<Vec<u8>>) -> io::Result<()> {
-        match known_file(&name) {
-            Some(file) => self.files.extend([file]),
-            None => self.starts_network |= starts_network(&content),
+        if let Some(file) = known_file(&name) {
+            self.files.insert(file);
+        } else if starts_network(&content) {
+            self.starts_network = true;
         }
         Ok(())
     }
@@ -97,23 +106,35 @@ impl Image {
             section.map_or((0, u64::MAX), |section| (section.offset, section.bytes));
         file.seek(SeekFrom::Start(offset))?;
 
-        match initramfs::read(file.take(bytes), &mut image)? {
-            true => Ok(image),
-            false => Err(io::Error::other(format!("{} has an unknown format", path.display()))),
+        let has_known_format = initramfs::read(file.take(bytes), &mut image)?;
+        if !has_known_format {
+            return Err(io::Error::other(format!("{} has an unknown format", path.display())));
         }
+        Ok(image)
     }
 
     fn blocker(&self, kernel_arguments: &[u8]) -> Option<&'static str> {
-        let has = |file: &str| self.files.contains(file);
-        let has_hook = has(INITRAMFS_TOOLS_HOOK) || DRACUT_HOOKS.into_iter().any(has);
-        if !has_hook || !PROGRAMS.into_iter().all(has) {
+        let has_file = |file: &str| self.files.contains(file);
+        let has_hook = has_file(INITRAMFS_TOOLS_HOOK) || DRACUT_HOOKS.into_iter().any(has_file);
+        if !has_hook || !PROGRAMS.into_iter().all(has_file) {
             return Some(NO_CLEVIS);
         }
 
-        let has_network =
-            has(INITRAMFS_TOOLS_HOOK) || self.starts_network || starts_network(kernel_arguments);
+        let has_network = has_file(INITRAMFS_TOOLS_HOOK)
+            || self.starts_network
+            || starts_network(kernel_arguments);
         (!has_network).then_some(NO_NETWORK)
     }
+}
+
+/// An image that the next boot may use. Candidates are ordered by release and then by modification
+/// time, and the greatest is the boot's default.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    /// The numbers of the highest kernel release that the path names.
+    release: Option<Vec<u64>>,
+    modified: SystemTime,
+    file: PathBuf,
 }
 
 /// Returns the image that the next boot uses by default: that of the highest installed kernel
@@ -127,10 +148,6 @@ fn find_image(root: &Path, running: &str) -> io::Result<Option<PathBuf>> {
         }
     }
 
-    let numbers = |release: &String| -> Vec<u64> {
-        release.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse).collect()
-    };
-
     let mut images = Vec::new();
     for path in [list(root, Path::new("/boot"))?, list(root, Path::new("/efi"))?].concat() {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -138,16 +155,46 @@ fn find_image(root: &Path, running: &str) -> io::Result<Option<PathBuf>> {
         if (name.starts_with("initr") || is_unified)
             && !UNUSED_IMAGES.iter().any(|part| name.contains(part))
         {
-            let named = releases.iter().filter(|release| path.to_string_lossy().contains(*release));
+            let release = releases
+                .iter()
+                .filter(|release| path.to_string_lossy().contains(*release))
+                .map(|release| release_numbers(release))
+                .max();
             let file = below(root, &path);
-            images.push((named.map(numbers).max(), file.metadata()?.modified()?, file));
+            let modified = file.metadata()?.modified()?;
+            images.push(Candidate { release, modified, file });
         }
     }
 
-    Ok(images.into_iter().max().map(|(.., file)| file))
+    Ok(images.into_iter().max().map(|image| image.file))
 }
 
-fn initramfs_blocker(root: &Path, cache: &ImageCache) -> io::Result<Option<&'static str>> {
+/// Returns the numbers in the name of a kernel release, by which releases are ordered.
+fn release_numbers(release: &str) -> Vec<u64> {
+    release.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse).collect()
+}
+
+/// Returns what in the boot loader, crypttab or the initramfs keeps the boot from using a binding.
+fn find_configuration_blocker(
+    root: &Path,
+    cache: &ImageCache,
+    entry: Option<&Entry>,
+    holds_boot: bool,
+) -> io::Result<Option<&'static str>> {
+    if holds_boot
+        && ["boot/grub", "boot/grub2"].iter().any(|directory| root.join(directory).exists())
+    {
+        return Ok(Some(BOOT_LOADER));
+    }
+    if entry.is_some_and(|entry| entry.key_file().is_some() || entry.option("keyscript").is_some())
+    {
+        return Ok(Some(OTHER_KEY));
+    }
+
+    find_initramfs_blocker(root, cache)
+}
+
+fn find_initramfs_blocker(root: &Path, cache: &ImageCache) -> io::Result<Option<&'static str>> {
     let release = std::fs::read(root.join("proc/sys/kernel/osrelease"))?;
     let release = String::from_utf8_lossy(&release);
     let Some(path) = find_image(root, release.trim())? else { return Ok(Some(NO_IMAGE)) };
@@ -174,26 +221,19 @@ impl Luks2 {
         let root = self.options.root.clone();
         let cache = self.boot_image.clone();
 
-        let mut clevis =
-            luks2_volume.metadata.tokens().values().filter(|token| token.kind == "clevis");
-        if clevis.any(|token| token.slots().next().is_none()) {
+        let has_stale_token = luks2_volume
+            .metadata
+            .tokens()
+            .values()
+            .any(|token| token.kind == "clevis" && token.slots().next().is_none());
+        if has_stale_token {
             return Ok(Some(STALE_TOKEN));
         }
 
-        let find = move || {
-            let has_key =
-                |entry: &Entry| entry.key_file().is_some() || entry.option("keyscript").is_some();
-            if holds_boot
-                && ["boot/grub", "boot/grub2"].iter().any(|directory| root.join(directory).exists())
-            {
-                Ok(Some(BOOT_LOADER))
-            } else if entry.as_ref().is_some_and(has_key) {
-                Ok(Some(OTHER_KEY))
-            } else {
-                initramfs_blocker(&root, &cache)
-            }
-        };
-        self.blocking(Path::new("the boot configuration"), find).await
+        self.run_blocking(Path::new("the boot configuration"), move || {
+            find_configuration_blocker(&root, &cache, entry.as_ref(), holds_boot)
+        })
+        .await
     }
 }
 
@@ -226,12 +266,12 @@ mod tests {
         let root = dir.path();
         put(root, "proc/sys/kernel/osrelease", "6.1\n");
         put(root, "proc/cmdline", "quiet\n");
-        assert_eq!(initramfs_blocker(root, &cache).unwrap(), Some(NO_IMAGE));
+        assert_eq!(find_initramfs_blocker(root, &cache).unwrap(), Some(NO_IMAGE));
 
         let with = |files: &[&str]| {
             put(root, "boot/initrd.img-6.1", &archive(files));
             put(root, "boot/initrd.img-5.9", &archive(&[]));
-            initramfs_blocker(root, &cache).unwrap()
+            find_initramfs_blocker(root, &cache).unwrap()
         };
         assert_eq!(with(&[]), Some(NO_CLEVIS));
         assert_eq!(with(&[INITRAMFS_TOOLS_HOOK]), None);
@@ -239,7 +279,7 @@ mod tests {
         assert_eq!(with(&[DRACUT_HOOKS[0]]), Some(NO_NETWORK));
 
         put(root, "proc/cmdline", "quiet rd.neednet=1\n");
-        assert_eq!(initramfs_blocker(root, &cache).unwrap(), None);
+        assert_eq!(find_initramfs_blocker(root, &cache).unwrap(), None);
 
         put(root, "lib/modules/6.10/modules.dep", "");
         put(root, "boot/initrd.img-6.10", &archive(&[]));

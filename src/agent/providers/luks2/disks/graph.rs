@@ -55,17 +55,16 @@ pub(super) struct Device {
 
 impl Device {
     fn read(directory: &Path, name: &str, random_keys: &[String]) -> io::Result<Self> {
-        let value = |file: &str| read(&directory.join(file));
-        let flag = |file: &str| value(file).map(|text| text.as_deref() == Some("1"));
+        let read_attribute = |file: &str| read(&directory.join(file));
 
-        let mapper_name = value("dm/name")?;
-        let writeback = value("backing_dev")?.filter(|path| path != "none");
-        let backing_path = value("loop/backing_file")?.or(writeback).map(PathBuf::from);
+        let mapper_name = read_attribute("dm/name")?;
+        let writeback = read_attribute("backing_dev")?.filter(|path| path != "none");
+        let backing_path = read_attribute("loop/backing_file")?.or(writeback).map(PathBuf::from);
         let is_diskless = is_numbered(name, &DISKLESS_PREFIXES);
         let has_random_key = mapper_name.as_ref().is_some_and(|name| random_keys.contains(name));
 
         // cryptsetup's library gives each mapping a UUID of the form CRYPT-TYPE-NAME.
-        let uuid = value("dm/uuid")?.unwrap_or_default();
+        let uuid = read_attribute("dm/uuid")?.unwrap_or_default();
         let layer = match uuid.strip_prefix("CRYPT-").and_then(|rest| rest.split('-').next()) {
             Some("SUBDEV") => Layer::Helper,
             Some("INTEGRITY") => Layer::Integrity,
@@ -76,27 +75,29 @@ impl Device {
             None => Layer::Transparent,
         };
 
-        let mut below = names(&directory.join("slaves"))?;
+        let mut below = list_names(&directory.join("slaves"))?;
         // The disk of a partition is its parent directory in sysfs.
-        if value("partition")?.is_some()
+        if read_attribute("partition")?.is_some()
             && let Some(target) = absent_as_none(directory.read_link())?
+            && let Some(disk) = target.parent().and_then(Path::file_name)
         {
-            let disk = target.parent().and_then(Path::file_name);
-            below.extend(disk.map(|name| name.to_string_lossy().into_owned()));
+            below.push(disk.to_string_lossy().into_owned());
         }
 
-        let sectors = value("size")?.and_then(|size| size.parse().ok()).unwrap_or(0_u64);
-        let mut parts = names(directory)?.into_iter().filter(|part| part.starts_with(name));
+        let sectors = read_attribute("size")?.and_then(|size| size.parse().ok()).unwrap_or(0_u64);
+        let is_partitioned = list_names(directory)?
+            .iter()
+            .any(|part| part.starts_with(name) && directory.join(part).join("partition").exists());
         Ok(Self {
             layer,
             bytes: sectors.saturating_mul(SECTOR_BYTES),
             removable: is_external(directory)?,
-            read_only: flag("ro")?,
-            is_partitioned: parts.any(|part| directory.join(part).join("partition").exists()),
-            holders: names(&directory.join("holders"))?,
+            read_only: read_attribute("ro")?.as_deref() == Some("1"),
+            is_partitioned,
+            holders: list_names(&directory.join("holders"))?,
             backing_path,
             below,
-            number: value("dev")?.unwrap_or_default(),
+            number: read_attribute("dev")?.unwrap_or_default(),
             mapper_name,
         })
     }
@@ -104,8 +105,10 @@ impl Device {
 
 /// Returns true if a name consists of one of the prefixes and a number.
 fn is_numbered(name: &str, prefixes: &[&str]) -> bool {
-    let mut numbers = prefixes.iter().filter_map(|prefix| name.strip_prefix(prefix));
-    numbers.any(|number| number.parse::<u32>().is_ok())
+    prefixes
+        .iter()
+        .filter_map(|prefix| name.strip_prefix(prefix))
+        .any(|number| number.parse::<u32>().is_ok())
 }
 
 /// Returns true if a device's medium or transport is removable. The kernel's flag `removable` only
@@ -144,6 +147,14 @@ enum Position {
     Ciphertext,
 }
 
+/// A device of a ZFS pool.
+pub(super) struct PoolMember<'a> {
+    /// The name of the device.
+    pub(super) device: &'a str,
+    /// The name of the pool.
+    pub(super) pool: &'a str,
+}
+
 /// The machine's block devices and mounts at one moment.
 pub(super) struct Graph {
     /// The block devices by their names in sysfs.
@@ -163,14 +174,16 @@ impl Graph {
     /// Reads the graph. `random_keys` names the mappings that get a new random key at each boot.
     pub(super) fn read(kernel: &KernelPaths, random_keys: &[String]) -> io::Result<Self> {
         let block = kernel.sys.join("class/block");
-        // Mounts come first, so that a disk that is plugged in meanwhile is among the devices.
+        // The mounts are read before the devices. If a disk is plugged in and mounted between the
+        // two reads, no mount then refers to an unknown device.
         let mounts = read_mounts(&kernel.proc)?;
         let mut hidden_mounts = read_other_namespaces(&kernel.proc, &mounts)?;
 
         let mut devices = BTreeMap::new();
-        for name in names(&block)? {
+        for name in list_names(&block)? {
             let directory = block.join(&name);
-            // Each path to an NVMe namespace is listed too, but is hidden and has no node.
+            // Skip hidden devices: sysfs also lists each path to an NVMe namespace, but those
+            // entries have no device node.
             if read(&directory.join("hidden"))?.as_deref() != Some("1") {
                 let device = Device::read(&directory, &name, random_keys)?;
                 devices.insert(name, device);
@@ -179,15 +192,17 @@ impl Graph {
 
         let mut pools = BTreeMap::new();
         for name in mounts.iter().chain(&hidden_mounts).filter_map(Mount::dataset).map(pool_of) {
-            let read = || Pool::read(kernel, name).map_err(|error| error.to_string());
-            pools.entry(name.to_owned()).or_insert_with(read);
+            pools
+                .entry(name.to_owned())
+                .or_insert_with(|| Pool::read(kernel, name).map_err(|error| error.to_string()));
         }
 
         let groups = read_groups(&kernel.sys)?;
         let dev = kernel.dev.clone();
         let mut graph = Self { devices, mounts, hidden_mounts: Vec::new(), groups, pools, dev };
 
-        // A namespace keeps the mount of a disk that has been unplugged.
+        // Another mount namespace keeps its mount even after the disk is unplugged. Drop the mounts
+        // whose devices are gone.
         hidden_mounts
             .retain(|mount| mount.dataset().is_some() || graph.devices_of(mount).is_some());
         graph.hidden_mounts = hidden_mounts;
@@ -199,20 +214,26 @@ impl Graph {
     /// Adds the ZFS datasets that the mount tables lack: each volume (zvol) is linked to the
     /// devices beneath it, and each file system with unencrypted data becomes a hidden mount.
     fn add_unmounted_datasets(&mut self) {
-        let mounts = self.mounts.iter().chain(&self.hidden_mounts);
-        let mounted: BTreeSet<&str> = mounts.filter_map(Mount::dataset).collect();
+        let mounted: BTreeSet<&str> =
+            self.mounts.iter().chain(&self.hidden_mounts).filter_map(Mount::dataset).collect();
         let pool_at = |path| self.mount_of(Path::new(path)).and_then(Mount::dataset).map(pool_of);
-        // The other datasets of a separate boot pool hold the kernels of earlier system states.
+        // The unmounted datasets of a separate boot pool are ignored below, because they only hold
+        // the kernels of earlier system states.
         let boot_pool = pool_at("/boot").filter(|pool| pool_at("/") != Some(*pool));
 
         let mut links = Vec::new();
         let mut unmounted = Vec::new();
         for (name, dataset) in self.pools.values().flatten().flat_map(|pool| &pool.datasets) {
             if dataset.is_volume {
-                let device = self.device_at(&Path::new("/dev/zvol").join(name));
-                let below = self.devices_of_dataset(name).unwrap_or_default();
-                let below: Vec<String> = below.into_iter().map(str::to_owned).collect();
-                links.extend(device.map(|device| (device.to_owned(), below)));
+                if let Some(device) = self.device_at(&Path::new("/dev/zvol").join(name)) {
+                    let below: Vec<String> = self
+                        .devices_of_dataset(name)
+                        .unwrap_or_default()
+                        .into_iter()
+                        .map(str::to_owned)
+                        .collect();
+                    links.push((device.to_owned(), below));
+                }
             } else if dataset.has_data
                 && dataset.key == Key::None
                 && !mounted.contains(name.as_str())
@@ -228,12 +249,16 @@ impl Graph {
         }
     }
 
-    /// Returns the name of each device of a ZFS pool, with the name of its pool.
-    pub(super) fn pool_members(&self) -> Vec<(&str, &str)> {
+    /// Returns the devices of all ZFS pools that can be read.
+    pub(super) fn pool_members(&self) -> Vec<PoolMember<'_>> {
         let mut members = Vec::new();
         for (name, pool) in &self.pools {
-            let paths = pool.iter().flat_map(|pool| &pool.devices);
-            members.extend(paths.filter_map(|path| Some((self.device_at(path)?, name.as_str()))));
+            let Ok(pool) = pool else { continue };
+            for path in &pool.devices {
+                if let Some(device) = self.device_at(path) {
+                    members.push(PoolMember { device, pool: name });
+                }
+            }
         }
 
         members
@@ -242,29 +267,32 @@ impl Graph {
     /// Returns the names of the devices that a thief needs to read a ZFS dataset, or the reason why
     /// they are unknown. With native encryption, they are the devices that hold its key file.
     pub(super) fn devices_of_dataset(&self, dataset: &str) -> Result<Vec<&str>, String> {
-        let pool_name = pool_of(dataset);
-        let unlocatable = || {
-            format!(
-                "ZFS pool {pool_name} has native encryption whose key the agent cannot locate or \
-                 escrow: keep the key in a file on a LUKS2 volume (zfs change-key -o keylocation)"
-            )
-        };
-
+        // The key file may itself be on an encrypted dataset, so follow the chain of key files
+        // until it reaches storage without native encryption.
         let mut name = dataset;
         for _ in 0..MAX_KEY_CHAIN {
-            let unreadable =
+            let unreadable_pool_error =
                 |reason: &str| format!("ZFS pool {} cannot be read: {reason}", pool_of(name));
-            let pool = self.pools.get(pool_of(name)).ok_or_else(|| unreadable("it is missing"))?;
-            let pool = pool.as_ref().map_err(|reason| unreadable(reason))?;
-            let entry =
-                pool.datasets.get(name).ok_or_else(|| unreadable("a dataset is missing"))?;
+            let pool = self
+                .pools
+                .get(pool_of(name))
+                .ok_or_else(|| unreadable_pool_error("it is missing"))?
+                .as_ref()
+                .map_err(|reason| unreadable_pool_error(reason))?;
+            let entry = pool
+                .datasets
+                .get(name)
+                .ok_or_else(|| unreadable_pool_error("a dataset is missing"))?;
 
             let file = match &entry.key {
                 Key::None => {
-                    let devices = pool.devices.iter().map(|path| self.device_at(path));
-                    let devices =
-                        devices.collect::<Option<Vec<_>>>().filter(|devices| !devices.is_empty());
-                    return devices.ok_or_else(|| unreadable("a device is missing, or is a file"));
+                    return pool
+                        .devices
+                        .iter()
+                        .map(|path| self.device_at(path))
+                        .collect::<Option<Vec<_>>>()
+                        .filter(|devices| !devices.is_empty())
+                        .ok_or_else(|| unreadable_pool_error("a device is missing, or is a file"));
                 }
                 Key::File(file) => file,
                 Key::Elsewhere => break,
@@ -274,12 +302,14 @@ impl Graph {
             match mount.and_then(Mount::dataset) {
                 Some(holder) => name = holder,
                 None => {
-                    return mount.and_then(|mount| self.devices_of(mount)).ok_or_else(unlocatable);
+                    return mount
+                        .and_then(|mount| self.devices_of(mount))
+                        .ok_or_else(|| unlocatable_key(dataset));
                 }
             }
         }
 
-        Err(unlocatable())
+        Err(unlocatable_key(dataset))
     }
 
     /// Returns the path of a device's node.
@@ -300,8 +330,10 @@ impl Graph {
     }
 
     fn find(&self, matches: impl Fn(&str, &Device) -> bool) -> Option<&str> {
-        let mut devices = self.devices.iter();
-        devices.find(|(name, device)| matches(name, device)).map(|(name, _)| name.as_str())
+        self.devices
+            .iter()
+            .find(|(name, device)| matches(name, device))
+            .map(|(name, _)| name.as_str())
     }
 
     /// Returns the names of the devices that a file system is mounted from; `None` if it has none,
@@ -311,7 +343,8 @@ impl Graph {
             return self.devices_of_dataset(dataset).ok();
         }
         if ["btrfs", "bcachefs"].contains(&mount.file_system.as_str()) {
-            // The table names one of the devices, or for bcachefs several with colons between them.
+            // The mount table names only one device of a btrfs file system, or several of a
+            // bcachefs, separated by colons. The first one identifies the group of all members.
             let first = mount.source.to_str().and_then(|source| source.split(":/").next());
             let source = self.device_at(first.map_or(&mount.source, Path::new))?;
             let members =
@@ -326,26 +359,34 @@ impl Graph {
 
     /// Returns true if all devices of a file system are known, and are inside encrypted volumes.
     pub(super) fn is_encrypted(&self, mount: &Mount) -> bool {
-        let is_encrypted = |device: &&str| {
-            let backing = self.backing(device);
-            !backing.is_exposed && !backing.volumes.is_empty()
-        };
+        // bcachefs counts as unknown storage, because it may have encryption of its own. Its
+        // devices are known, however, so they can still be checked here.
+        if mount.storage() != Storage::Devices && mount.file_system != "bcachefs" {
+            return false;
+        }
+        let Some(devices) = self.devices_of(mount) else { return false };
 
-        // The devices of bcachefs are known, but it may have encryption of its own.
-        (mount.storage() == Storage::Devices || mount.file_system == "bcachefs")
-            && self.devices_of(mount).is_some_and(|devices| devices.iter().all(is_encrypted))
+        devices
+            .into_iter()
+            .map(|device| self.trace_backing(device))
+            .all(|backing| !backing.is_exposed && !backing.volumes.is_empty())
     }
 
     /// Returns the devices at the bottom of the stack that a device is built on.
-    fn lowest<'a>(&'a self, top: &'a str) -> Vec<&'a Device> {
+    fn lowest_devices<'a>(&'a self, top: &'a str) -> Vec<&'a Device> {
         let mut pending = vec![top];
         let mut visited = BTreeSet::new();
         let mut lowest = Vec::new();
 
         while let Some(name) = pending.pop() {
-            if let Some(device) = self.devices.get(name).filter(|_| visited.insert(name)) {
-                pending.extend(device.below.iter().map(String::as_str));
-                lowest.extend(device.below.is_empty().then_some(device));
+            let Some(device) = self.devices.get(name) else { continue };
+            if !visited.insert(name) {
+                continue;
+            }
+
+            pending.extend(device.below.iter().map(String::as_str));
+            if device.below.is_empty() {
+                lowest.push(device);
             }
         }
 
@@ -354,28 +395,32 @@ impl Graph {
 
     /// Returns true if all disks beneath a device are removable.
     pub(super) fn is_removable(&self, name: &str) -> bool {
-        let lowest = self.lowest(name);
+        let lowest = self.lowest_devices(name);
         !lowest.is_empty() && lowest.iter().all(|device| device.removable)
     }
 
-    /// Returns true if a device stores its data only in files or on devices that are judged
-    /// themselves, as a loop device does.
+    /// Returns true if everything beneath a device is backed by a path, as a loop device is. The
+    /// file or device at that path is assessed separately.
     pub(super) fn is_in_files(&self, name: &str) -> bool {
-        self.lowest(name).iter().all(|device| device.backing_path.is_some())
+        self.lowest_devices(name).iter().all(|device| device.backing_path.is_some())
     }
 
     /// Returns the mount that holds the file at an absolute path without symbolic links.
     pub(super) fn mount_of(&self, file: &Path) -> Option<&Mount> {
-        let above = self.mounts.iter().filter(|mount| file.starts_with(&mount.point));
-        // Of several mounts on one directory, the last one is visible.
-        above.max_by_key(|mount| mount.point.components().count())
+        // The deepest mount point wins. If several mounts share it, `max_by_key` returns the last,
+        // which is the visible one.
+        self.mounts
+            .iter()
+            .filter(|mount| file.starts_with(&mount.point))
+            .max_by_key(|mount| mount.point.components().count())
     }
 
     /// Follows a device down to the physical disks.
-    pub(super) fn backing<'a>(&'a self, top: &'a str) -> Backing<'a> {
+    pub(super) fn trace_backing<'a>(&'a self, top: &'a str) -> Backing<'a> {
         let mut backing = Backing::default();
         let mut pending = vec![(top, Position::Plaintext)];
-        // A loop device can be mounted over the directory of its own file, which forms a cycle.
+        // The graph can have cycles, because a loop device can be mounted over the directory that
+        // contains its own backing file.
         let mut visited = BTreeSet::new();
 
         while let Some((name, position)) = pending.pop() {
@@ -383,13 +428,19 @@ impl Graph {
                 continue;
             }
             let Some(device) = self.devices.get(name) else {
-                backing.is_exposed |= position == Position::Plaintext;
+                // An unknown device counts as an unencrypted disk.
+                if position == Position::Plaintext {
+                    backing.is_exposed = true;
+                }
                 continue;
             };
 
             let next = match (device.layer, position) {
                 (Layer::Helper | Layer::Integrity, _) => position,
                 (_, Position::BeneathMapping) => {
+                    // The first ordinary device beneath an unlocked mapping is the encrypted
+                    // volume. It is visited again as ciphertext, to find any further volumes
+                    // beneath it.
                     backing.volumes.insert(name);
                     pending.push((name, Position::Ciphertext));
                     continue;
@@ -399,20 +450,22 @@ impl Graph {
                 (Layer::Transparent, _) => position,
             };
 
-            // The data of a network block device is on another machine, or in the image file of a
-            // program such as qemu-nbd.
+            // A network block device does not count as a disk: its data is on another machine, or
+            // in the image file of a program such as qemu-nbd.
             let is_disk = device.below.is_empty()
                 && device.backing_path.is_none()
                 && !is_numbered(name, &["nbd"]);
-            backing.is_exposed |= is_disk && position == Position::Plaintext;
-            pending.extend(self.beneath(device).into_iter().map(|name| (name, next)));
+            if is_disk && position == Position::Plaintext {
+                backing.is_exposed = true;
+            }
+            pending.extend(self.devices_beneath(device).into_iter().map(|name| (name, next)));
         }
 
         backing
     }
 
     /// Returns the names of the devices to which a device passes its data.
-    fn beneath<'a>(&'a self, device: &'a Device) -> Vec<&'a str> {
+    fn devices_beneath<'a>(&'a self, device: &'a Device) -> Vec<&'a str> {
         let Some(path) = &device.backing_path else {
             return device.below.iter().map(String::as_str).collect();
         };
@@ -420,16 +473,29 @@ impl Graph {
             return vec![name];
         }
 
-        // A file system that the agent cannot follow is reported through its own mount.
+        // If the backing file is on a file system that the agent cannot follow, the search ends
+        // here. That file system is reported separately, through its own mount.
         let mount = self.mount_of(path).filter(|mount| mount.storage() == Storage::Devices);
         mount.and_then(|mount| self.devices_of(mount)).unwrap_or_default()
     }
 
     /// Returns the names of the encrypted volumes that are unlocked.
     pub(super) fn unlocked_volumes(&self) -> BTreeSet<&str> {
-        let mappings = self.devices.iter().filter(|(_, device)| device.layer == Layer::Encryption);
-        mappings.flat_map(|(name, _)| self.backing(name).volumes).collect()
+        self.devices
+            .iter()
+            .filter(|(_, device)| device.layer == Layer::Encryption)
+            .flat_map(|(name, _)| self.trace_backing(name).volumes)
+            .collect()
     }
+}
+
+/// Returns the reason why the devices that hold the key of a dataset are unknown.
+fn unlocatable_key(dataset: &str) -> String {
+    let pool_name = pool_of(dataset);
+    format!(
+        "ZFS pool {pool_name} has native encryption whose key the agent cannot locate or \
+         escrow: keep the key in a file on a LUKS2 volume (zfs change-key -o keylocation)"
+    )
 }
 
 /// Reads the names of the devices of each mounted btrfs or bcachefs file system.
@@ -437,17 +503,17 @@ fn read_groups(sys: &Path) -> io::Result<Vec<Vec<String>>> {
     let btrfs = sys.join("fs/btrfs");
     let bcachefs = sys.join("fs/bcachefs");
     let mut groups = Vec::new();
-    for uuid in names(&btrfs)? {
-        groups.push(names(&btrfs.join(uuid).join("devices"))?);
+    for uuid in list_names(&btrfs)? {
+        groups.push(list_names(&btrfs.join(uuid).join("devices"))?);
     }
 
-    for directory in names(&bcachefs)?.into_iter().map(|uuid| bcachefs.join(uuid)) {
+    for directory in list_names(&bcachefs)?.into_iter().map(|uuid| bcachefs.join(uuid)) {
         let mut members = Vec::new();
-        for member in names(&directory)?.iter().filter(|name| is_numbered(name, &["dev-"])) {
+        for member in list_names(&directory)?.iter().filter(|name| is_numbered(name, &["dev-"])) {
             // An offline member has no link. Its empty name matches no device, and counts as
             // unencrypted.
-            let device = absent_as_none(directory.join(member).join("block").read_link())?;
-            let device = device.unwrap_or_default();
+            let device = absent_as_none(directory.join(member).join("block").read_link())?
+                .unwrap_or_default();
             members.push(device.file_name().unwrap_or_default().to_string_lossy().into_owned());
         }
         groups.push(members);
@@ -457,10 +523,12 @@ fn read_groups(sys: &Path) -> io::Result<Vec<Vec<String>>> {
 }
 
 /// Returns the sorted names in a directory; empty if the directory does not exist (any more).
-fn names(directory: &Path) -> io::Result<Vec<String>> {
+fn list_names(directory: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in absent_as_none(std::fs::read_dir(directory))?.into_iter().flatten() {
-        names.extend(entry?.file_name().into_string().ok());
+        if let Ok(name) = entry?.file_name().into_string() {
+            names.push(name);
+        }
     }
 
     names.sort_unstable();

@@ -28,7 +28,10 @@ impl Default for KernelPaths {
 impl KernelPaths {
     /// Returns the path of a system program, or its usual path if it is not installed.
     pub(in crate::providers::luks2) fn program(&self, name: &str) -> PathBuf {
-        let mut paths = PROGRAM_DIRS.iter().map(|dir| self.root.join(dir).join(name));
-        paths.find(|path| path.exists()).unwrap_or_else(|| self.root.join("usr/sbin").join(name))
+        PROGRAM_DIRS
+            .iter()
+            .map(|dir| self.root.join(dir).join(name))
+            .find(|path| path.exists())
+            .unwrap_or_else(|| self.root.join("usr/sbin").join(name))
     }
 }

@@ -89,42 +89,51 @@ pub(super) struct Mount {
 
 impl Mount {
     fn parse(line: &[u8]) -> Option<Self> {
-        let text = |field| String::from_utf8_lossy(field).into_owned();
+        let decode_field = |field| String::from_utf8_lossy(field).into_owned();
+
+        // The fields are: mount id, parent id, device number, root, mount point, options and
+        // optional tags; then `-`, the file system type, its source and its options.
         let mut fields = line.split(|byte| *byte == b' ');
-        let number = text(fields.nth(2)?);
+        let number = decode_field(fields.nth(2)?);
         let point = unescape(fields.nth(1)?);
 
         let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
-        let file_system = text(fields.next()?);
+        let file_system = decode_field(fields.next()?);
         let source = unescape(fields.next()?);
-        Some(Self { number, point, file_system, source, options: text(fields.next()?) })
+        Some(Self { number, point, file_system, source, options: decode_field(fields.next()?) })
     }
 
     /// Returns an entry that represents a ZFS dataset that is not mounted.
     pub(super) fn of_unmounted_dataset(name: &str) -> Self {
-        let point = unmounted_name(name);
-        let file_system = "zfs".to_owned();
-        let number = String::new();
-        let options = String::new();
-        Self { number, point, file_system, source: name.into(), options }
+        Self {
+            number: String::new(),
+            point: unmounted_name(name),
+            file_system: "zfs".to_owned(),
+            source: name.into(),
+            options: String::new(),
+        }
     }
 
     /// Returns the name of the mounted ZFS dataset, or of the dataset of a mounted snapshot.
     pub(super) fn dataset(&self) -> Option<&str> {
-        self.source.to_str().filter(|_| self.file_system == "zfs")?.split('@').next()
+        if self.file_system != "zfs" {
+            return None;
+        }
+        self.source.to_str()?.split('@').next()
     }
 
     /// Returns the directories of an overlay: the one to which it writes, and then the lower ones.
     pub(super) fn layers(&self) -> impl Iterator<Item = &Path> {
-        let values =
+        let option_values =
             move |name| self.options.split(',').filter_map(move |option| option.strip_prefix(name));
-        let lower = values("lowerdir=").flat_map(|list| list.split(':'));
-        values("upperdir=").chain(lower).chain(values("lowerdir+=")).map(Path::new)
+        let lower = option_values("lowerdir=").flat_map(|list| list.split(':'));
+        option_values("upperdir=").chain(lower).chain(option_values("lowerdir+=")).map(Path::new)
     }
 
     pub(super) fn storage(&self) -> Storage {
         let is_in = |list: &&str| contains(list, &self.file_system);
-        // Any user can mount a FUSE file system under any name, but cannot open a disk for it.
+        // A FUSE mount of a user other than root is ignored, whatever its type name: the user can
+        // choose any name, but cannot open a disk to store the files on.
         let is_of_a_user = self.file_system.split('.').next() == Some("fuse")
             && !self.options.split(',').any(|option| option == "user_id=0");
 
@@ -152,6 +161,15 @@ pub(super) enum SwapArea {
     File(PathBuf),
 }
 
+impl SwapArea {
+    /// Parses a line of the kernel's table of swap areas.
+    fn parse(line: &[u8]) -> Option<Self> {
+        let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+        let path = unescape(fields.next()?);
+        Some(if fields.next()? == b"file" { Self::File(path) } else { Self::Device(path) })
+    }
+}
+
 /// Reads the machine's mounts.
 ///
 /// The table is that of process 1, because the sandbox of the agent's unit adds mounts to the
@@ -172,8 +190,8 @@ pub(super) fn read_mounts(proc: &Path) -> io::Result<Vec<Mount>> {
 /// Reads the file systems on disks that are mounted only in other mount namespaces, and so are not
 /// among the `known` mounts.
 ///
-/// Any user can choose the mount points of a namespace, so they get a prefix: none of them must
-/// pass for `/` or `/boot`.
+/// The returned mount points get a prefix. Any user can create a namespace and choose its mount
+/// points, which must not be mistaken for the system's `/` or `/boot`.
 pub(super) fn read_other_namespaces(proc: &Path, known: &[Mount]) -> io::Result<Vec<Mount>> {
     let mut numbers: BTreeSet<String> = known.iter().map(|mount| mount.number.clone()).collect();
     let mut first_lines = BTreeSet::new();
@@ -185,14 +203,19 @@ pub(super) fn read_other_namespaces(proc: &Path, known: &[Mount]) -> io::Result<
             continue;
         }
 
-        // A process may exit at any moment. Its file systems are then found by their signatures.
+        // A process may exit at any moment, so a failure is ignored. Any file system that is missed
+        // here is still found later by its signature on the disk.
         let Ok(table) = File::open(entry.path().join("mountinfo")) else { continue };
-        let table = BufReader::with_capacity(TABLE_BUFFER_BYTES, table);
-        let mut lines = table.split(b'\n').map_while(Result::ok).peekable();
+        let mut lines = BufReader::with_capacity(TABLE_BUFFER_BYTES, table)
+            .split(b'\n')
+            .map_while(Result::ok)
+            .peekable();
 
-        // A line starts with a mount id, which identifies the namespace. Reading the link `ns/mnt`
-        // would need CAP_SYS_PTRACE.
-        if !lines.peek().is_some_and(|first| first_lines.insert(first.clone())) {
+        // The first line identifies the namespace, because it starts with a mount id that is unique
+        // to that namespace. Reading the link `ns/mnt` instead would need CAP_SYS_PTRACE.
+        let Some(first_line) = lines.peek() else { continue };
+        let is_new_namespace = first_lines.insert(first_line.clone());
+        if !is_new_namespace {
             continue;
         }
 
@@ -213,9 +236,12 @@ fn is_hidden(error: &io::Error) -> bool {
 
 fn read_table(path: &Path) -> io::Result<Vec<Mount>> {
     let table = std::fs::read(path)?;
-    let lines = table.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-    let malformed = || io::Error::other(format!("{} has a malformed line", path.display()));
-    lines.map(|line| Mount::parse(line).ok_or_else(malformed)).collect()
+    table
+        .split(|byte| *byte == b'\n')
+        .filter(|line| !line.is_empty())
+        .map(Mount::parse)
+        .collect::<Option<Vec<_>>>()
+        .ok_or_else(|| io::Error::other(format!("{} has a malformed line", path.display())))
 }
 
 /// Reads the active swap areas. A kernel without swap support has no such table.
@@ -225,12 +251,7 @@ pub(super) fn read_swap_areas(proc: &Path) -> io::Result<Vec<SwapArea>> {
         table => table?,
     };
 
-    let area = |line: &[u8]| {
-        let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
-        let path = unescape(fields.next()?);
-        Some(if fields.next()? == b"file" { SwapArea::File(path) } else { SwapArea::Device(path) })
-    };
-    Ok(table.split(|byte| *byte == b'\n').skip(1).filter_map(area).collect())
+    Ok(table.split(|byte| *byte == b'\n').skip(1).filter_map(SwapArea::parse).collect())
 }
 
 /// Decodes a path in which the kernel has escaped spaces and similar characters as three octal
@@ -239,19 +260,24 @@ fn unescape(text: &[u8]) -> PathBuf {
     let mut path = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((first, behind)) = rest.split_first() {
-        let octal = (*first == b'\\').then(|| behind.get(..3)).flatten();
-        let octal = octal.and_then(|digits| std::str::from_utf8(digits).ok());
-        match octal.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) => {
-                path.push(byte);
-                rest = behind.get(3..).unwrap_or_default();
-            }
-            None => {
-                path.push(*first);
-                rest = behind;
-            }
+        if *first == b'\\'
+            && let Some(byte) = leading_octal_byte(behind)
+        {
+            path.push(byte);
+
+            // The slice is never too short, because three octal digits were just parsed.
+            rest = behind.get(3..).unwrap_or_default();
+        } else {
+            path.push(*first);
+            rest = behind;
         }
     }
 
     PathBuf::from(OsString::from_vec(path))
+}
+
+/// Parses the three octal digits at the start of `text`.
+fn leading_octal_byte(text: &[u8]) -> Option<u8> {
+    let digits = std::str::from_utf8(text.get(..3)?).ok()?;
+    u8::from_str_radix(digits, 8).ok()
 }

@@ -18,10 +18,12 @@ pub(in crate::providers::luks2) const TAGS: [(&str, &str); 5] = [
     ("ID=", "by-id"),
 ];
 
-/// Whether a thief who has the device can read a place, worst case first.
+/// Whether a thief who has the machine can read a file or block device. The variants are ordered
+/// from the worst case to the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::providers::luks2) enum Access {
-    /// The place is on a fixed disk without encryption, which keeps a key after its deletion.
+    /// The place is on a fixed disk without encryption, from which a key can be recovered even
+    /// after it is deleted.
     PlainDisk,
     /// The place can be read until its medium is detached, or its volume is repaired.
     Exposed,
@@ -32,6 +34,20 @@ pub(in crate::providers::luks2) enum Access {
 }
 
 impl Access {
+    /// Returns the access to the data on a volume.
+    fn of_volume(volume: &Volume) -> Self {
+        let is_plain = matches!(volume.state, VolumeState::Plain { .. });
+        if is_plain && volume.kind != VolumeKind::RemovableData {
+            Self::PlainDisk
+        } else if volume.is_readable_without_secret() {
+            Self::Exposed
+        } else if matches!(volume.state, VolumeState::Unknown(_) | VolumeState::Damaged) {
+            Self::Unknown
+        } else {
+            Self::Protected
+        }
+    }
+
     pub(in crate::providers::luks2) fn is_exposed(self) -> bool {
         self <= Self::Exposed
     }
@@ -74,9 +90,11 @@ impl<'a> Places<'a> {
 
     /// Returns true if the volume at this path is a file, or the loop device of a file.
     pub(in crate::providers::luks2) fn is_image_file(&self, volume: &Path) -> bool {
-        let mut devices = self.graph.devices.iter();
-        let device = devices.find(|(name, _)| self.graph.path_of(name) == volume);
-        device.is_none_or(|(_, device)| device.backing_path.is_some())
+        self.graph
+            .devices
+            .iter()
+            .find(|(name, _)| self.graph.path_of(name) == volume)
+            .is_none_or(|(_, device)| device.backing_path.is_some())
     }
 
     /// Returns the device with this path or tag; `None` if it is not attached.
@@ -84,18 +102,13 @@ impl<'a> Places<'a> {
     /// # Errors
     /// Fails if the name is not that of a block device, or if udev provides no names.
     pub(in crate::providers::luks2) fn device(&self, name: &str) -> io::Result<Option<KeyDevice>> {
-        let name = name.replace('"', "");
-        let by_tag = TAGS.iter().find_map(|(tag, directory)| {
-            let value = name.strip_prefix(tag)?.replace("\\040", " ").replace(' ', "\\x20");
-            Some(format!("/dev/disk/{directory}/{value}"))
-        });
-        let path = by_tag.unwrap_or(name);
+        let path = device_path(name.replace('"', ""));
         let Some(relative) = path.strip_prefix("/dev/") else {
             return Err(io::Error::other("its device has a name of an unknown form"));
         };
 
-        let find = |path: &str| self.graph.device_at(Path::new(path));
-        let Some(device) = find(&path).or_else(|| find(&path.to_lowercase())) else {
+        let find_device = |path: &str| self.graph.device_at(Path::new(path));
+        let Some(device) = find_device(&path).or_else(|| find_device(&path.to_lowercase())) else {
             if self.dev.join(relative).exists() {
                 return Err(io::Error::other("it is not a block device"));
             }
@@ -105,37 +118,45 @@ impl<'a> Places<'a> {
             return Ok(None);
         };
 
-        let backing = self.graph.backing(device);
-        let is_beneath = |volume: &Volume| {
-            backing.volumes.iter().any(|name| self.graph.path_of(name) == volume.path)
+        let backing = self.graph.trace_backing(device);
+        let access = if !backing.is_exposed {
+            self.of_volumes(|volume| {
+                backing.volumes.iter().any(|name| self.graph.path_of(name) == volume.path)
+            })
+        } else if self.graph.is_removable(device) {
+            Access::Exposed
+        } else {
+            Access::PlainDisk
         };
-        let mut mounts = self.graph.mounts.iter();
-        let mount = mounts.find(|mount| {
+        let mount = self.graph.mounts.iter().find(|mount| {
             self.graph.devices_of(mount).is_some_and(|devices| devices.contains(&device))
         });
 
         Ok(Some(KeyDevice {
             path: self.graph.path_of(device),
-            access: match (backing.is_exposed, self.graph.is_removable(device)) {
-                (true, false) => Access::PlainDisk,
-                (true, true) => Access::Exposed,
-                (false, _) => self.of_volumes(is_beneath),
-            },
+            access,
             mount_point: mount.map(|mount| mount.point.clone()),
         }))
     }
 
     fn of_volumes(&self, holds: impl Fn(&Volume) -> bool) -> Access {
-        let access = |volume: &Volume| match volume.state {
-            VolumeState::Plain { .. } if volume.kind != VolumeKind::RemovableData => {
-                Access::PlainDisk
-            }
-            _ if volume.is_readable_without_secret() => Access::Exposed,
-            VolumeState::Unknown(_) | VolumeState::Damaged => Access::Unknown,
-            _ => Access::Protected,
-        };
-
-        let holders = self.volumes.iter().filter(|volume| holds(volume));
-        holders.map(access).min().unwrap_or(Access::Unknown)
+        self.volumes
+            .iter()
+            .filter(|volume| holds(volume))
+            .map(Access::of_volume)
+            .min()
+            .unwrap_or(Access::Unknown)
     }
+}
+
+/// Returns the path that resolves a name with one of the [`TAGS`], and any other name unchanged.
+fn device_path(name: String) -> String {
+    for (tag, directory) in TAGS {
+        if let Some(value) = name.strip_prefix(tag) {
+            // fstab and crypttab escape a space as `\040`, whereas udev's link names use `\x20`.
+            let value = value.replace("\\040", " ").replace(' ', "\\x20");
+            return format!("/dev/disk/{directory}/{value}");
+        }
+    }
+    name
 }

@@ -13,7 +13,8 @@ use crate::providers::luks2::run::process_output;
 
 /// Timeout for reading one pool. The programs block while a pool is suspended.
 const POOL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a dataset without files, in bytes. Installers create several, of about 200 KiB.
+/// Size in bytes up to which a dataset counts as empty. Installers create several datasets without
+/// files, each of about 200 KiB.
 const MAX_EMPTY_DATASET_BYTES: u64 = 1 << 20;
 
 /// The key of a dataset's native encryption.
@@ -55,25 +56,31 @@ impl Pool {
         let name = name.to_owned();
 
         timeouts::call_sync(&dependency, POOL_TIMEOUT, move || {
-            let devices = output(&kernel.program("zpool"), &["list", "-vHPL", &name])?;
+            let device_list = run_program(&kernel.program("zpool"), &["list", "-vHPL", &name])?;
 
             let columns = "name,type,referenced,encryptionroot,keylocation";
             let args = ["list", "-Hpr", "-t", "filesystem,volume", "-o", columns, &name];
-            let datasets = parse_datasets(&kernel, &output(&kernel.program("zfs"), &args)?)?;
-            Ok(Self { devices: parse_devices(&devices), datasets })
+            let dataset_list = run_program(&kernel.program("zfs"), &args)?;
+
+            let datasets = parse_datasets(&kernel, &dataset_list)?;
+            Ok(Self { devices: parse_devices(&device_list), datasets })
         })
     }
 }
 
 /// Returns the name of the pool that contains a dataset or snapshot.
 pub(super) fn pool_of(dataset: &str) -> &str {
-    dataset.split(['/', '@']).next().unwrap_or(dataset)
+    dataset.split_once(['/', '@']).map_or(dataset, |(pool, _)| pool)
 }
 
-fn output(program: &Path, args: &[&str]) -> io::Result<String> {
+fn run_program(program: &Path, args: &[&str]) -> io::Result<String> {
     let name = program.display();
-    let output = Command::new(program).args(args).env_clear().stdin(Stdio::null()).output();
-    let output = output.map_err(|error| io::Error::other(format!("{name}: {error}")))?;
+    let output = Command::new(program)
+        .args(args)
+        .env_clear()
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|error| io::Error::other(format!("{name}: {error}")))?;
 
     let result = process_output(output.status, output.stdout.into(), &output.stderr);
     if result.code != 0 {
@@ -87,37 +94,41 @@ fn output(program: &Path, args: &[&str]) -> io::Result<String> {
 
 /// Returns the leaves of the device tree, without groups such as `mirror-0` and `cache`.
 fn parse_devices(output: &str) -> Vec<PathBuf> {
-    let names = output.lines().filter_map(|line| line.trim_start().split('\t').next());
-    let is_leaf = |name: &&str| name.starts_with('/') || name.parse::<u64>().is_ok();
-    names.filter(is_leaf).map(PathBuf::from).collect()
+    output
+        .lines()
+        .filter_map(|line| line.trim_start().split('\t').next())
+        .filter(|name| name.starts_with('/') || name.parse::<u64>().is_ok())
+        .map(PathBuf::from)
+        .collect()
 }
 
 fn parse_datasets(kernel: &KernelPaths, output: &str) -> io::Result<BTreeMap<String, Dataset>> {
-    let malformed = || io::Error::other("zfs list printed a line of an unknown form");
+    let malformed_line_error = || io::Error::other("zfs list printed a line of an unknown form");
     let mut datasets: BTreeMap<String, Dataset> = BTreeMap::new();
     for line in output.lines() {
         let fields: Vec<&str> = line.split('\t').collect();
         let &[name, kind, bytes, encryption_root, location] = fields.as_slice() else {
-            return Err(malformed());
+            return Err(malformed_line_error());
         };
 
-        // Only an encryption root has a key location, and a parent is listed before its children.
+        // Only an encryption root has a key location; other datasets inherit the key of their root.
+        // That root is already in `datasets`, because a parent is listed before its children.
         let key = match encryption_root {
             "-" => Key::None,
-            root if root == name => key_at(kernel, location),
+            root if root == name => key_file_at(kernel, location).map_or(Key::Elsewhere, Key::File),
             root => datasets.get(root).map_or(Key::Elsewhere, |root| root.key.clone()),
         };
-        let has_data = bytes.parse::<u64>().map_err(|_| malformed())? > MAX_EMPTY_DATASET_BYTES;
+        let has_data =
+            bytes.parse::<u64>().map_err(|_| malformed_line_error())? > MAX_EMPTY_DATASET_BYTES;
         datasets.insert(name.to_owned(), Dataset { key, is_volume: kind == "volume", has_data });
     }
 
     Ok(datasets)
 }
 
-fn key_at(kernel: &KernelPaths, location: &str) -> Key {
-    let resolve = |relative| {
-        let file = kernel.root.join(relative).canonicalize().ok().filter(|file| file.is_file())?;
-        Some(Path::new("/").join(file.strip_prefix(&kernel.root).ok()?))
-    };
-    location.strip_prefix("file:///").and_then(resolve).map_or(Key::Elsewhere, Key::File)
+/// Returns the canonical path of the key file at a `keylocation`; `None` unless that file exists.
+fn key_file_at(kernel: &KernelPaths, location: &str) -> Option<PathBuf> {
+    let relative = location.strip_prefix("file:///")?;
+    let file = kernel.root.join(relative).canonicalize().ok().filter(|file| file.is_file())?;
+    Some(Path::new("/").join(file.strip_prefix(&kernel.root).ok()?))
 }

@@ -1,7 +1,8 @@
 //! Searches the files of the boot partitions for keys, and for settings that name keys.
 //!
-//! The images are read, and not the configuration of the program that builds them: an image keeps a
-//! key long after `KEYFILE_PATTERN`, `install_items` or `FILES` has been corrected.
+//! The search reads the initramfs images themselves, not the configuration of the program that
+//! builds them. An image still contains a key after `KEYFILE_PATTERN`, `install_items` or `FILES`
+//! has been corrected, until it is rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, Metadata};
@@ -22,7 +23,8 @@ use crate::volume::MAX_UNLOCK_SECRET_BYTES;
 /// Words in the name of a file, or of its directory, that suggest a key.
 const KEY_WORDS: [&str; 7] =
     ["key", "keys", "keyfile", "keyfiles", "lek", "passphrase", "password"];
-/// Maximum size in bytes of a setting, and of a key that only a setting in its image names.
+/// Maximum size in bytes of a small file: a setting, or a file that counts as a key only because a
+/// setting in the same image names it.
 const MAX_SMALL_FILE_BYTES: u64 = 64 * 1024;
 /// Maximum size in bytes of a boot loader's configuration.
 const MAX_CONFIGURATION_BYTES: u64 = 1024 * 1024;
@@ -64,12 +66,16 @@ impl KnownKeys {
 }
 
 fn has_key_name(path: &str) -> bool {
-    // Each guess costs one key derivation per slot, and /usr holds only packaged files.
-    let names = path.rsplit('/').take(2);
-    let mut words = names.flat_map(|name| name.split(|letter: char| !letter.is_ascii_alphabetic()));
-    !path.starts_with("/usr/")
-        && !path.ends_with(".mod")
-        && words.any(|word| KEY_WORDS.iter().any(|key| word.eq_ignore_ascii_case(key)))
+    // Skip /usr, which holds only packaged files, and `.mod` files. Testing a possible key is
+    // expensive: it costs one key derivation per slot.
+    if path.starts_with("/usr/") || path.ends_with(".mod") {
+        return false;
+    }
+
+    path.rsplit('/')
+        .take(2)
+        .flat_map(|name| name.split(|letter: char| !letter.is_ascii_alphabetic()))
+        .any(|word| KEY_WORDS.iter().any(|key| word.eq_ignore_ascii_case(key)))
 }
 
 /// A file's absolute path and its content.
@@ -86,7 +92,8 @@ pub(super) struct BootFile {
     pub(super) command_lines: Vec<Zeroizing<String>>,
     /// The reason why the file could not be searched completely, if any.
     pub(super) fault: Option<String>,
-    /// The file's [`version`]; `None` if another search may have a different result.
+    /// The file's [`version`]; `None` if the result must not be cached, because another search may
+    /// have a different result.
     pub(super) version: Option<String>,
 }
 
@@ -94,25 +101,31 @@ impl BootFile {
     /// Returns the result in the form in which it is saved; `None` unless the file is an image that
     /// was searched completely, and contains nothing that may be a key.
     fn keyless_image(&self) -> Option<KeylessImage> {
-        let mut named =
-            self.command_lines.iter().flat_map(|line| references::in_command_line(line, &[]));
-        // The argument of a keyscript may be a passphrase.
+        // A crypttab with a keyscript counts as containing a key, because the keyscript's argument
+        // may be a passphrase.
         let has_key = self.crypttabs.iter().any(|table| table.contains("keyscript"))
             || !self.keys.is_empty()
-            || named.any(|reference| matches!(reference.source, Source::Literal(_)));
+            || self
+                .command_lines
+                .iter()
+                .flat_map(|line| references::in_command_line(line, &[]))
+                .any(|reference| matches!(reference.source, Source::Literal(_)));
+        if !self.has_initramfs || self.fault.is_some() || has_key {
+            return None;
+        }
 
-        let plain =
+        let to_plain_strings =
             |texts: &[Zeroizing<String>]| texts.iter().map(|text| text.to_string()).collect();
-        (self.has_initramfs && self.fault.is_none() && !has_key).then(|| KeylessImage {
-            crypttabs: plain(&self.crypttabs),
-            command_lines: plain(&self.command_lines),
+        Some(KeylessImage {
+            crypttabs: to_plain_strings(&self.crypttabs),
+            command_lines: to_plain_strings(&self.command_lines),
         })
     }
 
     fn of_image(image: KeylessImage, version: Option<String>) -> Self {
-        let wrap = |texts: Vec<String>| texts.into_iter().map(Zeroizing::new).collect();
-        let crypttabs = wrap(image.crypttabs);
-        let command_lines = wrap(image.command_lines);
+        let to_zeroizing = |texts: Vec<String>| texts.into_iter().map(Zeroizing::new).collect();
+        let crypttabs = to_zeroizing(image.crypttabs);
+        let command_lines = to_zeroizing(image.command_lines);
         Self { has_initramfs: true, crypttabs, command_lines, version, ..Self::default() }
     }
 }
@@ -140,29 +153,32 @@ impl BootFileCache {
         known: &KnownKeys,
         memory: &Mutex<Memory>,
     ) -> Vec<(PathBuf, Arc<BootFile>)> {
-        let mut earlier = std::mem::take(&mut self.files);
+        let mut earlier_files = std::mem::take(&mut self.files);
         if self.known != *known {
-            earlier.clear();
+            earlier_files.clear();
             self.known = known.clone();
         }
 
-        let mut saved = memory.lock().images.clone();
+        let mut saved_images = memory.lock().images.clone();
         let mut results = Vec::new();
         let mut images = BTreeMap::new();
-        // A later agent may recognise more keys.
+        // The cache key includes the agent's version, because a later agent may recognise more keys
+        // in the same file.
         let inputs = (env!("CARGO_PKG_VERSION"), &known.paths, &known.versions);
         for path in paths {
             let actual = below(root, &path);
             let version = actual.metadata().ok().map(|metadata| version(&path, &metadata));
             let name = label(&format!("{version:?} {inputs:?}"));
-            let file = match (earlier.remove(&path), saved.remove(&name)) {
+            let file = match (earlier_files.remove(&path), saved_images.remove(&name)) {
                 (Some(file), _) if file.version == version => file,
                 (_, Some(image)) => Arc::new(BootFile::of_image(image, version)),
                 _ => Arc::new(search_file(&actual, &path.to_string_lossy(), known, version)),
             };
 
             if file.version.is_some() {
-                images.extend(file.keyless_image().map(|image| (name, image)));
+                if let Some(image) = file.keyless_image() {
+                    images.insert(name, image);
+                }
                 self.files.insert(path.clone(), Arc::clone(&file));
             }
             results.push((path, file));
@@ -217,15 +233,22 @@ fn search_file(actual: &Path, name: &str, known: &KnownKeys, version: Option<Str
     let Search { mut result, small, .. } = search;
 
     // A small file is a possible key if a setting in the same image names it.
-    let settings = result.crypttabs.iter().chain(&result.command_lines);
-    let words: BTreeSet<&str> =
-        settings.flat_map(|text| text.split([' ', '\t', '\n', '=', ':', '"'])).collect();
-    let named: Vec<_> = small.into_iter().filter(|(name, _)| words.contains(&**name)).collect();
-    result.keys.extend(named);
+    let words: BTreeSet<&str> = result
+        .crypttabs
+        .iter()
+        .chain(&result.command_lines)
+        .flat_map(|text| text.split([' ', '\t', '\n', '=', ':', '"']))
+        .collect();
+    let named_files: Vec<_> =
+        small.into_iter().filter(|(name, _)| words.contains(&**name)).collect();
+    result.keys.extend(named_files);
 
     result.fault = error.as_ref().map(ToString::to_string);
+
+    // Success and a malformed file are final, and may be cached. Any other error may be transient.
     let is_final = error.is_none_or(|error| error.kind() == io::ErrorKind::InvalidData);
-    BootFile { version: version.filter(|_| is_final), ..result }
+    result.version = if is_final { version } else { None };
+    result
 }
 
 struct Search<'a> {
@@ -254,7 +277,7 @@ impl Search<'_> {
 
         let ends_with = |endings: &[&str]| endings.iter().any(|ending| name.ends_with(ending));
         if ends_with(&[".cfg", ".conf", "cmdline.txt"]) && bytes <= MAX_CONFIGURATION_BYTES {
-            self.result.command_lines.push(text(&read_exactly(&mut file, bytes)?));
+            self.result.command_lines.push(decode_text(&read_exactly(&mut file, bytes)?));
             return Ok(());
         }
 
@@ -283,7 +306,7 @@ impl Search<'_> {
         for PeSection { name, offset, bytes } in pe_sections(file)? {
             file.seek(SeekFrom::Start(offset))?;
             if name == *b".cmdline" && bytes <= MAX_SMALL_FILE_BYTES {
-                self.result.command_lines.push(text(&read_exactly(&mut file, bytes)?));
+                self.result.command_lines.push(decode_text(&read_exactly(&mut file, bytes)?));
             } else if name == *b".initrd\0" {
                 if !initramfs::read(file.take(bytes), self)? {
                     return Err(malformed("its initramfs has an unknown format"));
@@ -309,9 +332,9 @@ impl Visitor for Search<'_> {
         }
 
         if name.ends_with("/crypttab") {
-            self.result.crypttabs.push(text(&content));
+            self.result.crypttabs.push(decode_text(&content));
         } else if name.starts_with("/etc/cmdline") {
-            self.result.command_lines.push(text(&content));
+            self.result.command_lines.push(decode_text(&content));
         } else if self.known.is_key(&name, &content) {
             self.result.keys.push((name, content));
         } else {
@@ -321,7 +344,7 @@ impl Visitor for Search<'_> {
     }
 }
 
-fn text(content: &[u8]) -> Zeroizing<String> {
+fn decode_text(content: &[u8]) -> Zeroizing<String> {
     Zeroizing::new(String::from_utf8_lossy(content).trim_end_matches('\0').to_owned())
 }
 
@@ -337,27 +360,45 @@ pub(in crate::providers::luks2) struct PeSection {
 
 /// Returns the sections of a PE file; none for another file.
 pub(in crate::providers::luks2) fn pe_sections(file: &File) -> io::Result<Vec<PeSection>> {
-    let number = |offset: u64| {
-        let mut bytes = [0; 4];
-        file.read_exact_at(&mut bytes, offset).map(|()| u64::from(u32::from_le_bytes(bytes)))
-    };
-
-    let header = match number(0x3c).and_then(|header| Ok((header, number(header)?))) {
-        Ok((header, signature)) if signature == u64::from(u32::from_le_bytes(*b"PE\0\0")) => header,
+    let header = match find_pe_header(file) {
+        Ok(Some(header)) => header,
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
-        Ok(_) | Err(_) => return Ok(Vec::new()),
+        Ok(None) | Err(_) => return Ok(Vec::new()),
     };
 
-    let count = number(header + 6)? & 0xffff;
-    let optional_bytes = number(header + 20)? & 0xffff;
-    let section = |index: u64| {
-        let entry_offset = header + 24 + optional_bytes + 40 * index;
-        let mut name = [0; 8];
-        file.read_exact_at(&mut name, entry_offset)?;
-        let offset = number(entry_offset + 20)?;
-        // The size in the file includes padding, and the virtual size does not.
-        let bytes = number(entry_offset + 8)?.min(number(entry_offset + 16)?);
-        Ok(PeSection { name, offset, bytes })
-    };
-    (0..count).map(section).collect()
+    // After the 4-byte signature, the header has the 16-bit number of sections at offset 6 and the
+    // 16-bit size of the optional header at offset 20. The optional header starts at offset 24, and
+    // is followed by the section table with 40 bytes per entry.
+    let count = read_number(file, header + 6)? & 0xffff;
+    let optional_bytes = read_number(file, header + 20)? & 0xffff;
+    (0..count)
+        .map(|index| read_pe_section(file, header + 24 + optional_bytes + 40 * index))
+        .collect()
+}
+
+/// Returns the offset of the PE header; `None` if the file lacks its signature.
+fn find_pe_header(file: &File) -> io::Result<Option<u64>> {
+    let header = read_number(file, 0x3c)?;
+    let signature = read_number(file, header)?;
+    let is_pe = signature == u64::from(u32::from_le_bytes(*b"PE\0\0"));
+    Ok(is_pe.then_some(header))
+}
+
+/// Reads the entry of the section table at this offset.
+fn read_pe_section(file: &File, entry_offset: u64) -> io::Result<PeSection> {
+    let mut name = [0; 8];
+    file.read_exact_at(&mut name, entry_offset)?;
+    let offset = read_number(file, entry_offset + 20)?;
+
+    // The size in the file includes padding, and the virtual size does not.
+    let virtual_bytes = read_number(file, entry_offset + 8)?;
+    let file_bytes = read_number(file, entry_offset + 16)?;
+    Ok(PeSection { name, offset, bytes: virtual_bytes.min(file_bytes) })
+}
+
+/// Reads a 32-bit little-endian number.
+fn read_number(file: &File, offset: u64) -> io::Result<u64> {
+    let mut bytes = [0; 4];
+    file.read_exact_at(&mut bytes, offset)?;
+    Ok(u64::from(u32::from_le_bytes(bytes)))
 }

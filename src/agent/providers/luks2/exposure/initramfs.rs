@@ -29,6 +29,14 @@ const HEADER_BYTES: usize = 110;
 const MAX_NAME_BYTES: u64 = 4096;
 /// Maximum size in bytes of the decompressed archives of one initramfs.
 const MAX_ARCHIVE_BYTES: u64 = 4 << 30;
+/// The positions of the fields in a cpio header, counted from the end of the magic number.
+const MODE_FIELD: usize = 1;
+const FILE_SIZE_FIELD: usize = 6;
+const NAME_SIZE_FIELD: usize = 11;
+/// The bits of a file's mode that hold its type (`S_IFMT`).
+const FILE_TYPE_MASK: u64 = 0o170_000;
+/// The type of a regular file (`S_IFREG`).
+const REGULAR_FILE: u64 = 0o100_000;
 
 /// A receiver for the regular files of an initramfs.
 pub(in crate::providers::luks2) trait Visitor {
@@ -37,6 +45,14 @@ pub(in crate::providers::luks2) trait Visitor {
 
     /// Receives a selected file. An error ends the reading.
     fn visit(&mut self, name: String, content: Zeroizing<Vec<u8>>) -> io::Result<()>;
+}
+
+/// The result of reading a sequence of archives.
+struct Archives {
+    /// True if there was at least one archive.
+    found_any: bool,
+    /// The first bytes of any other data that follows the archives.
+    rest: Vec<u8>,
 }
 
 /// Returns true if data with this start may be an initramfs.
@@ -62,14 +78,14 @@ pub(in crate::providers::luks2) fn read(
     visitor: &mut impl Visitor,
 ) -> io::Result<bool> {
     let mut image = BufReader::new(image);
-    let (has_plain, start) = read_archives(&mut image, visitor)?;
-    let (has_compressed, rest) = match decompressor(&start) {
-        Some(program) => read_compressed(program, start.as_slice().chain(image), visitor)?,
-        None => (false, start),
+    let plain = read_archives(&mut image, visitor)?;
+    let compressed = match decompressor(&plain.rest) {
+        Some(program) => read_compressed(program, plain.rest.as_slice().chain(image), visitor)?,
+        None => Archives { found_any: false, rest: plain.rest },
     };
 
-    let has_archive = has_plain || has_compressed;
-    if has_archive && !rest.is_empty() {
+    let has_archive = plain.found_any || compressed.found_any;
+    if has_archive && !compressed.rest.is_empty() {
         return Err(malformed("a part of it has an unknown format"));
     }
     Ok(has_archive)
@@ -79,51 +95,57 @@ fn read_compressed(
     program: &str,
     mut compressed: impl Read + Send,
     visitor: &mut impl Visitor,
-) -> io::Result<(bool, Vec<u8>)> {
-    let mut command = Command::new(program);
-    command.arg("-dc").env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let not_started = |error| io::Error::other(format!("{program} cannot be started: {error}"));
-    let mut child = command.spawn().map_err(not_started)?;
+) -> io::Result<Archives> {
+    let mut child = Command::new(program)
+        .arg("-dc")
+        .env_clear()
+        .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .map_err(|error| io::Error::other(format!("{program} cannot be started: {error}")))?;
 
-    // The program has no input yet. The search is valid at any priority.
+    // The priority is lowered before the program receives any input. A failure is only logged,
+    // because the priority does not affect the result.
     if let Err(error) = setpriority_process(Some(Pid::from_child(&child)), LOWEST_PRIORITY) {
         tracing::debug!(%error, program, "the priority of a decompression can't be lowered");
     }
 
-    let pipes = child.stdin.take().zip(child.stdout.take());
-    let (mut input, output) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
+    let (Some(mut input), Some(output)) = (child.stdin.take(), child.stdout.take()) else {
+        return Err(io::ErrorKind::BrokenPipe.into());
+    };
     std::thread::scope(|scope| {
         let feeder = scope.spawn(move || io::copy(&mut compressed, &mut input));
         // Dropping the reader closes the pipe, which ends the program and therefore the feeder.
-        let read = read_archives(&mut BufReader::new(output.take(MAX_ARCHIVE_BYTES)), visitor);
-        let is_complete = child.wait()?.success() && feeder.join().is_ok_and(|fed| fed.is_ok());
+        let outcome = read_archives(&mut BufReader::new(output.take(MAX_ARCHIVE_BYTES)), visitor);
+        let status = child.wait()?;
+        let is_complete = status.success() && feeder.join().is_ok_and(|copy| copy.is_ok());
 
-        let (has_archive, rest) = read?;
-        if rest.is_empty() && !is_complete {
+        let archives = outcome?;
+
+        // If unknown data follows the archives, the reading stopped early and broke the pipe. A
+        // failure of the program therefore counts only if all of its output was read.
+        if archives.rest.is_empty() && !is_complete {
             return Err(malformed(&format!("{program} could not decompress all of it")));
         }
-        Ok((has_archive, rest))
+        Ok(archives)
     })
 }
 
-/// Reads uncompressed archives. Returns whether there was one, and the first bytes of any other
-/// data that follows.
-fn read_archives(
-    data: &mut impl BufRead,
-    visitor: &mut impl Visitor,
-) -> io::Result<(bool, Vec<u8>)> {
-    let mut has_archive = false;
+/// Reads uncompressed archives, up to the end or to any other data.
+fn read_archives(data: &mut impl BufRead, visitor: &mut impl Visitor) -> io::Result<Archives> {
+    let mut found_any = false;
     loop {
         skip_padding(data)?;
 
         let mut header = Vec::with_capacity(HEADER_BYTES);
         data.by_ref().take(HEADER_BYTES as u64).read_to_end(&mut header)?;
         if !header.starts_with(CPIO_MAGIC) {
-            return Ok((has_archive, header));
+            return Ok(Archives { found_any, rest: header });
         }
 
-        has_archive = true;
+        found_any = true;
         read_entry(&header, data, visitor)?;
     }
 }
@@ -143,43 +165,54 @@ fn read_entry(
     data: &mut impl BufRead,
     visitor: &mut impl Visitor,
 ) -> io::Result<()> {
-    let damaged = || malformed("an archive in it is damaged");
-    // The magic number has six characters, and each field eight hexadecimal digits.
-    let field = |index: usize| {
-        let digits = header.get(6..).and_then(|fields| fields.chunks_exact(8).nth(index));
-        let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
-        digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).ok_or_else(damaged)
-    };
+    let damaged_archive_error = || malformed("an archive in it is damaged");
 
-    let mode = field(1)?;
-    let bytes = field(6)?;
-    let name_bytes = field(11)?;
+    let mode = parse_header_field(header, MODE_FIELD).ok_or_else(damaged_archive_error)?;
+    let bytes = parse_header_field(header, FILE_SIZE_FIELD).ok_or_else(damaged_archive_error)?;
+    let name_bytes =
+        parse_header_field(header, NAME_SIZE_FIELD).ok_or_else(damaged_archive_error)?;
     if name_bytes > MAX_NAME_BYTES {
-        return Err(damaged());
+        return Err(damaged_archive_error());
     }
 
-    let padded = (HEADER_BYTES as u64 + name_bytes).next_multiple_of(4) - HEADER_BYTES as u64;
-    let name = read_exactly(data, padded)?;
-    let name = String::from_utf8_lossy(&name);
-    let name = name.trim_end_matches('\0').trim_start_matches("./").trim_start_matches('/');
-    let name = format!("/{name}");
+    // The name is padded so that the header and the name together fill a multiple of four bytes.
+    let padded_bytes = (HEADER_BYTES as u64 + name_bytes).next_multiple_of(4) - HEADER_BYTES as u64;
+    let name = absolute_name(&read_exactly(data, padded_bytes)?);
 
-    let is_regular = mode & 0o170_000 == 0o100_000;
+    let is_regular = mode & FILE_TYPE_MASK == REGULAR_FILE;
     if is_regular && bytes > 0 && visitor.selects(&name, bytes) {
-        return visitor.visit(name, read_exactly(data, bytes)?);
+        let content = read_exactly(data, bytes)?;
+        return visitor.visit(name, content);
     }
 
-    let skipped = io::copy(&mut data.by_ref().take(bytes), &mut io::sink())?;
-    if skipped == bytes { Ok(()) } else { Err(damaged()) }
+    let skipped_bytes = io::copy(&mut data.by_ref().take(bytes), &mut io::sink())?;
+    if skipped_bytes == bytes { Ok(()) } else { Err(damaged_archive_error()) }
 }
 
-/// Reads a number of bytes, which the caller has limited.
+/// Parses a field of a cpio header.
+fn parse_header_field(header: &[u8], index: usize) -> Option<u64> {
+    // The magic number has six characters, and each field eight hexadecimal digits.
+    let digits = header.get(6..)?.chunks_exact(8).nth(index)?;
+    u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
+}
+
+/// Converts the padded name of an archive's entry to an absolute path.
+fn absolute_name(padded_name: &[u8]) -> String {
+    let name = String::from_utf8_lossy(padded_name);
+    let relative_name =
+        name.trim_end_matches('\0').trim_start_matches("./").trim_start_matches('/');
+    format!("/{relative_name}")
+}
+
+/// Reads exactly `bytes` bytes. The caller must limit that number, because the whole buffer is
+/// allocated in advance.
 pub(super) fn read_exactly(data: &mut impl Read, bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     let mut content = Zeroizing::new(vec![0; usize::try_from(bytes).map_err(io::Error::other)?]);
     match data.read_exact(&mut content) {
+        Ok(()) => Ok(content),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
             Err(malformed("it is cut off"))
         }
-        read => read.map(|()| content),
+        Err(error) => Err(error),
     }
 }

@@ -1,8 +1,8 @@
 //! The results of examinations that outlast a restart, in the state file `examinations.json`.
 //!
-//! A result belongs to the fingerprint of a key slot, which changes with the slot's secret. A key
-//! is identified by its file's path and times. A hash of the key would let a reader of this file
-//! guess a passphrase without the cost of its key derivation.
+//! A result is stored under the fingerprint of a key slot, which changes with the slot's secret.
+//! The tested key is identified by its file's path and times, never by a hash of the key. With a
+//! hash, a reader of this file could guess a passphrase without the cost of its key derivation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::volume::{
     Finding, FindingKind, Fingerprint, Protector, ProtectorType, Volume, short_hash,
 };
 
-/// The number of key slots, and of exposures, beyond which those of absent volumes are forgotten.
+/// If more key slots or exposures than this are stored, the entries of absent volumes are removed.
 const MAX_ENTRIES: usize = 128;
 /// Maximum number of results for one slot. Each rebuilt initramfs with a possible key adds some.
 const MAX_SLOT_RESULTS: usize = 128;
@@ -52,13 +52,15 @@ struct Exposure {
 }
 
 impl Exposure {
-    /// Returns true unless the key's slot is gone. Of several possible slots, one must have been
-    /// removed: a user who changes the passphrase in another one repairs nothing.
+    /// Returns true if the exposed key may still open the volume. If the key's slot is known, the
+    /// exposure ends when that slot is gone. If several slots are possible, the number of slots
+    /// must have dropped: a changed passphrase in one of them is no repair, because the key may be
+    /// in another.
     fn applies_to(&self, volume: &Volume) -> bool {
-        let tokenless =
+        let tokenless_count =
             volume.protectors.iter().filter(|protector| is_tokenless(protector)).count();
         slots_of(volume).any(|slot| self.slots.contains(&slot))
-            && (self.slot.is_some() || tokenless >= self.slots.len())
+            && (self.slot.is_some() || tokenless_count >= self.slots.len())
     }
 }
 
@@ -69,7 +71,7 @@ pub(super) struct KeylessImage {
     pub(super) command_lines: Vec<String>,
 }
 
-/// Returns a short name for a text.
+/// Returns a short hash of a text, for use as a key in the state file.
 pub(super) fn label(text: &str) -> String {
     format!("{:016x}", short_hash(&[text.as_bytes()]))
 }
@@ -99,55 +101,57 @@ impl Memory {
         results.insert(label(origin), opens);
     }
 
-    /// Returns the `now_ms` of the first call for a slot.
+    /// Returns the time of the first call for this slot. The first call stores `now_ms` as that
+    /// time.
     pub(super) fn first_seen_ms(&mut self, slot: Fingerprint, now_ms: u64) -> u64 {
         *self.slots.entry(name_of(slot)).or_default().first_seen_ms.get_or_insert(now_ms)
     }
 
     /// Keeps a finding for as long as its key slot exists.
     pub(super) fn remember_exposure(&mut self, volume: &Volume, finding: &Finding) {
-        let slots = volume.protectors.iter().filter(|protector| match finding.slot {
-            Some(_) => protector.slot == finding.slot,
-            None => is_tokenless(protector),
-        });
-        let slots: BTreeSet<_> =
-            slots.filter_map(|protector| protector.identity.map(name_of)).collect();
+        let slots: BTreeSet<_> = volume
+            .protectors
+            .iter()
+            .filter(|protector| match finding.slot {
+                Some(_) => protector.slot == finding.slot,
+                None => is_tokenless(protector),
+            })
+            .filter_map(|protector| protector.identity.map(name_of))
+            .collect();
 
         if !slots.is_empty() {
             self.exposures.insert(Exposure { slots, slot: finding.slot });
         }
     }
 
-    /// Adds a finding for each exposure that is neither repaired nor visible.
+    /// Adds a finding for each remembered exposure that is not repaired, unless the current
+    /// examination has found it too. Also removes the entries of absent volumes if there are too
+    /// many.
     pub(super) fn add_remembered_findings(&mut self, volumes: &mut [Volume]) {
         for volume in volumes.iter_mut() {
-            let unrepaired = self.exposures.iter().filter(|exposure| exposure.applies_to(volume));
-            for slot in unrepaired.map(|exposure| exposure.slot).collect::<Vec<_>>() {
-                let is_same = |finding: &Finding| {
-                    finding.kind == FindingKind::ExposedKey && finding.slot == slot
-                };
-                if !volume.findings.iter().any(is_same) {
-                    let which =
-                        slot.map_or("one of its slots".to_owned(), |slot| format!("slot {slot}"));
-                    let text = format!(
-                        "the key of {which} was on an unencrypted disk, from which it can be \
-                         recovered: remove that slot (cryptsetup luksKillSlot), or have the \
-                         finding dismissed (holdfast device dismiss-findings)"
-                    );
-                    volume.add_finding(Finding {
-                        is_remembered: true,
-                        ..Finding::exposed(slot, text)
-                    });
+            let exposed_slots: Vec<_> = self
+                .exposures
+                .iter()
+                .filter(|exposure| exposure.applies_to(volume))
+                .map(|exposure| exposure.slot)
+                .collect();
+            for slot in exposed_slots {
+                let is_visible = volume
+                    .findings
+                    .iter()
+                    .any(|finding| finding.kind == FindingKind::ExposedKey && finding.slot == slot);
+                if !is_visible {
+                    volume.add_finding(remembered_finding(slot));
                 }
             }
         }
 
-        let present: BTreeSet<_> = volumes.iter().flat_map(slots_of).collect();
+        let present_slots: BTreeSet<_> = volumes.iter().flat_map(slots_of).collect();
         if self.slots.len() > MAX_ENTRIES {
-            self.slots.retain(|slot, _| present.contains(slot));
+            self.slots.retain(|slot, _| present_slots.contains(slot));
         }
         if self.exposures.len() > MAX_ENTRIES {
-            self.exposures.retain(|exposure| !exposure.slots.is_disjoint(&present));
+            self.exposures.retain(|exposure| !exposure.slots.is_disjoint(&present_slots));
         }
     }
 
@@ -163,34 +167,49 @@ impl Memory {
     }
 }
 
+/// Returns the finding for an exposed key that can no longer be seen.
+fn remembered_finding(slot: Option<u8>) -> Finding {
+    let slot_name = slot.map_or("one of its slots".to_owned(), |slot| format!("slot {slot}"));
+    let text = format!(
+        "the key of {slot_name} was on an unencrypted disk, from which it can be recovered: \
+         remove that slot (cryptsetup luksKillSlot), or have the finding dismissed (holdfast \
+         device dismiss-findings)"
+    );
+    Finding { is_remembered: true, ..Finding::exposed(slot, text) }
+}
+
 impl Luks2 {
     fn memory_file(&self) -> StateFile<Memory> {
         StateFile::new(StateFs, self.options.work_dir.with_file_name("examinations.json"))
     }
 
-    /// Adds the saved results, which the agent's other provider writes too, and returns them.
+    /// Merges the results from the state file into those in memory, because the agent's other
+    /// provider writes the file too. Returns the content of the file.
     pub(super) fn load_memory(&self) -> Memory {
         let file = self.memory_file();
-        let saved = file.read().unwrap_or_else(|error| {
-            tracing::warn!(
-                path = %file.path().display(),
-                %error,
-                event = "agent.examinations_unreadable",
-                "the results of earlier examinations can't be read: the keys are tested again, \
-                 and those that can no longer be seen are forgotten"
-            );
-            None
-        });
+        let saved_memory = file
+            .read()
+            .unwrap_or_else(|error| {
+                tracing::warn!(
+                    path = %file.path().display(),
+                    %error,
+                    event = "agent.examinations_unreadable",
+                    "the results of earlier examinations can't be read: the keys are tested again, \
+                     and those that can no longer be seen are forgotten"
+                );
+                None
+            })
+            .unwrap_or_default();
 
-        let saved = saved.unwrap_or_default();
-        self.examinations.memory.lock().merge(saved.clone());
-        saved
+        self.examinations.memory.lock().merge(saved_memory.clone());
+        saved_memory
     }
 
     /// Saves the results if they differ from the `saved` ones.
     pub(super) fn save_memory(&self, saved: &Memory) {
         let memory = self.examinations.memory.lock().clone();
-        // The next discovery tries again, and the status reports an unwritable state directory.
+        // A failure is only logged: the next discovery tries again, and the status already reports
+        // an unwritable state directory.
         if memory != *saved
             && let Err(error) = self.memory_file().write(&memory)
         {

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use holdfast_core::crypto::Secret;
-use holdfast_core::domain::VolumeId;
 
 use crate::providers::luks2::crypttab::Entry;
 use crate::providers::luks2::disks::places::TAGS;
@@ -61,15 +60,17 @@ pub(super) struct Reference {
 
 impl Window {
     /// Reads the options `keyfile-offset` and `keyfile-size`.
-    fn of<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
-        let number = |name| option(name).and_then(|text| text.parse().ok()).unwrap_or(0);
-        Self { offset: number("keyfile-offset"), size: number("keyfile-size") }
+    fn from_options<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
+        let numeric_option = |name| option(name).and_then(|text| text.parse().ok()).unwrap_or(0);
+        Self { offset: numeric_option("keyfile-offset"), size: numeric_option("keyfile-size") }
     }
 
     /// Returns the key within the content of a file.
     pub(super) fn apply(self, content: &[u8]) -> &[u8] {
-        let rest = usize::try_from(self.offset).ok().and_then(|offset| content.get(offset..));
-        let rest = rest.unwrap_or_default();
+        let rest = usize::try_from(self.offset)
+            .ok()
+            .and_then(|offset| content.get(offset..))
+            .unwrap_or_default();
         let size = usize::try_from(self.size).ok().filter(|size| *size > 0);
         size.and_then(|size| rest.get(..size)).unwrap_or(rest)
     }
@@ -79,28 +80,31 @@ impl Window {
 pub(super) fn in_crypttab(text: &str, volumes: &[Volume]) -> Vec<Reference> {
     let mut references = Vec::new();
     for entry in text.lines().filter_map(Entry::parse) {
-        let window = Window::of(|name| entry.option(name));
+        let window = Window::from_options(|name| entry.option(name));
         for volume in volumes.iter().filter(|volume| entry.is_for(&volume.path, volume.id)) {
-            let volume = Some(volume.path.clone());
-            references.extend(source_of(&entry).map(|source| Reference { volume, source, window }));
+            if let Some(source) = parse_entry_source(&entry) {
+                references.push(Reference { volume: Some(volume.path.clone()), source, window });
+            }
         }
     }
     references
 }
 
-fn source_of(entry: &Entry) -> Option<Source> {
+fn parse_entry_source(entry: &Entry) -> Option<Source> {
     let key = entry.key_file().map(|key| key.to_string_lossy().into_owned());
-    let Some(script) = entry.option("keyscript") else { return key.as_deref().map(key_source) };
+    let Some(script) = entry.option("keyscript") else {
+        return key.as_deref().map(parse_key_source);
+    };
 
     let name = Path::new(script).file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let on_device = key.as_deref().and_then(|key| key.split_once(":/"));
     match (name, &key, on_device) {
         (name, ..) if PROMPTING_SCRIPTS.contains(&name) => None,
-        ("cat", Some(key), _) => Some(key_source(key)),
+        ("cat", Some(key), _) => Some(parse_key_source(key)),
         ("decrypt_derived", Some(mapping), _) => Some(Source::Derived(mapping.clone())),
         ("passdev", _, Some((device, rest))) => {
             // A timeout may follow the file.
-            let file = rest.split(':').next().unwrap_or_default().into();
+            let file = rest.split_once(':').map_or(rest, |(file, _)| file).into();
             Some(Source::FileOnDevice { device: device.to_owned(), file })
         }
         _ => Some(Source::Script(script.to_owned())),
@@ -108,7 +112,7 @@ fn source_of(entry: &Entry) -> Option<Source> {
 }
 
 /// Parses `FILE`, `DEVICE` or `FILE:DEVICE`.
-fn key_source(key: &str) -> Source {
+fn parse_key_source(key: &str) -> Source {
     match split_at_device(key) {
         (file, Some(device)) => {
             Source::FileOnDevice { device: device.to_owned(), file: file.into() }
@@ -122,38 +126,40 @@ fn is_device(name: &str) -> bool {
     name.starts_with("/dev/") || TAGS.iter().any(|(tag, _)| name.starts_with(tag))
 }
 
-/// Splits at the first colon that a device follows. The names in `/dev/disk` contain colons too.
+/// Splits at the first colon that is followed by a device name. Other colons are skipped, because
+/// the names in `/dev/disk` contain colons too.
 fn split_at_device(text: &str) -> (&str, Option<&str>) {
-    let split = |(index, _): (usize, &str)| {
-        let (before, after) = text.split_at_checked(index)?;
-        Some((before, Some(after.strip_prefix(':').filter(|after| is_device(after))?)))
-    };
-    text.match_indices(':').find_map(split).unwrap_or((text, None))
+    for (index, _) in text.match_indices(':') {
+        if let Some((head, tail)) = text.split_at_checked(index)
+            && let Some(device) = tail.strip_prefix(':')
+            && is_device(device)
+        {
+            return (head, Some(device));
+        }
+    }
+    (text, None)
 }
 
 /// Returns the keys that a kernel command line, or a boot loader's configuration, names.
 pub(super) fn in_command_line(text: &str, volumes: &[Volume]) -> Vec<Reference> {
-    let words = || text.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
-    let values = |name: &'static str| {
-        words().filter_map(move |word| word.strip_prefix("rd.").unwrap_or(word).strip_prefix(name))
-    };
+    let values_of = |name: &'static str| parameter_values(text, name);
 
-    let window = Window::of(|name| {
-        let mut options = values("luks.options=").flat_map(|options| options.split(','));
-        options.find_map(|option| option.split_once(name)?.1.strip_prefix('='))
+    let window = Window::from_options(|name| {
+        values_of("luks.options=")
+            .flat_map(|options| options.split(','))
+            .find_map(|option| option.split_once(name)?.1.strip_prefix('='))
     });
 
     let mut references: Vec<_> =
-        values("luks.key=").filter_map(|value| luks_key(value, window, volumes)).collect();
-    references.extend(values("cryptkey=").map(cryptkey));
+        values_of("luks.key=").filter_map(|value| parse_luks_key(value, window, volumes)).collect();
+    references.extend(values_of("cryptkey=").map(parse_cryptkey));
 
-    let literal = |key: Vec<u8>| Source::Literal(Secret::new(key));
-    let passwords =
-        values(CREDENTIAL_PARAMETER).chain(cryptomount_values(text, "-p", "--password"));
-    let decoded =
-        values(BINARY_CREDENTIAL_PARAMETER).filter_map(|encoded| STANDARD.decode(encoded).ok());
-    let literals =
-        passwords.map(|password| password.as_bytes().to_vec()).chain(decoded).map(literal);
+    let passwords = values_of(CREDENTIAL_PARAMETER)
+        .chain(cryptomount_values(text, "-p", "--password"))
+        .map(|password| password.as_bytes().to_vec());
+    let binary_passwords =
+        values_of(BINARY_CREDENTIAL_PARAMETER).filter_map(|encoded| STANDARD.decode(encoded).ok());
+    let literals = passwords.chain(binary_passwords).map(|key| Source::Literal(Secret::new(key)));
     let files = cryptomount_values(text, "-k", "--key-file").into_iter().map(|_| Source::GrubFile);
 
     for source in literals.chain(files) {
@@ -162,27 +168,45 @@ pub(super) fn in_command_line(text: &str, volumes: &[Volume]) -> Vec<Reference> 
     references
 }
 
+/// Returns the values of the kernel parameters that start with `name`, with or without `rd.`.
+fn parameter_values<'a>(text: &'a str, name: &'static str) -> impl Iterator<Item = &'a str> {
+    text.split_whitespace()
+        .map(|word| word.trim_matches(['"', '\'']))
+        .filter_map(move |word| word.strip_prefix("rd.").unwrap_or(word).strip_prefix(name))
+}
+
 /// Returns the value of one option in each `cryptomount` command of GRUB's configuration.
 fn cryptomount_values<'a>(text: &'a str, short: &str, long: &str) -> Vec<&'a str> {
     let forms = [format!(" {short} "), format!(" {long} "), format!(" {long}=")];
-    let values = text.lines().filter_map(|line| {
-        let options = line.split_once("cryptomount")?.1;
-        let rest = forms.iter().find_map(|form| options.split_once(form.as_str()))?.1.trim_start();
-        let quoted =
-            ['"', '\''].into_iter().find_map(|quote| rest.strip_prefix(quote)?.split(quote).next());
-        quoted.or_else(|| rest.split_whitespace().next())
-    });
-    values.collect()
+    text.lines()
+        .filter_map(|line| {
+            let (_, options) = line.split_once("cryptomount")?;
+            let (_, rest) = forms.iter().find_map(|form| options.split_once(form.as_str()))?;
+            first_argument(rest.trim_start())
+        })
+        .collect()
+}
+
+/// Returns the quoted text or the word with which a text starts.
+fn first_argument(text: &str) -> Option<&str> {
+    ['"', '\'']
+        .into_iter()
+        .find_map(|quote| text.strip_prefix(quote)?.split(quote).next())
+        .or_else(|| text.split_whitespace().next())
 }
 
 /// Parses systemd's `[UUID=]KEY[:DEVICE]` and dracut's `KEY[:DEVICE[:VOLUME]]`. Returns `None` for
 /// the key of a volume that is not attached.
-fn luks_key(value: &str, window: Window, volumes: &[Volume]) -> Option<Reference> {
+fn parse_luks_key(value: &str, window: Window, volumes: &[Volume]) -> Option<Reference> {
     let (mut uuid, mut key) = match value.split_once('=') {
         Some((uuid, key)) if !uuid.contains(['/', ':']) => (Some(uuid), key),
         _ => (None, value),
     };
-    if let Some((_, Some(volume))) = split_at_device(key).1.map(split_at_device) {
+
+    // In dracut's form, a second device name identifies the volume and is not part of the key.
+    if let (_, Some(devices)) = split_at_device(key)
+        && let (_, Some(volume)) = split_at_device(devices)
+    {
         key = key.strip_suffix(volume)?.strip_suffix(':')?;
         uuid = volume.strip_prefix("UUID=");
     }
@@ -191,19 +215,23 @@ fn luks_key(value: &str, window: Window, volumes: &[Volume]) -> Option<Reference
         Some(uuid) => {
             // dracut accepts the beginning of a UUID.
             let digits = uuid.replace('-', "");
-            let is_named = |id: VolumeId| hex::encode(id.as_bytes()).starts_with(&digits);
-            let has_id = |volume: &&Volume| volume.id.is_some_and(is_named);
-            Some(volumes.iter().find(has_id)?.path.clone())
+            let volume = volumes.iter().find(|volume| {
+                volume.id.is_some_and(|id| hex::encode(id.as_bytes()).starts_with(&digits))
+            })?;
+            Some(volume.path.clone())
         }
         None => None,
     };
 
-    Some(Reference { volume, source: key_source(key), window })
+    Some(Reference { volume, source: parse_key_source(key), window })
 }
 
 /// Parses mkinitcpio's `rootfs:FILE`, `DEVICE:TYPE:FILE` and `DEVICE:OFFSET:SIZE`.
-fn cryptkey(value: &str) -> Reference {
+fn parse_cryptkey(value: &str) -> Reference {
+    // The value is split from the right, because the device name may contain colons.
     let mut fields = value.rsplitn(3, ':');
+
+    // `rsplitn` always yields a first item, so only the later fields can be missing.
     let last = fields.next().unwrap_or_default();
     let middle = fields.next().unwrap_or_default();
     let device = fields.next().map(|device| device.replace("\\:", ":"));

@@ -19,8 +19,7 @@ use crate::platform::timeouts::access;
 use crate::providers::luks2::Luks2Options;
 use crate::providers::luks2::disks::places::{Access, Places};
 use crate::volume::{
-    Finding, MAX_UNLOCK_SECRET_BYTES, Protector, ProtectorType, Volume, VolumeState,
-    without_line_end,
+    Finding, MAX_UNLOCK_SECRET_BYTES, ProtectorType, Volume, VolumeState, without_line_end,
 };
 
 /// The directories in which boot loaders find their files. Pop!_OS boots its installer from the
@@ -51,8 +50,8 @@ pub(super) struct Candidate {
 pub(super) struct Survey {
     /// The keys to test, the exposed ones first.
     pub(super) candidates: Vec<Candidate>,
-    /// The findings that need or allow no test, each with the access to its key, by the path of
-    /// their volume.
+    /// The findings for keys that are not tested, by the path of their volume. Each finding is
+    /// paired with who can read its key.
     pub(super) findings: BTreeMap<PathBuf, Vec<(Finding, Access)>>,
 }
 
@@ -67,7 +66,7 @@ struct Surveyor<'a> {
     options: &'a Luks2Options,
     volumes: &'a [Volume],
     places: Places<'a>,
-    known: KnownKeys,
+    known_keys: KnownKeys,
     /// The parts of key files that any setting names.
     windows: BTreeSet<Window>,
     survey: Survey,
@@ -88,30 +87,31 @@ impl Survey {
             options,
             volumes,
             places: Places::read(&options.kernel, volumes)?,
-            known: KnownKeys::default(),
+            known_keys: KnownKeys::default(),
             windows: BTreeSet::from([Window::default()]),
             survey: Self::default(),
         };
 
-        let mut named = references::in_crypttab(&read_text(&options.crypttab)?, volumes);
+        let mut named_keys = references::in_crypttab(&read_text(&options.crypttab)?, volumes);
         let command_line = read_text(&options.kernel.proc.join("cmdline"))?;
-        named.extend(in_command_line(&command_line, volumes));
+        named_keys.extend(in_command_line(&command_line, volumes));
 
-        let mut missing = Vec::new();
-        for reference in &named {
+        let mut unreadable_keys = Vec::new();
+        for reference in &named_keys {
             if let Err(error) =
-                surveyor.follow(reference, "the kernel command line", Access::Exposed)
+                surveyor.follow_reference(reference, "the kernel command line", Access::Exposed)
             {
-                missing.push((reference, error));
+                unreadable_keys.push((reference, error));
             }
         }
 
         surveyor.add_unnamed_key_files()?;
-        let in_images = surveyor.search_boot_partitions(cache, memory, &named)?;
+        let files_in_images = surveyor.search_boot_partitions(cache, memory, &named_keys)?;
 
-        for (reference, error) in missing {
-            // A key file that the initramfs uses need not exist in the running system.
-            if !matches!(&reference.source, Source::File(file) if in_images.contains(file)) {
+        for (reference, error) in unreadable_keys {
+            // A key file that is missing from the running system is no problem if an initramfs
+            // contains it.
+            if !matches!(&reference.source, Source::File(file) if files_in_images.contains(file)) {
                 surveyor.note_unreadable(reference, &error);
             }
         }
@@ -120,7 +120,7 @@ impl Survey {
             surveyor.examine_tpm_chain(volume);
             if let Err(error) = surveyor.examine_credentials(volume) {
                 let text = format!("the agent's stored secrets cannot be examined: {error}");
-                surveyor.note(Some(&volume.path), Finding::unexamined(None, text));
+                surveyor.add_finding(Some(&volume.path), Finding::unexamined(None, text));
             }
         }
 
@@ -130,11 +130,11 @@ impl Survey {
 }
 
 impl Surveyor<'_> {
-    fn note(&mut self, volume: Option<&PathBuf>, finding: Finding) {
-        self.note_key(volume, finding, Access::Unknown);
+    fn add_finding(&mut self, volume: Option<&PathBuf>, finding: Finding) {
+        self.add_key_finding(volume, finding, Access::Unknown);
     }
 
-    fn note_key(&mut self, volume: Option<&PathBuf>, finding: Finding, access: Access) {
+    fn add_key_finding(&mut self, volume: Option<&PathBuf>, finding: Finding, access: Access) {
         if let Some(volume) = volume {
             self.survey.findings.entry(volume.clone()).or_default().push((finding, access));
         }
@@ -152,10 +152,10 @@ impl Surveyor<'_> {
             "the key {key} cannot be examined ({error}): correct crypttab or the kernel command \
              line, and rebuild the initramfs"
         );
-        self.note(reference.volume.as_ref(), Finding::unexamined(None, text));
+        self.add_finding(reference.volume.as_ref(), Finding::unexamined(None, text));
     }
 
-    fn add(
+    fn add_candidate(
         &mut self,
         key: &[u8],
         place: &str,
@@ -163,11 +163,12 @@ impl Surveyor<'_> {
         access: Access,
         volume: Option<&PathBuf>,
     ) {
-        // A thief can type a passphrase that is stored with a line ending.
-        let typed = without_line_end(key).filter(|_| access != Access::Protected);
-        // The empty passphrase has a test of its own.
-        for (form, key) in [key].into_iter().chain(typed).filter(|key| !key.is_empty()).enumerate()
-        {
+        // If the stored key ends with a line ending, it is also tested without it, because a thief
+        // could type it as a passphrase.
+        let typed_key = if access == Access::Protected { None } else { without_line_end(key) };
+        // Empty keys are skipped, because the empty passphrase is tested separately.
+        let forms = [Some(key), typed_key].into_iter().flatten().filter(|key| !key.is_empty());
+        for (form, key) in forms.enumerate() {
             let origin = origin.as_ref().map(|origin| format!("{origin} {form}"));
             let key = Secret::new(key.to_vec());
             let place = place.to_owned();
@@ -178,21 +179,26 @@ impl Surveyor<'_> {
 
     /// Adds the key that a setting names. `origin` describes the file that contains the setting,
     /// and `access` who can read that file.
-    fn follow(&mut self, reference: &Reference, origin: &str, access: Access) -> io::Result<()> {
+    fn follow_reference(
+        &mut self,
+        reference: &Reference,
+        origin: &str,
+        access: Access,
+    ) -> io::Result<()> {
         let volume = reference.volume.as_ref();
         let window = reference.window;
         self.windows.insert(window);
 
         match &reference.source {
             Source::File(file) => {
-                self.known.paths.insert(Path::new("/").join(file));
+                self.known_keys.paths.insert(Path::new("/").join(file));
                 self.add_file(file, window, volume)?;
             }
-            // A device that is not attached is not stolen together with the machine.
+            // A detached key device is ignored, because it is not stolen together with the machine.
             Source::Device(name) => {
                 let Some(device) = self.places.device(name)? else { return Ok(()) };
                 let key = read_key(&device.path, window)?;
-                self.add(key.expose_secret(), name, None, device.access, volume);
+                self.add_candidate(key.expose_secret(), name, None, device.access, volume);
             }
             Source::FileOnDevice { device: name, file } => {
                 let Some(device) = self.places.device(name)? else { return Ok(()) };
@@ -200,32 +206,36 @@ impl Surveyor<'_> {
                     return self.add_file(&below(directory, file), window, volume);
                 }
 
-                // The agent's sandbox does not allow it to mount the device.
+                // The device is not mounted, and the agent's sandbox does not allow mounting it, so
+                // the key cannot be tested.
                 let key = format!("its key file {} on {name}", file.display());
                 self.note_untested(volume, &key, device.access);
             }
             Source::Derived(mapping) => {
                 let device = self.places.device(&format!("/dev/mapper/{mapping}"))?;
                 let key = format!("the volume {mapping}, from which its key is derived");
-                // The key is derived at each boot, so it leaves no trace on a disk.
+                // The key is derived at each boot and leaves no trace on a disk, so its access is
+                // at worst `Exposed`, never `PlainDisk`.
                 let access =
                     device.map_or(Access::Unknown, |device| device.access.max(Access::Exposed));
                 self.note_untested(volume, &key, access);
             }
             Source::Script(script) => {
                 let problem = format!("the agent cannot examine the keyscript {script}");
-                self.note(
+                self.add_finding(
                     volume,
                     Finding::acceptable(None, &problem, format!("keyscript:{script}")),
                 );
             }
-            Source::Literal(key) => self.add(key.expose_secret(), origin, None, access, volume),
+            Source::Literal(key) => {
+                self.add_candidate(key.expose_secret(), origin, None, access, volume)
+            }
             Source::GrubFile => {
                 let text = format!(
                     "{origin} gives cryptomount a key file, which the agent cannot locate: remove \
                      that option and the key's slot (cryptsetup luksKillSlot)"
                 );
-                self.note(volume, Finding::unexamined(None, text));
+                self.add_finding(volume, Finding::unexamined(None, text));
             }
         }
 
@@ -248,13 +258,13 @@ impl Surveyor<'_> {
             }
         };
 
-        self.note_key(volume, finding, access);
+        self.add_key_finding(volume, finding, access);
     }
 
     /// Returns the path without symbolic links, as the mount table would list it.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        let actual = access(&below(&self.options.root, path), Path::canonicalize)?;
-        Ok(Path::new("/").join(actual.strip_prefix(&self.options.root).unwrap_or(&actual)))
+        let real_path = access(&below(&self.options.root, path), Path::canonicalize)?;
+        Ok(Path::new("/").join(real_path.strip_prefix(&self.options.root).unwrap_or(&real_path)))
     }
 
     fn add_file(
@@ -263,28 +273,37 @@ impl Surveyor<'_> {
         window: Window,
         volume: Option<&PathBuf>,
     ) -> io::Result<()> {
-        let resolved = self.resolve(file)?;
-        let (key, whole, metadata) = access(&below(&self.options.root, &resolved), move |path| {
-            // Opening a FIFO would block, and a socket yields whatever its program decides.
-            let metadata = path.metadata()?;
-            if !metadata.is_file() {
-                return Err(io::Error::other("it is not a regular file"));
-            }
+        let real_path = self.resolve(file)?;
+        let (key, whole_file, metadata) =
+            access(&below(&self.options.root, &real_path), move |path| {
+                // Only regular files are read: opening a FIFO would block, and the content of a
+                // socket depends on the program behind it.
+                let metadata = path.metadata()?;
+                if !metadata.is_file() {
+                    return Err(io::Error::other("it is not a regular file"));
+                }
 
-            let is_small = metadata.len() <= MAX_UNLOCK_SECRET_BYTES as u64;
-            let whole = if is_small { Some(read_key(path, Window::default())?) } else { None };
-            Ok((read_key(path, window)?, whole, metadata))
-        })?;
+                let is_small = metadata.len() <= MAX_UNLOCK_SECRET_BYTES as u64;
+                let whole_file =
+                    if is_small { Some(read_key(path, Window::default())?) } else { None };
+                Ok((read_key(path, window)?, whole_file, metadata))
+            })?;
 
-        for content in whole.iter().chain([&key]) {
-            self.known.add_content(content.expose_secret());
+        for content in whole_file.iter().chain([&key]) {
+            self.known_keys.add_content(content.expose_secret());
         }
 
-        let access = self.places.of_file(&resolved);
-        let version = boot_files::version(&resolved, &metadata);
-        let origin = Some(format!("{version} {window:?}"));
-        self.known.versions.extend(origin.clone());
-        self.add(key.expose_secret(), &resolved.to_string_lossy(), origin, access, volume);
+        let access = self.places.of_file(&real_path);
+        let version = boot_files::version(&real_path, &metadata);
+        let origin = format!("{version} {window:?}");
+        self.known_keys.versions.insert(origin.clone());
+        self.add_candidate(
+            key.expose_secret(),
+            &real_path.to_string_lossy(),
+            Some(origin),
+            access,
+            volume,
+        );
         Ok(())
     }
 
@@ -306,19 +325,23 @@ impl Surveyor<'_> {
         Ok(())
     }
 
-    /// Adds the keys on those boot partitions that are not protected. Returns their paths within
-    /// the images.
+    /// Adds the keys that are found on unprotected boot partitions. Returns the paths that these
+    /// keys have within their initramfs images.
     fn search_boot_partitions(
         &mut self,
         cache: &mut BootFileCache,
         memory: &Mutex<Memory>,
-        named: &[Reference],
+        named_keys: &[Reference],
     ) -> io::Result<BTreeSet<PathBuf>> {
         let mut paths = Vec::new();
+
+        // Each gap describes a part of the boot partitions that could not be searched.
         let mut gaps = self.unmounted_boot_partitions()?;
         for directory in BOOT_DIRECTORIES {
-            let listed = self.resolve(Path::new(directory));
-            match listed.and_then(|directory| boot_files::list(&self.options.root, &directory)) {
+            let listing = self
+                .resolve(Path::new(directory))
+                .and_then(|directory| boot_files::list(&self.options.root, &directory));
+            match listing {
                 Ok(files) => paths.extend(files),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => gaps.push(format!("{directory} cannot be listed: {error}")),
@@ -326,38 +349,49 @@ impl Surveyor<'_> {
         }
 
         paths.retain(|path| self.places.of_file(path) != Access::Protected);
-        let files = cache.search(&self.options.root, paths, &self.known, memory);
+        let files = cache.search(&self.options.root, paths, &self.known_keys, memory);
         for (path, file) in &files {
             self.add_boot_file(path, file);
-            let fault = file.fault.as_ref();
-            gaps.extend(fault.map(|reason| format!("{} cannot be read: {reason}", path.display())));
+            if let Some(reason) = &file.fault {
+                gaps.push(format!("{} cannot be read: {reason}", path.display()));
+            }
         }
 
-        // Only the initramfs can unlock the system volume, so a key file of that volume is in one.
+        // Only the initramfs can unlock the system volume, so it must contain that volume's key
+        // file. For the system volume, finding no initramfs is therefore a gap too.
         let lacks_image = self.places.of_file(Path::new("/boot")) != Access::Protected
             && !files.iter().any(|(_, file)| file.has_initramfs);
         let no_image = "no initramfs was found on the boot partitions".to_owned();
         for reference in
-            named.iter().filter(|reference| matches!(reference.source, Source::File(_)))
+            named_keys.iter().filter(|reference| matches!(reference.source, Source::File(_)))
         {
             let is_system = self.volumes.iter().any(|volume| {
                 volume.kind == VolumeKind::OperatingSystem
                     && reference.volume.as_ref() == Some(&volume.path)
             });
-            if let Some(gap) = gaps.first().or((is_system && lacks_image).then_some(&no_image)) {
-                let text = format!("an initramfs may contain a copy of its key file, and {gap}");
-                self.note(reference.volume.as_ref(), Finding::unexamined(None, text));
-            }
+            let gap = match gaps.first() {
+                Some(gap) => gap,
+                None if is_system && lacks_image => &no_image,
+                None => continue,
+            };
+            let text = format!("an initramfs may contain a copy of its key file, and {gap}");
+            self.add_finding(reference.volume.as_ref(), Finding::unexamined(None, text));
         }
 
-        // A slot that no setting of the running system explains may belong to such a key file too.
+        // A second passphrase slot may belong to a key file that only an initramfs names, so a gap
+        // affects a volume with such a slot too.
         for volume in self.volumes.iter().filter(|volume| volume.kind != VolumeKind::RemovableData)
         {
-            let is_tokenless = |protector: &&Protector| protector.kind == ProtectorType::Passphrase;
-            let has_spare_slot = volume.protectors.iter().filter(is_tokenless).count() > 1;
-            if let Some(gap) = gaps.first().filter(|_| has_spare_slot) {
+            let tokenless_count = volume
+                .protectors
+                .iter()
+                .filter(|protector| protector.kind == ProtectorType::Passphrase)
+                .count();
+            if tokenless_count > 1
+                && let Some(gap) = gaps.first()
+            {
                 let text = format!("an initramfs may contain a copy of its key file, and {gap}");
-                self.note(Some(&volume.path), Finding::unexamined(None, text));
+                self.add_finding(Some(&volume.path), Finding::unexamined(None, text));
             }
         }
 
@@ -367,17 +401,20 @@ impl Surveyor<'_> {
     /// Describes each boot partition that fstab lists and that is not mounted.
     fn unmounted_boot_partitions(&self) -> io::Result<Vec<String>> {
         let table = read_text(&below(&self.options.root, Path::new("/etc/fstab")))?;
-        let lines = table.lines().filter(|line| !line.trim_start().starts_with('#'));
-        let points = lines.filter_map(|line| line.split_whitespace().nth(1)).map(Path::new);
-
-        let boot =
-            points.filter(|point| BOOT_DIRECTORIES.iter().any(|boot| point.starts_with(boot)));
-        let unmounted = boot.filter(|point| !self.places.is_mount_point(point));
-        Ok(unmounted.map(|point| format!("{} is not mounted", point.display())).collect())
+        let gaps = table
+            .lines()
+            .filter(|line| !line.trim_start().starts_with('#'))
+            .filter_map(|line| line.split_whitespace().nth(1))
+            .map(Path::new)
+            .filter(|point| BOOT_DIRECTORIES.iter().any(|boot| point.starts_with(boot)))
+            .filter(|point| !self.places.is_mount_point(point))
+            .map(|point| format!("{} is not mounted", point.display()))
+            .collect();
+        Ok(gaps)
     }
 
     fn add_boot_file(&mut self, path: &Path, file: &BootFile) {
-        let shown = path.to_string_lossy();
+        let path_text = path.to_string_lossy();
         let volumes = self.volumes;
 
         let tables =
@@ -385,24 +422,35 @@ impl Surveyor<'_> {
         let lines = file.command_lines.iter().flat_map(|line| in_command_line(line, volumes));
         for reference in tables.chain(lines) {
             self.windows.insert(reference.window);
-            // A key file is either among the image's files, or is examined where it is stored.
+            // References to plain files are not followed: the file is either in the image and added
+            // below, or it is examined where the running system stores it.
             if !matches!(reference.source, Source::File(_))
-                && let Err(error) =
-                    self.follow(&reference, &shown, self.places.of_file(path).min(Access::Exposed))
+                && let Err(error) = self.follow_reference(
+                    &reference,
+                    &path_text,
+                    self.places.of_file(path).min(Access::Exposed),
+                )
             {
                 self.note_unreadable(&reference, &error);
             }
         }
 
-        // An image can have several files of one name.
+        // An image can have several files with the same name, so the origin includes the position.
         for (position, (name, content)) in file.keys.iter().enumerate() {
-            let place = if *name == shown { name.clone() } else { format!("{shown} ({name})") };
+            let place =
+                if *name == path_text { name.clone() } else { format!("{path_text} ({name})") };
             for window in self.windows.clone() {
                 let origin = file
                     .version
                     .as_ref()
                     .map(|version| format!("{version} {position} {name} {window:?}"));
-                self.add(window.apply(content), &place, origin, self.places.of_file(path), None);
+                self.add_candidate(
+                    window.apply(content),
+                    &place,
+                    origin,
+                    self.places.of_file(path),
+                    None,
+                );
             }
         }
     }
@@ -423,16 +471,20 @@ impl Surveyor<'_> {
         {
             let text = "the TPM unlocks it for the installed system, whose volume is not \
                  protected: protect the system volume, or enrol the TPM with a PIN";
-            self.note(Some(&volume.path), Finding::exposed(slot.slot, text.to_owned()));
+            self.add_finding(Some(&volume.path), Finding::exposed(slot.slot, text.to_owned()));
         }
     }
 
     /// Examines the secrets that the agent itself stores for a volume.
     fn examine_credentials(&mut self, volume: &Volume) -> io::Result<()> {
-        // An image file that is not in use is a trial, as in the walkthrough, or an archive.
+        // A locked image file is skipped, because it is either an archive or a trial, as in the
+        // walkthrough.
         let is_idle_image =
             volume.state == VolumeState::Locked && self.places.is_image_file(&volume.path);
-        let Some(id) = volume.id.filter(|_| !is_idle_image) else { return Ok(()) };
+        if is_idle_image {
+            return Ok(());
+        }
+        let Some(id) = volume.id else { return Ok(()) };
 
         for purpose in ["admin", "kept", "given"] {
             let file = match self.resolve(&self.options.credentials.join(format!("{id}.{purpose}")))
@@ -446,7 +498,8 @@ impl Surveyor<'_> {
 
             let content = access(&below(&self.options.root, &file), |path| std::fs::read(path))?;
             let credential: Credential = serde_json::from_slice(&content)?;
-            // A user's input belongs to no slot of the agent.
+            // A `given` secret came from a user and belongs to no slot of the agent, so it is
+            // assumed to open the volume.
             let opens = purpose == "given" || volume.key_status(credential.key).is_some();
             let is_decryptable =
                 match (credential.sealed_with.as_str(), self.resolve(HOST_KEY.as_ref())) {
@@ -463,16 +516,16 @@ impl Surveyor<'_> {
                      its slot",
                     file.display()
                 );
-                let has_credential_key = |protector: &&Protector| {
-                    protector.own.is_some_and(|key| key.name.id == credential.key)
-                };
                 let slot = volume
                     .protectors
                     .iter()
-                    .find(has_credential_key)
+                    .find(|protector| {
+                        protector.own.is_some_and(|key| key.name.id == credential.key)
+                    })
                     .and_then(|protector| protector.slot);
-                let access = slot.map_or(Access::Exposed, |_| self.places.of_file(&file));
-                self.note_key(Some(&volume.path), Finding::exposed(slot, text), access);
+                let access =
+                    if slot.is_some() { self.places.of_file(&file) } else { Access::Exposed };
+                self.add_key_finding(Some(&volume.path), Finding::exposed(slot, text), access);
             }
         }
 
@@ -480,15 +533,18 @@ impl Surveyor<'_> {
     }
 }
 
-/// Returns the keys that a kernel command line names. A key without a volume is the system
-/// volume's.
+/// Returns the keys that a kernel command line names. A key for which no volume is named is
+/// assigned to the system volume.
 fn in_command_line(line: &str, volumes: &[Volume]) -> Vec<Reference> {
-    let system = volumes.iter().find(|volume| volume.kind == VolumeKind::OperatingSystem);
-    let with_volume = |reference: Reference| {
-        let volume = reference.volume.or_else(|| system.map(|volume| volume.path.clone()));
-        Reference { volume, ..reference }
-    };
-    references::in_command_line(line, volumes).into_iter().map(with_volume).collect()
+    let system_volume = volumes.iter().find(|volume| volume.kind == VolumeKind::OperatingSystem);
+
+    let mut named_keys = references::in_command_line(line, volumes);
+    for reference in &mut named_keys {
+        if reference.volume.is_none() {
+            reference.volume = system_volume.map(|volume| volume.path.clone());
+        }
+    }
+    named_keys
 }
 
 /// Reads a file that need not exist.
@@ -503,6 +559,7 @@ fn read_text(path: &Path) -> io::Result<String> {
 fn read_key(path: &Path, window: Window) -> io::Result<Secret> {
     let mut file = File::open(path)?;
     file.seek(SeekFrom::Start(window.offset))?;
-    let size = if window.size == 0 { u64::MAX } else { window.size };
+    let extends_to_end = window.size == 0;
+    let size = if extends_to_end { u64::MAX } else { window.size };
     read_secret(file.take(size), MAX_UNLOCK_SECRET_BYTES as u64).map(Secret::from)
 }

@@ -51,45 +51,53 @@ const fn is_on(variable: &[u8]) -> bool {
 /// Records the findings of all tokens, and corrects the types of the slots that Clevis uses.
 /// `has_secure_boot` is `None` if the machine has no TPM.
 pub(super) fn examine(volume: &mut Volume, metadata: &Metadata, has_secure_boot: Option<bool>) {
-    let opening = metadata.opening_slots();
+    let opening_slots = metadata.opening_slots();
     for token in metadata.tokens().values() {
         let is_of_token =
             |protector: &Protector| token.slots().any(|slot| protector.slot == Some(slot));
-        if volume
+        let is_binding = volume
             .protectors
             .iter()
-            .any(|protector| is_of_token(protector) && protector.binding().is_some())
-        {
+            .any(|protector| is_of_token(protector) && protector.binding().is_some());
+        if is_binding {
             continue;
         }
 
-        // An enrolment that no longer unlocks may have been made while Secure Boot was on. Only the
-        // volume's history shows that.
-        let relies_on_secure_boot =
-            has_secure_boot.is_some() && requirement(token, true) != requirement(token, false);
+        // An enrolment that no longer unlocks may have been made while Secure Boot was on, which
+        // only the volume's history can show. So this records just whether Secure Boot matters.
+        let relies_on_secure_boot = has_secure_boot.is_some() && depends_on_secure_boot(token);
         for protector in volume.protectors.iter_mut().filter(|protector| is_of_token(protector)) {
             if let ProtectorType::StaleTpm(stale) = &mut protector.kind {
                 stale.relies_on_secure_boot = relies_on_secure_boot;
             }
         }
 
-        let is_usable = |protector: &Protector| {
-            (protector.kind.may_be_tpm_without_pin() || protector.kind == ProtectorType::Network)
-                && is_of_token(protector)
-        };
-        let lacks_secure_boot =
-            has_secure_boot == Some(false) && volume.protectors.iter().any(is_usable);
-        let Some(requirement) = requirement(token, lacks_secure_boot) else { continue };
-        for slot in token.slots().filter(|slot| opening.contains(slot)) {
-            apply(volume, slot, &requirement);
+        let lacks_secure_boot = has_secure_boot == Some(false)
+            && volume.protectors.iter().filter(|protector| is_of_token(protector)).any(
+                |protector| {
+                    protector.kind.may_be_tpm_without_pin()
+                        || protector.kind == ProtectorType::Network
+                },
+            );
+        let Some(requirement) = token_requirement(token, lacks_secure_boot) else { continue };
+        for slot in token.slots().filter(|slot| opening_slots.contains(slot)) {
+            apply_requirement(volume, slot, &requirement);
         }
     }
 }
 
-fn requirement(token: &Token, lacks_secure_boot: bool) -> Option<Requirement> {
+/// Returns true if the token's requirement changes when Secure Boot is turned off.
+fn depends_on_secure_boot(token: &Token) -> bool {
+    let requirement_if = |lacks_secure_boot| token_requirement(token, lacks_secure_boot);
+    requirement_if(true) != requirement_if(false)
+}
+
+fn token_requirement(token: &Token, lacks_secure_boot: bool) -> Option<Requirement> {
     match token.kind.as_str() {
-        "systemd-tpm2" => systemd_tpm2(token, lacks_secure_boot),
-        "clevis" => Some(clevis(protected_header(token), lacks_secure_boot, MAX_PIN_DEPTH)),
+        "systemd-tpm2" => systemd_tpm2_requirement(token, lacks_secure_boot),
+        "clevis" => {
+            Some(clevis_requirement(protected_header(token), lacks_secure_boot, MAX_PIN_DEPTH))
+        }
         _ => None,
     }
 }
@@ -108,10 +116,12 @@ fn decode_header(jwe: &str) -> Option<Value> {
 /// Returns true if a key slot's token needs several factors: a device and its PIN, or several
 /// Clevis pins.
 pub(in crate::providers::luks2) fn needs_several_factors(metadata: &Metadata) -> bool {
-    let opening = metadata.opening_slots();
-    let has_slot = |token: &&Token| token.slots().any(|slot| opening.contains(&slot));
-
-    metadata.tokens().values().filter(has_slot).any(token_needs_several_factors)
+    let opening_slots = metadata.opening_slots();
+    metadata
+        .tokens()
+        .values()
+        .filter(|token| token.slots().any(|slot| opening_slots.contains(&slot)))
+        .any(token_needs_several_factors)
 }
 
 fn token_needs_several_factors(token: &Token) -> bool {
@@ -126,27 +136,37 @@ fn token_needs_several_factors(token: &Token) -> bool {
     }
 }
 
-/// Returns true if the Clevis pin in a JWE, or any pin beneath it, needs several factors. A pin
-/// that cannot be read may do so.
+/// Returns true if the Clevis pin in a JWE, or any pin nested in it, needs several factors. Also
+/// returns true for a pin that cannot be read, because it might need them.
 fn pin_needs_several_factors(jwe: &str, depth: u8) -> bool {
-    let Some(header) = decode_header(jwe).filter(|_| depth > 0) else { return true };
+    if depth == 0 {
+        return true;
+    }
+    let Some(header) = decode_header(jwe) else { return true };
 
     match header.pointer("/clevis/pin").and_then(Value::as_str) {
         Some("sss") => {
             let threshold = header.pointer("/clevis/sss/t").and_then(Value::as_u64);
-            let shares = header.pointer("/clevis/sss/jwe").and_then(Value::as_array);
-            let needs_several = |share: &Value| {
-                let share = share.as_str().unwrap_or_default();
-                pin_needs_several_factors(share, depth.saturating_sub(1))
-            };
-            threshold != Some(1) || shares.into_iter().flatten().any(needs_several)
+            threshold != Some(1)
+                || sss_shares(&header)
+                    .any(|share| pin_needs_several_factors(share, depth.saturating_sub(1)))
         }
         Some("pkcs11") | None => true,
         Some(_) => false,
     }
 }
 
-fn apply(volume: &mut Volume, slot: u8, requirement: &Requirement) {
+/// Returns the JWE of each share in the header of a Clevis `sss` pin; empty for a malformed one.
+fn sss_shares(header: &Value) -> impl Iterator<Item = &str> {
+    header
+        .pointer("/clevis/sss/jwe")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+        .map(|share| share.as_str().unwrap_or_default())
+}
+
+fn apply_requirement(volume: &mut Volume, slot: u8, requirement: &Requirement) {
     let kind = match requirement {
         Requirement::Nothing(reason) => {
             let text =
@@ -163,28 +183,32 @@ fn apply(volume: &mut Volume, slot: u8, requirement: &Requirement) {
         Requirement::SmartCard => ProtectorType::SmartCard,
     };
 
-    let is_clevis = |kind: &ProtectorType| *kind == ProtectorType::Network;
-    let mut protectors = volume.protectors.iter_mut();
-    if let Some(protector) =
-        protectors.find(|protector| protector.slot == Some(slot) && is_clevis(&protector.kind))
-    {
+    let clevis_protector = volume
+        .protectors
+        .iter_mut()
+        .find(|protector| protector.slot == Some(slot) && protector.kind == ProtectorType::Network);
+    if let Some(protector) = clevis_protector {
         protector.kind = kind;
     }
 }
 
 /// Returns the requirement of a token without a PIN or a policy; `None` for any other token.
-fn systemd_tpm2(token: &Token, lacks_secure_boot: bool) -> Option<Requirement> {
+fn systemd_tpm2_requirement(token: &Token, lacks_secure_boot: bool) -> Option<Requirement> {
     let is_set = |field: &str| token.rest.get(field) == Some(&Value::Bool(true));
     if is_set("tpm2-pin") || is_set("tpm2_pcrlock") {
         return None;
     }
 
-    let lists = ["tpm2-pcrs", "tpm2_pubkey_pcrs"].into_iter();
-    let pcrs = lists.filter_map(|field| token.rest.get(field)?.as_array()).flatten();
-    Some(tpm(&pcrs.filter_map(Value::as_u64).collect::<Vec<_>>(), lacks_secure_boot))
+    let pcrs: Vec<u64> = ["tpm2-pcrs", "tpm2_pubkey_pcrs"]
+        .into_iter()
+        .filter_map(|field| token.rest.get(field)?.as_array())
+        .flatten()
+        .filter_map(Value::as_u64)
+        .collect();
+    Some(pcr_requirement(&pcrs, lacks_secure_boot))
 }
 
-fn tpm(pcrs: &[u64], lacks_secure_boot: bool) -> Requirement {
+fn pcr_requirement(pcrs: &[u64], lacks_secure_boot: bool) -> Requirement {
     if pcrs.contains(&BOOT_CODE_PCR) {
         Requirement::Tpm
     } else if !pcrs.contains(&SECURE_BOOT_PCR) {
@@ -203,42 +227,49 @@ fn tpm(pcrs: &[u64], lacks_secure_boot: bool) -> Requirement {
 }
 
 /// Returns the requirement of the Clevis pin in a JWE, which starts with its encoded header.
-fn clevis(jwe: &str, lacks_secure_boot: bool, depth: u8) -> Requirement {
+fn clevis_requirement(jwe: &str, lacks_secure_boot: bool, depth: u8) -> Requirement {
     let malformed = Requirement::Unknown("its Clevis token is malformed");
-    let Some(header) = decode_header(jwe).filter(|_| depth > 0) else { return malformed };
-    let text = |pointer: &str| header.pointer(pointer).and_then(Value::as_str);
+    if depth == 0 {
+        return malformed;
+    }
+    let Some(header) = decode_header(jwe) else { return malformed };
+    let text_at = |pointer: &str| header.pointer(pointer).and_then(Value::as_str);
 
-    match text("/clevis/pin") {
+    match text_at("/clevis/pin") {
         Some("null") => Requirement::Nothing(
             "the Clevis pin null stores its key in the header: remove the binding (clevis luks \
              unbind)",
         ),
-        Some("tang") if text("/clevis/tang/url").is_some_and(is_loopback) => {
+        Some("tang") if text_at("/clevis/tang/url").is_some_and(is_loopback) => {
             Requirement::Unknown("its Tang server runs on this machine")
         }
         Some("tang") => Requirement::Network,
-        Some("pkcs11") if text("/clevis/pkcs11/uri").is_some_and(|uri| uri.contains("pin-")) => {
+        Some("pkcs11") if text_at("/clevis/pkcs11/uri").is_some_and(|uri| uri.contains("pin-")) => {
             Requirement::Unknown("the header contains the PIN of its smart card")
         }
         Some("pkcs11") => Requirement::SmartCard,
         Some("tpm2") => {
-            let pcrs = text("/clevis/tpm2/pcr_ids").unwrap_or_default().split(',');
-            let pcrs: Vec<u64> = pcrs.filter_map(|pcr| pcr.trim().parse().ok()).collect();
-            tpm(&pcrs, lacks_secure_boot)
+            let pcrs: Vec<u64> = text_at("/clevis/tpm2/pcr_ids")
+                .unwrap_or_default()
+                .split(',')
+                .filter_map(|pcr| pcr.trim().parse().ok())
+                .collect();
+            pcr_requirement(&pcrs, lacks_secure_boot)
         }
         Some("sss") => {
-            let shares = header.pointer("/clevis/sss/jwe").and_then(Value::as_array);
-            let of_share = |share: &Value| {
-                let share = share.as_str().unwrap_or_default();
-                clevis(share, lacks_secure_boot, depth.saturating_sub(1))
-            };
-            let mut shares: Vec<_> = shares.into_iter().flatten().map(of_share).collect();
+            let mut shares: Vec<_> = sss_shares(&header)
+                .map(|share| clevis_requirement(share, lacks_secure_boot, depth.saturating_sub(1)))
+                .collect();
             shares.sort();
 
-            // An attacker uses the weakest shares that reach the threshold.
-            let threshold = header.pointer("/clevis/sss/t").and_then(Value::as_u64);
-            let last = threshold.and_then(|count| usize::try_from(count).ok()?.checked_sub(1));
-            last.and_then(|last| shares.into_iter().nth(last)).unwrap_or(malformed)
+            // An attacker needs `t` shares and picks the weakest ones. The shares are sorted
+            // weakest first, so share number `t` determines the requirement.
+            header
+                .pointer("/clevis/sss/t")
+                .and_then(Value::as_u64)
+                .and_then(|threshold| usize::try_from(threshold).ok()?.checked_sub(1))
+                .and_then(|last_index| shares.into_iter().nth(last_index))
+                .unwrap_or(malformed)
         }
         Some(_) => Requirement::Unknown("its Clevis pin is of an unknown type"),
         None => malformed,
@@ -247,7 +278,7 @@ fn clevis(jwe: &str, lacks_secure_boot: bool, depth: u8) -> Requirement {
 
 fn is_loopback(url: &str) -> bool {
     let authority = url.split_once("://").map_or(url, |(_, rest)| rest);
-    let host = authority.split([':', '/']).next().unwrap_or_default();
+    let host = authority.split_once([':', '/']).map_or(authority, |(host, _)| host);
     host.eq_ignore_ascii_case("localhost")
         || authority.starts_with("[::1]")
         || host.parse::<std::net::Ipv4Addr>().is_ok_and(|address| address.is_loopback())

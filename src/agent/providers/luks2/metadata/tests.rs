@@ -30,11 +30,11 @@ fn read(value: &Value) -> Result<Metadata, String> {
 fn header_yields_slots_cipher_and_free_space() {
     let metadata = read(&header()).unwrap();
     assert_eq!(metadata.opening_slots().into_iter().collect::<Vec<_>>(), [0, 3]);
-    assert_eq!(metadata.free_slots(), (30, Some(31)));
+    assert_eq!(metadata.free_slots(), FreeSlots { count: 30, highest: Some(31) });
     assert_eq!((metadata.cipher(), metadata.key_bytes()), (Some("aes-xts-plain64"), Some(64)));
     assert_eq!(metadata.conversion(), None);
     assert_eq!(metadata.free_tokens().next(), Some(0));
-    assert_eq!(metadata.area(3), Some((290_816, 258_048)));
+    assert_eq!(metadata.area(3), Some(ReadableArea { offset: 290_816, bytes: 258_048 }));
     assert_eq!(metadata.area(1), None);
 }
 
@@ -43,14 +43,14 @@ fn slot_is_free_only_if_there_is_space_for_its_area() {
     let mut header = header();
     // The header copies end at 32768; two areas are in use; there is space for one and a half more.
     header["config"]["keyslots_size"] = (258_048 * 7 / 2).to_string().into();
-    assert_eq!(read(&header).unwrap().free_slots(), (1, Some(31)));
+    assert_eq!(read(&header).unwrap().free_slots(), FreeSlots { count: 1, highest: Some(31) });
 
     header["config"]["keyslots_size"] = (258_048 * 2 + 4096).to_string().into();
-    assert_eq!(read(&header).unwrap().free_slots(), (0, None));
+    assert_eq!(read(&header).unwrap().free_slots(), FreeSlots { count: 0, highest: None });
 
     // A gap before the first area counts as well.
     header["keyslots"].as_object_mut().unwrap().remove("0");
-    assert_eq!(read(&header).unwrap().free_slots(), (1, Some(31)));
+    assert_eq!(read(&header).unwrap().free_slots(), FreeSlots { count: 1, highest: Some(31) });
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn malformed_required_fields_are_rejected_and_unknown_fields_ignored() {
 fn hostile_metadata_never_panics() {
     holdfast_core::testing::survives(vec![header().to_string().into_bytes()], |bytes| {
         Metadata::parse(bytes).is_ok_and(|metadata| {
-            let (free, highest) = metadata.free_slots();
+            let FreeSlots { count: free, highest } = metadata.free_slots();
             let described = metadata.progress(u64::MAX).done >= u64::from(free);
             described || metadata.finished().is_some() || highest.is_some() || free == 0
         })
@@ -118,7 +118,7 @@ fn finishing_removes_the_reencryption_metadata() {
     last["flags"] = serde_json::json!(["backup-final"]);
     header["segments"]["1"] = last;
 
-    let (json, bytes) = read(&header).unwrap().finished().unwrap();
+    let FinishedHeader { json, bytes } = read(&header).unwrap().finished().unwrap();
     assert_eq!(bytes, 16 << 20);
     let finished: Value = serde_json::from_str(&json).unwrap();
     assert_eq!(finished, whole);

@@ -65,7 +65,8 @@ struct Change {
 /// Asks snapd for a new recovery key. No volume is modified.
 pub(super) async fn generate(socket: &Path) -> Result<GeneratedKey, SnapdError> {
     let action = json!({ "action": "generate-recovery-key" });
-    parse(call(socket, SYSTEM_VOLUMES, Some(&action)).await?.result)
+    let response = call(socket, SYSTEM_VOLUMES, Some(&action)).await?;
+    parse(response.result)
 }
 
 /// Stores a generated key in the slot with this name on all system volumes, and waits until snapd
@@ -78,11 +79,13 @@ pub(super) async fn install(
 ) -> Result<(), SnapdError> {
     let action = if exists { "replace-recovery-key" } else { "add-recovery-key" };
     let action = json!({ "action": action, "key-id": key_id, "keyslots": [{ "name": slot }] });
-    let change = call(socket, SYSTEM_VOLUMES, Some(&action)).await?.change;
+    let response = call(socket, SYSTEM_VOLUMES, Some(&action)).await?;
+    let change_id = response.change.ok_or_else(|| other("it started no change"))?;
 
-    let path = format!("/v2/changes/{}", change.ok_or_else(|| other("it started no change"))?);
+    let path = format!("/v2/changes/{change_id}");
     loop {
-        match parse(call(socket, &path, None).await?.result)? {
+        let response = call(socket, &path, None).await?;
+        match parse(response.result)? {
             Change { ready: false, .. } => tokio::time::sleep(POLL_INTERVAL).await,
             Change { status, .. } if status == "Done" => return Ok(()),
             Change { status, err, .. } => return Err(other(format!("{status}: {err}"))),
@@ -93,7 +96,8 @@ pub(super) async fn install(
 /// Checks that a recovery key unlocks all system volumes.
 pub(super) async fn check(socket: &Path, key: &str) -> Result<(), SnapdError> {
     let action = json!({ "action": "check-recovery-key", "recovery-key": key });
-    call(socket, SYSTEM_VOLUMES, Some(&action)).await.map(drop)
+    call(socket, SYSTEM_VOLUMES, Some(&action)).await?;
+    Ok(())
 }
 
 /// Returns how the volumes were unlocked in this boot: `active` or `degraded` for the TPM, and
@@ -110,8 +114,9 @@ fn parse<T: DeserializeOwned>(value: Value) -> Result<T, SnapdError> {
 
 /// Posts an action, or sends a GET request if there is none.
 async fn call(socket: &Path, path: &str, action: Option<&Value>) -> Result<Response, SnapdError> {
-    let stream = UnixStream::connect(socket).await;
-    let stream = stream.map_err(|error| other(format!("{}: {error}", socket.display())))?;
+    let stream = UnixStream::connect(socket)
+        .await
+        .map_err(|error| other(format!("{}: {error}", socket.display())))?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(other)?;
 
@@ -127,18 +132,19 @@ async fn call(socket: &Path, path: &str, action: Option<&Value>) -> Result<Respo
         let body = sender.send_request(request).await.map_err(other)?.into_body();
         Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(other)
     };
-    // An error of the connection also ends the exchange, which reports it.
+    // The connection's result is ignored, because a connection error also makes the exchange fail.
     let (body, _) = tokio::join!(exchange, connection);
 
-    let body = serde_json::from_slice(&body?.to_bytes());
-    let response: Response = parse(body.map_err(|_| other("its response is not JSON"))?)?;
+    let json: Value =
+        serde_json::from_slice(&body?.to_bytes()).map_err(|_| other("its response is not JSON"))?;
+    let response: Response = parse(json)?;
     if response.kind != "error" {
         return Ok(response);
     }
 
-    let field = |name| response.result.get(name).and_then(Value::as_str);
-    match field("kind") {
+    let text_field = |name| response.result.get(name).and_then(Value::as_str);
+    match text_field("kind") {
         Some("invalid-recovery-key") => Err(SnapdError::InvalidKey),
-        _ => Err(other(field("message").unwrap_or("it returned an error without a message"))),
+        _ => Err(other(text_field("message").unwrap_or("it returned an error without a message"))),
     }
 }

@@ -25,6 +25,7 @@ const CC_FLUSH_CONTEXT: u32 = 0x165;
 const CC_READ_PUBLIC: u32 = 0x173;
 const CC_PCR_READ: u32 = 0x17E;
 const RH_OWNER: u32 = 0x4000_0001;
+const RC_SUCCESS: u32 = 0;
 const RC_HANDLE: u32 = 0x08B;
 const RC_INTEGRITY: u32 = 0x09F;
 const RC_LOCKOUT: u32 = 0x921;
@@ -40,7 +41,7 @@ pub(super) const ECC_PARENT: &[u8] = &[
     0, 0x23, 0, 0x0B, 0, 3, 0, 0x72, 0, 0, 0, 6, 0, 0x80, 0, 0x43, 0, 0x10, 0, 3, 0, 0x10, 0, 0, 0,
     0,
 ];
-/// The `TPMT_PUBLIC` of their RSA-2048 parent.
+/// The `TPMT_PUBLIC` of the RSA-2048 parent that Clevis and systemd up to 253 create.
 pub(super) const RSA_PARENT: &[u8] =
     &[0, 1, 0, 0x0B, 0, 3, 0, 0x72, 0, 0, 0, 6, 0, 0x80, 0, 0x43, 0, 0x10, 8, 0, 0, 0, 0, 0, 0, 0];
 /// The `TPMT_PUBLIC` of an HMAC key, which a TPM derives much faster than an asymmetric key.
@@ -51,8 +52,7 @@ pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl<'a> Reader<'a> {
     pub(super) fn take(&mut self, bytes: usize) -> io::Result<&'a [u8]> {
-        let truncated = || io::Error::other("a TPM structure is truncated");
-        self.0.split_off(..bytes).ok_or_else(truncated)
+        self.0.split_off(..bytes).ok_or_else(|| io::Error::other("a TPM structure is truncated"))
     }
 
     pub(super) fn u32(&mut self) -> io::Result<u32> {
@@ -67,15 +67,18 @@ impl<'a> Reader<'a> {
 }
 
 /// Marshals a `TPM2B`.
-pub(super) fn sized(bytes: &[u8]) -> io::Result<Vec<u8>> {
+pub(super) fn marshal_sized(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let size = u16::try_from(bytes.len()).map_err(io::Error::other)?;
     Ok([&size.to_be_bytes(), bytes].concat())
 }
 
 /// Marshals a `TPML_PCR_SELECTION` of one bank. Bit n of `pcrs` selects PCR n.
-pub(super) fn selection(bank: u16, pcrs: u32) -> Vec<u8> {
+pub(super) fn marshal_selection(bank: u16, pcrs: u32) -> Vec<u8> {
     let [high, low] = bank.to_be_bytes();
     let [first, second, third, _] = pcrs.to_le_bytes();
+
+    // The fields are the number of banks (1), the bank's algorithm, the mask's size (3) and the
+    // mask.
     vec![0, 0, 0, 1, high, low, 3, first, second, third]
 }
 
@@ -85,10 +88,16 @@ impl<T: Read + Write> Transport for T {}
 /// A connection to a TPM. All of its calls block.
 pub(super) struct Tpm(Box<dyn Transport>);
 
+/// A primary key that is loaded in the TPM.
+struct PrimaryKey {
+    handle: u32,
+    public_area: Vec<u8>,
+}
+
 /// The body of a successful response, or the response code of a refusal.
 type Response = Result<Vec<u8>, u32>;
 
-fn refused(code: u32) -> io::Error {
+fn refusal_error(code: u32) -> io::Error {
     match code {
         RC_LOCKOUT => io::Error::other("the TPM is in dictionary-attack lockout"),
         _ => io::Error::other(format!("the TPM returned the error {code:#x}")),
@@ -99,33 +108,38 @@ impl Tpm {
     /// Connects to a TPM that is named as for `systemd-cryptenroll --tpm2-device`.
     pub(super) fn open(device: &str, sys: &Path) -> io::Result<Self> {
         if let Some(options) = device.strip_prefix("swtpm:") {
-            let option = |name| options.split(',').find_map(|setting| setting.strip_prefix(name));
-            let port: u16 = option("port=").unwrap_or("2321").parse().map_err(io::Error::other)?;
-            let stream = TcpStream::connect((option("host=").unwrap_or("localhost"), port))?;
+            let find_option =
+                |name| options.split(',').find_map(|setting| setting.strip_prefix(name));
+            let port: u16 =
+                find_option("port=").unwrap_or("2321").parse().map_err(io::Error::other)?;
+            let stream = TcpStream::connect((find_option("host=").unwrap_or("localhost"), port))?;
             stream.set_read_timeout(Some(IO_TIMEOUT))?;
             return Ok(Self(Box::new(stream)));
         }
 
         let path = if device == "auto" {
-            let first = std::fs::read_dir(sys.join("class/tpmrm"))
+            let first_entry = std::fs::read_dir(sys.join("class/tpmrm"))
                 .ok()
-                .and_then(|mut entries| entries.next());
-            let first = first.ok_or_else(|| io::Error::other("no TPM2 was found"))?;
-            Path::new("/dev").join(first?.file_name())
+                .and_then(|mut entries| entries.next())
+                .ok_or_else(|| io::Error::other("no TPM2 was found"))??;
+            Path::new("/dev").join(first_entry.file_name())
         } else {
             device.strip_prefix("device:").unwrap_or(device).into()
         };
-        Ok(Self(Box::new(File::options().read(true).write(true).open(path)?)))
+        let file = File::options().read(true).write(true).open(path)?;
+        Ok(Self(Box::new(file)))
     }
 
     /// Returns the present value of a PCR.
     pub(super) fn read_pcr(&mut self, bank: u16, pcr: u32) -> io::Result<Vec<u8>> {
-        let selected = selection(bank, 1 << pcr);
-        let body = self.call(CC_PCR_READ, None, &selected)?.map_err(refused)?;
+        let pcr_selection = marshal_selection(bank, 1 << pcr);
+        let body = self.call(CC_PCR_READ, None, &pcr_selection)?.map_err(refusal_error)?;
 
         let mut body = Reader(&body);
         let _update_counter = body.u32()?;
-        if body.take(selected.len())? != selected || body.u32()? != 1 {
+
+        // For an active bank, the TPM repeats the selection and returns exactly one digest.
+        if body.take(pcr_selection.len())? != pcr_selection || body.u32()? != 1 {
             return Err(io::Error::other("its PCR bank is not active"));
         }
         Ok(body.sized()?.to_vec())
@@ -134,8 +148,9 @@ impl Tpm {
     /// Returns a value that changes when the TPM is cleared or replaced: the public area of a key
     /// that is derived from the storage seed.
     pub(super) fn identity(&mut self) -> io::Result<Vec<u8>> {
-        let (handle, public) = self.create_primary(HMAC_KEY)?;
-        self.flush(handle).map(|()| public)
+        let key = self.create_primary(HMAC_KEY)?;
+        self.flush(key.handle)?;
+        Ok(key.public_area)
     }
 
     /// Returns true if the persistent key at `handle` has this name.
@@ -147,49 +162,58 @@ impl Tpm {
                 Ok(body.sized()? == name)
             }
             Err(code) if code & RC_ERROR_MASK == RC_HANDLE => Ok(false),
-            Err(code) => Err(refused(code)),
+            Err(code) => Err(refusal_error(code)),
         }
     }
 
     /// Returns true if this TPM created a sealed object (its private and public areas) under the
     /// primary key with the template `parent`.
     pub(super) fn can_load(&mut self, parent: &[u8], object: &[u8]) -> io::Result<bool> {
-        let (parent, _) = self.create_primary(parent)?;
-        let loaded = self.call(CC_LOAD, Some(parent), object)?;
-        self.flush(parent)?;
+        let parent_key = self.create_primary(parent)?;
+        let response = self.call(CC_LOAD, Some(parent_key.handle), object)?;
+        self.flush(parent_key.handle)?;
 
-        match loaded {
-            Ok(body) => self.flush(Reader(&body).u32()?).map(|()| true),
+        match response {
+            Ok(body) => {
+                let object_handle = Reader(&body).u32()?;
+                self.flush(object_handle)?;
+                Ok(true)
+            }
             Err(code) if code & RC_ERROR_MASK == RC_INTEGRITY => Ok(false),
-            Err(code) => Err(refused(code)),
+            Err(code) => Err(refusal_error(code)),
         }
     }
 
-    /// Returns the handle and the public area of a new primary key. The owner hierarchy is not
-    /// subject to the dictionary-attack protection, even if it has a password.
-    fn create_primary(&mut self, template: &[u8]) -> io::Result<(u32, Vec<u8>)> {
+    /// Creates a primary key. The owner hierarchy is not subject to the dictionary-attack
+    /// protection, even if it has a password.
+    fn create_primary(&mut self, template: &[u8]) -> io::Result<PrimaryKey> {
         // The sensitive area, the outside information and the PCR selection are empty.
-        let parameters = [sized(&[0; 4])?, sized(template)?, vec![0; 6]].concat();
-        let body = self.call(CC_CREATE_PRIMARY, Some(RH_OWNER), &parameters)?.map_err(refused)?;
+        let parameters = [marshal_sized(&[0; 4])?, marshal_sized(template)?, vec![0; 6]].concat();
+        let body =
+            self.call(CC_CREATE_PRIMARY, Some(RH_OWNER), &parameters)?.map_err(refusal_error)?;
 
         let mut body = Reader(&body);
         let handle = body.u32()?;
         let _parameter_bytes = body.u32()?;
-        Ok((handle, body.sized()?.to_vec()))
+        let public_area = body.sized()?.to_vec();
+        Ok(PrimaryKey { handle, public_area })
     }
 
     fn flush(&mut self, handle: u32) -> io::Result<()> {
-        self.call(CC_FLUSH_CONTEXT, None, &handle.to_be_bytes())?.map(drop).map_err(refused)
+        self.call(CC_FLUSH_CONTEXT, None, &handle.to_be_bytes())?.map_err(refusal_error)?;
+        Ok(())
     }
 
     /// Sends a command. The use of the handle `authorised` is authorised with the empty password.
     fn call(&mut self, code: u32, authorised: Option<u32>, rest: &[u8]) -> io::Result<Response> {
+        // The tags are `TPM_ST_SESSIONS` and `TPM_ST_NO_SESSIONS`.
         let (tag, session) = match authorised {
             Some(handle) => ([0x80, 2], [&handle.to_be_bytes()[..], &EMPTY_PASSWORD].concat()),
             None => ([0x80, 1], Vec::new()),
         };
-        let length = u32::try_from(HEADER_BYTES + session.len() + rest.len());
-        let length = length.map_err(io::Error::other)?.to_be_bytes();
+        let length = u32::try_from(HEADER_BYTES + session.len() + rest.len())
+            .map_err(io::Error::other)?
+            .to_be_bytes();
         let command = [&tag[..], &length, &code.to_be_bytes(), &session, rest].concat();
 
         let mut response = self.exchange(&command)?;
@@ -204,7 +228,8 @@ impl Tpm {
     fn exchange(&mut self, command: &[u8]) -> io::Result<Response> {
         self.0.write_all(command)?;
 
-        // Older kernels discard what the first read of a response leaves.
+        // The buffer is large enough to receive the whole response in one read, because older
+        // kernels discard whatever the first read leaves.
         let mut input = io::BufReader::with_capacity(MAX_RESPONSE_BYTES, &mut self.0);
         let mut header = [0; HEADER_BYTES];
         input.read_exact(&mut header)?;
@@ -219,6 +244,6 @@ impl Tpm {
 
         let mut body = vec![0; length - HEADER_BYTES];
         input.read_exact(&mut body)?;
-        Ok(if code == 0 { Ok(body) } else { Err(code) })
+        Ok(if code == RC_SUCCESS { Ok(body) } else { Err(code) })
     }
 }

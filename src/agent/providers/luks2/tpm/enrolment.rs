@@ -40,9 +40,17 @@ pub(super) const POLICY_FIELD: &str = "tpm2-policy-hash";
 pub(super) struct Binding {
     /// The PCRs that must have fixed values. Bit n stands for PCR n.
     pub(super) pcrs: u32,
-    /// The PCRs whose values must be signed, and the PEM form of the key that verifies them.
-    pub(super) signed: Option<(u32, Vec<u8>)>,
+    pub(super) signed: Option<SignedPolicy>,
     pub(super) has_pin: bool,
+}
+
+/// The part of a binding that accepts any PCR values that a key has signed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct SignedPolicy {
+    /// The PCRs whose values must be signed. Bit n stands for PCR n.
+    pub(super) pcrs: u32,
+    /// The PEM form of the key that verifies the signatures.
+    pub(super) key: Vec<u8>,
 }
 
 /// The key under which a secret is sealed.
@@ -63,7 +71,8 @@ pub(super) struct Enrolment {
     /// The digest of the policy that the TPM enforces; `None` if it has parts, such as pcrlock,
     /// that the agent cannot compute.
     pub(super) policy: Option<Vec<u8>>,
-    /// True if the token has a field that may add to the policy, so that only a match is evidence.
+    /// True if the token has an unknown field that may add to the policy. A matching digest is then
+    /// still conclusive, but a mismatch is not.
     pub(super) has_unknown_field: bool,
     pub(super) parent: Parent,
 }
@@ -82,91 +91,111 @@ pub(super) fn has_pin(token: &Token) -> bool {
 pub(super) fn parse(token: &Token) -> Vec<Option<Enrolment>> {
     let jwe = token.rest.get("jwe").and_then(|jwe| jwe.get("protected")?.as_str());
     match (token.kind.as_str(), jwe) {
-        ("systemd-tpm2", _) => vec![systemd(&token.rest, has_pin(token))],
-        ("clevis", Some(jwe)) => clevis_pins(jwe),
+        ("systemd-tpm2", _) => vec![parse_systemd(&token.rest, has_pin(token))],
+        ("clevis", Some(jwe)) => parse_clevis_pins(jwe),
         _ => Vec::new(),
     }
 }
 
-/// Returns the `tpm2` pins of a JWE, including those among the shares of an `sss` pin. Each level
-/// of nesting is encoded again, so the size of a header limits the depth.
-fn clevis_pins(jwe: &str) -> Vec<Option<Enrolment>> {
-    let header = BASE64_URL_SAFE_NO_PAD.decode(jwe.split('.').next().unwrap_or_default());
-    let header = header.ok().and_then(|json| serde_json::from_slice::<Value>(&json).ok());
+/// Returns the `tpm2` pins of a JWE, including those among the shares of an `sss` pin. The
+/// recursion needs no limit: each level of nesting is Base64-encoded again, so the header's size
+/// limits the depth.
+fn parse_clevis_pins(jwe: &str) -> Vec<Option<Enrolment>> {
+    let encoded_header = jwe.split_once('.').map_or(jwe, |(header, _)| header);
+    let header = BASE64_URL_SAFE_NO_PAD
+        .decode(encoded_header)
+        .ok()
+        .and_then(|json| serde_json::from_slice::<Value>(&json).ok());
     let Some(header) = header else { return Vec::new() };
 
     match header.pointer("/clevis/pin").and_then(Value::as_str) {
         Some("tpm2") => {
-            vec![header.pointer("/clevis/tpm2").and_then(Value::as_object).and_then(clevis)]
+            vec![header.pointer("/clevis/tpm2").and_then(Value::as_object).and_then(parse_clevis)]
         }
-        Some("sss") => {
-            let shares = header.pointer("/clevis/sss/jwe").and_then(Value::as_array);
-            shares.into_iter().flatten().filter_map(Value::as_str).flat_map(clevis_pins).collect()
-        }
+        Some("sss") => header
+            .pointer("/clevis/sss/jwe")
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .flat_map(parse_clevis_pins)
+            .collect(),
         _ => Vec::new(),
     }
 }
 
-fn systemd(fields: &Map<String, Value>, has_pin: bool) -> Option<Enrolment> {
-    let text = |name: &str| fields.get(name).and_then(Value::as_str);
-    let bytes = |name: &str| BASE64_STANDARD.decode(text(name)?).ok();
-    let pcrs = |name: &str| match fields.get(name) {
-        Some(list) => mask(list.as_array()?.iter().map(Value::as_u64)),
+fn parse_systemd(fields: &Map<String, Value>, has_pin: bool) -> Option<Enrolment> {
+    let text_field = |name: &str| fields.get(name).and_then(Value::as_str);
+    let decode_field = |name: &str| BASE64_STANDARD.decode(text_field(name)?).ok();
+    let parse_pcr_field = |name: &str| match fields.get(name) {
+        Some(list) => pcr_mask(list.as_array()?.iter().map(Value::as_u64)),
         None => Some(0),
     };
 
-    let signed = match pcrs("tpm2_pubkey_pcrs")? {
+    let signed = match parse_pcr_field("tpm2_pubkey_pcrs")? {
         0 => None,
-        pcrs => Some((pcrs, bytes("tpm2_pubkey")?)),
+        pcrs => Some(SignedPolicy { pcrs, key: decode_field("tpm2_pubkey")? }),
     };
-    let parent = match bytes("tpm2_srk") {
+    let parent = match decode_field("tpm2_srk") {
         // The TSS library serialises a key as its handle, its name and its public area.
         Some(key) => {
             let mut key = Reader(&key);
             Parent::Persistent(key.u32().ok()?, key.sized().ok()?.to_vec())
         }
-        None => derived(text("tpm2-primary-alg").unwrap_or("ecc"), bytes("tpm2-blob")?)?,
+        None => derived_parent(
+            text_field("tpm2-primary-alg").unwrap_or("ecc"),
+            decode_field("tpm2-blob")?,
+        )?,
     };
 
     let is_computable = fields.get("tpm2_pcrlock") != Some(&Value::Bool(true));
     Some(Enrolment {
-        binding: Binding { pcrs: pcrs("tpm2-pcrs")?, signed, has_pin },
-        bank: bank(text("tpm2-pcr-bank"))?,
-        policy: if is_computable { Some(hex::decode(text(POLICY_FIELD)?).ok()?) } else { None },
+        binding: Binding { pcrs: parse_pcr_field("tpm2-pcrs")?, signed, has_pin },
+        bank: parse_bank(text_field("tpm2-pcr-bank"))?,
+        policy: if is_computable {
+            Some(hex::decode(text_field(POLICY_FIELD)?).ok()?)
+        } else {
+            None
+        },
         has_unknown_field: fields.keys().any(|name| !KNOWN_FIELDS.contains(&name.as_str())),
         parent,
     })
 }
 
-fn clevis(fields: &Map<String, Value>) -> Option<Enrolment> {
-    let text = |name: &str| fields.get(name).and_then(Value::as_str);
-    let bytes = |name: &str| BASE64_URL_SAFE_NO_PAD.decode(text(name)?).ok();
+fn parse_clevis(fields: &Map<String, Value>) -> Option<Enrolment> {
+    let text_field = |name: &str| fields.get(name).and_then(Value::as_str);
+    let decode_field = |name: &str| BASE64_URL_SAFE_NO_PAD.decode(text_field(name)?).ok();
 
-    text("hash").filter(|hash| *hash == "sha256")?;
-    let listed = text("pcr_ids").unwrap_or_default().split_terminator(',');
-    let pcrs = mask(listed.map(|pcr| pcr.trim().parse().ok()))?;
-    let public = bytes("jwk_pub")?;
-    // The policy follows the size, the type, the name algorithm and the attributes.
+    if text_field("hash") != Some("sha256") {
+        return None;
+    }
+
+    let pcr_list = text_field("pcr_ids").unwrap_or_default();
+    let pcrs = pcr_mask(pcr_list.split_terminator(',').map(|pcr| pcr.trim().parse().ok()))?;
+    let public = decode_field("jwk_pub")?;
+    // Skip the 10 bytes before the policy: the size, the type, the name algorithm and the
+    // attributes.
     let policy = Reader(public.get(10..)?).sized().ok()?.to_vec();
 
     Some(Enrolment {
         binding: Binding { pcrs, ..Binding::default() },
-        bank: bank(text("pcr_bank"))?,
-        // Without PCRs there is no policy, which equals the initial digest of a policy session.
+        bank: parse_bank(text_field("pcr_bank"))?,
+        // An enrolment without PCRs has an empty policy. It is replaced by the initial digest of a
+        // policy session (all zeros), which is what the test computes in that case.
         policy: Some(if policy.is_empty() { vec![0; 32] } else { policy }),
         has_unknown_field: false,
-        parent: derived(text("key")?, [bytes("jwk_priv")?, public].concat())?,
+        parent: derived_parent(text_field("key")?, [decode_field("jwk_priv")?, public].concat())?,
     })
 }
 
-fn mask(mut pcrs: impl Iterator<Item = Option<u64>>) -> Option<u32> {
+fn pcr_mask(mut pcrs: impl Iterator<Item = Option<u64>>) -> Option<u32> {
     pcrs.try_fold(0, |mask, pcr| {
         let pcr = pcr.filter(|number| *number < u64::from(PCR_COUNT))?;
         Some(mask | 1 << pcr)
     })
 }
 
-fn bank(name: Option<&str>) -> Option<u16> {
+fn parse_bank(name: Option<&str>) -> Option<u16> {
     match name {
         Some("sha1") => Some(0x0004),
         Some("sha256") | None => Some(SHA256),
@@ -176,7 +205,7 @@ fn bank(name: Option<&str>) -> Option<u16> {
     }
 }
 
-fn derived(algorithm: &str, object: Vec<u8>) -> Option<Parent> {
+fn derived_parent(algorithm: &str, object: Vec<u8>) -> Option<Parent> {
     let template = match algorithm {
         "ecc" => ECC_PARENT,
         "rsa" => RSA_PARENT,

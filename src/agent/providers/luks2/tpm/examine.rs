@@ -1,4 +1,4 @@
-//! Replaces the type that a TPM token claims with what the enrolment is found to be.
+//! Tests the TPM enrolments of a volume, and corrects the protector types that their tokens claim.
 
 use super::enrolment::{self, Binding, Enrolment};
 use super::probe::{Health, Probe, hash};
@@ -19,25 +19,28 @@ pub(super) struct TpmSlot {
     /// A digest of the key slot and its binding.
     identity: [u8; 32],
     is_clevis: bool,
-    /// True if the slot itself is one that systemd-cryptenroll adds. A forged token must not make
-    /// the agent remove a passphrase.
+    /// True if the slot's own parameters show that systemd-cryptenroll added it. The token is not
+    /// trusted for this, because a forged token must not make the agent remove a passphrase.
     is_systemd_slot: bool,
 }
 
 impl TpmSlot {
-    /// Returns the state for which the agent can replace this slot; `None` if the slot is not stale
-    /// or the agent cannot replace it.
+    /// Returns a digest of this slot and the present boot state, which identifies the repair to
+    /// approve. Returns `None` if the slot is not stale or the agent cannot replace it.
     pub(super) fn repairable_state(&self) -> Option<[u8; 32]> {
         let Health::Stale { boot_state: Some(boot_state), .. } = &self.health else { return None };
         self.is_systemd_slot.then(|| hash(&[&self.identity, boot_state]))
     }
 
-    /// Returns true if this stale slot is removed without a new enrolment: a working slot has the
-    /// same binding, or a new slot without a PIN would bypass the PIN of another.
+    /// Returns true if this stale slot is to be removed without a new enrolment. That is the case
+    /// if a working slot already has the same binding. It is also the case if this slot has no PIN
+    /// but another has one, because a successor would bypass that PIN.
     pub(super) fn is_superseded(&self, slots: &[Self]) -> bool {
         slots.iter().filter(|other| other.is_systemd_slot).any(|other| {
-            other.health == Health::Working && other.binding.includes(&self.binding)
-                || other.binding.has_pin && !self.binding.has_pin
+            let is_replacement =
+                other.health == Health::Working && other.binding.includes(&self.binding);
+            let would_bypass_pin = other.binding.has_pin && !self.binding.has_pin;
+            is_replacement || would_bypass_pin
         })
     }
 
@@ -85,8 +88,13 @@ impl Binding {
     }
 
     fn digest(&self) -> [u8; 32] {
-        let (signed, key) = self.signed.clone().unwrap_or_default();
-        hash(&[&self.pcrs.to_be_bytes(), &[u8::from(self.has_pin)], &signed.to_be_bytes(), &key])
+        let signed_policy = self.signed.clone().unwrap_or_default();
+        hash(&[
+            &self.pcrs.to_be_bytes(),
+            &[u8::from(self.has_pin)],
+            &signed_policy.pcrs.to_be_bytes(),
+            &signed_policy.key,
+        ])
     }
 }
 
@@ -99,14 +107,16 @@ impl Luks2 {
     ) {
         let slots = self.tpm_slots(metadata).await;
         for protector in volume.protectors.iter_mut().filter(|protector| protector.own.is_none()) {
-            let Some(tested) = slots.iter().find(|tpm_slot| Some(tpm_slot.slot) == protector.slot)
+            let Some(tested_slot) =
+                slots.iter().find(|tpm_slot| Some(tpm_slot.slot) == protector.slot)
             else {
                 continue;
             };
 
-            // An edited token is thereby audited as a change of the volume's unlock methods.
-            protector.identity = Some(Fingerprint::new(tested.identity));
-            if let Some(kind) = tested.found_type(&slots) {
+            // This identity includes the token's binding, so an edited token is audited as a change
+            // of the volume's unlock methods.
+            protector.identity = Some(Fingerprint::new(tested_slot.identity));
+            if let Some(kind) = tested_slot.found_type(&slots) {
                 protector.kind = kind;
             }
         }
@@ -116,30 +126,37 @@ impl Luks2 {
     pub(super) async fn tpm_slots(&self, metadata: &Metadata) -> Vec<TpmSlot> {
         let mut slots = Vec::new();
         for slot in metadata.opening_slots() {
-            let mut tokens = metadata.tokens().iter();
-            let first = tokens.find(|(_, token)| token.slots().any(|number| number == slot));
-            let Some((number, token)) = first else { continue };
-            // Such an enrolment exposes the key, which must not be reported as merely untested.
+            let first_token = metadata
+                .tokens()
+                .iter()
+                .find(|(_, token)| token.slots().any(|number| number == slot));
+            let Some((number, token)) = first_token else { continue };
+            // An enrolment that opens for any system is skipped. It exposes the key, and a test
+            // could replace that result with a mere "untested".
             if token.kind == "systemd-tpm2"
                 && crate::providers::luks2::own::opens_for_any_system(token)
             {
                 continue;
             }
 
-            let parsed = enrolment::parse(token);
-            let Some(first) = parsed.first() else { continue };
-            let unparsed = Binding { has_pin: enrolment::has_pin(token), ..Binding::default() };
-            let binding = first.as_ref().map_or(unparsed, |parsed| parsed.binding.clone());
+            let enrolments = enrolment::parse(token);
+            let binding = match enrolments.first() {
+                Some(Some(first_enrolment)) => first_enrolment.binding.clone(),
+                Some(None) => Binding { has_pin: enrolment::has_pin(token), ..Binding::default() },
+                None => continue,
+            };
 
             let is_clevis = token.kind == "clevis";
             let kdf = metadata.keyslots().get(&slot).and_then(|slot| slot.kdf.as_ref());
             let salt = metadata.salt(slot).unwrap_or_default();
+            let identity = hash(&[&binding.digest(), &[slot], salt.as_bytes()]);
+            let health = self.test_all(enrolments).await;
             slots.push(TpmSlot {
                 slot,
                 token: *number,
-                identity: hash(&[&binding.digest(), &[slot], salt.as_bytes()]),
+                identity,
                 binding,
-                health: self.test_all(parsed).await,
+                health,
                 is_clevis,
                 is_systemd_slot: !is_clevis
                     && token.keyslots.len() == 1
@@ -150,7 +167,7 @@ impl Luks2 {
         slots
     }
 
-    /// Returns the result of the first enrolment that is not found to work.
+    /// Tests the enrolments in order, and returns the first result other than `Working`, if any.
     async fn test_all(&self, enrolments: Vec<Option<Enrolment>>) -> Health {
         for enrolment in enrolments {
             match self.test_enrolment(enrolment).await {
@@ -175,7 +192,8 @@ impl Luks2 {
 
         let name = format!("the TPM ({})", probe.device);
         let timeout = self.options.deadline.min(IO_TIMEOUT);
-        let tested = timeouts::call(&name, timeout, move || probe.test(&enrolment)).await;
-        tested.unwrap_or_else(|error| Health::Untested(format!("{error}: check the TPM")))
+        timeouts::call(&name, timeout, move || probe.test(&enrolment))
+            .await
+            .unwrap_or_else(|error| Health::Untested(format!("{error}: check the TPM")))
     }
 }

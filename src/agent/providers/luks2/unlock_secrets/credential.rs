@@ -130,13 +130,6 @@ impl Credentials {
             ));
         }
 
-        let host_is_safe = || {
-            is_encrypted_at_rest(&self.options.kernel, Path::new(HOST_KEY)).unwrap_or_else(|error| {
-                tracing::debug!(%error, "can't tell whether the host key is on an encrypted disk");
-                false
-            })
-        };
-
         match (self.options.seal_with, purpose) {
             (SealWith::Never, _) => {
                 Err("the configuration forbids the agent a key of its own".to_owned())
@@ -147,17 +140,18 @@ impl Credentials {
                     .to_owned())
             }
             (SealWith::Host, _) => Ok(vec![KeySource::Host]),
-            // The encrypted disk protects the host key. A TPM would add a way to lose the
-            // credential: one update of the Secure Boot lists changes PCR 7 on a whole fleet.
-            (SealWith::Auto, _) if host_is_safe() => Ok(vec![KeySource::Host]),
+            // If the host key is on an encrypted disk, the TPM is not used. It would only add a way
+            // to lose the credential: one update of the Secure Boot lists changes PCR 7 on a whole
+            // fleet.
+            (SealWith::Auto, _) if self.is_host_key_safe() => Ok(vec![KeySource::Host]),
             (SealWith::Auto, _) => {
                 let mut sources = Vec::new();
                 if self.has_tpm() {
                     sources.push(KeySource::Tpm2);
                 }
 
-                // A key that is on the disk for a few hours, next to data that is not encrypted
-                // yet, exposes little.
+                // The unprotected host key is acceptable for the interim key. That key is stored
+                // for only a few hours, while the disk still holds unencrypted data anyway.
                 if purpose == Purpose::InterimKey {
                     sources.push(KeySource::Host);
                 }
@@ -172,30 +166,22 @@ impl Credentials {
         }
     }
 
+    /// Returns true if the host key is known to be on an encrypted disk.
+    fn is_host_key_safe(&self) -> bool {
+        is_encrypted_at_rest(&self.options.kernel, Path::new(HOST_KEY)).unwrap_or_else(|error| {
+            tracing::debug!(%error, "can't tell whether the host key is on an encrypted disk");
+            false
+        })
+    }
+
     /// Returns the credential of a volume, if there is one.
     pub(super) fn find(
         &self,
         purpose: Purpose,
         volume: VolumeId,
     ) -> Result<Option<Credential>, VolumeError> {
-        let path = self.path(purpose, volume);
-        let read = || -> io::Result<Option<Credential>> {
-            let length = match path.metadata() {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-                other => other?.len(),
-            };
-            if length > MAX_FILE_BYTES {
-                return Err(io::Error::other(format!("it has {length} bytes")));
-            }
-
-            let credential: Credential = serde_json::from_slice(&std::fs::read(&path)?)?;
-            if credential.format != FORMAT || credential.volume != volume {
-                return Err(io::Error::other("it is of another format or volume"));
-            }
-            Ok(Some(credential))
-        };
-
-        read().map_err(|error| failed(purpose, volume, "read", error.to_string()))
+        read(&self.path(purpose, volume), volume)
+            .map_err(|error| credential_error(purpose, volume, "read", error.to_string()))
     }
 
     /// Encrypts and stores a secret, replacing any existing credential.
@@ -207,16 +193,23 @@ impl Credentials {
         secret: &[u8],
         metadata: CredentialMetadata,
     ) -> Result<(), VolumeError> {
-        let sources =
-            self.key_sources(purpose).map_err(|reason| failed(purpose, volume, "kept", reason))?;
+        let sources = self
+            .key_sources(purpose)
+            .map_err(|reason| credential_error(purpose, volume, "kept", reason))?;
 
-        let mut outcome = Err(ProgramError::Other("there is no way".to_owned()));
+        let mut last_error = ProgramError::Other("there is no way".to_owned());
         for source in sources {
             let args = self.encrypt_args(source);
-            outcome = self.call("encrypt", purpose, volume, &args, secret).await;
-            let Ok(sealed) = &outcome else { continue };
-            let sealed = std::str::from_utf8(sealed).map_err(|error| error.to_string());
-            let sealed = sealed.map_err(|reason| failed(purpose, volume, "kept", reason))?;
+            let output =
+                match self.run_systemd_creds("encrypt", purpose, volume, &args, secret).await {
+                    Ok(output) => output,
+                    Err(error) => {
+                        last_error = error;
+                        continue;
+                    }
+                };
+            let ciphertext = std::str::from_utf8(&output)
+                .map_err(|error| credential_error(purpose, volume, "kept", error.to_string()))?;
 
             let credential = Credential {
                 format: FORMAT.to_owned(),
@@ -226,14 +219,14 @@ impl Credentials {
                 behind: metadata.behind,
                 contents: metadata.contents,
                 sealed_with: source,
-                sealed: sealed.split_whitespace().collect(),
+                sealed: ciphertext.split_whitespace().collect(),
             };
 
-            let written = write(&self.path(purpose, volume), &credential);
-            return written.map_err(|error| failed(purpose, volume, "kept", error.to_string()));
+            return write(&self.path(purpose, volume), &credential)
+                .map_err(|error| credential_error(purpose, volume, "kept", error.to_string()));
         }
 
-        outcome.map(drop).map_err(|error| call_failed(purpose, volume, "kept", &error))
+        Err(program_error(purpose, volume, "kept", &last_error))
     }
 
     /// Decrypts the secret of a credential.
@@ -245,8 +238,10 @@ impl Credentials {
         let volume = credential.volume;
         let sealed = credential.sealed.as_bytes();
         let args = self.decrypt_args(credential.sealed_with);
-        let opened = self.call("decrypt", purpose, volume, &args, sealed).await;
-        opened.map(Secret::from).map_err(|error| call_failed(purpose, volume, "opened", &error))
+        self.run_systemd_creds("decrypt", purpose, volume, &args, sealed)
+            .await
+            .map(Secret::from)
+            .map_err(|error| program_error(purpose, volume, "opened", &error))
     }
 
     /// Returns true if a round trip with this credential's key source works now. If it does and the
@@ -256,13 +251,14 @@ impl Credentials {
         let volume = credential.volume;
         let source = credential.sealed_with;
         let args = self.encrypt_args(source);
-        let Ok(sealed) = self.call("encrypt", purpose, volume, &args, PROBE).await else {
+        let Ok(sealed) = self.run_systemd_creds("encrypt", purpose, volume, &args, PROBE).await
+        else {
             return false;
         };
 
-        let opened =
-            self.call("decrypt", purpose, volume, &self.decrypt_args(source), &sealed).await;
-        opened.is_ok_and(|opened| *opened == PROBE)
+        self.run_systemd_creds("decrypt", purpose, volume, &self.decrypt_args(source), &sealed)
+            .await
+            .is_ok_and(|plaintext| *plaintext == PROBE)
     }
 
     /// Checks that the TPM2 can encrypt a credential. Its presence is not enough: systemd needs
@@ -275,50 +271,35 @@ impl Credentials {
         let purpose = Purpose::InterimKey;
         let nil_volume = VolumeId::from_bytes([0; 16]);
         let args = self.encrypt_args(KeySource::Tpm2);
-        self.call("encrypt", purpose, nil_volume, &args, PROBE)
+        self.run_systemd_creds("encrypt", purpose, nil_volume, &args, PROBE)
             .await
-            .map(drop)
-            .map_err(|error| error.to_string())
+            .map_err(|error| error.to_string())?;
+        Ok(())
     }
 
     /// Overwrites a credential and removes it.
     pub(super) fn wipe(&self, purpose: Purpose, volume: VolumeId) -> Result<(), VolumeError> {
-        let path = self.path(purpose, volume);
-        let wipe = || {
-            let length = match path.metadata() {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-                other => usize::try_from(other?.len()).map_err(io::Error::other)?,
-            };
-
-            std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
-            let mut file = File::options().write(true).open(&path)?;
-            file.write_all(&vec![0; length])?;
-            file.sync_all()?;
-
-            std::fs::remove_file(&path)?;
-            File::open(parent(&path))?.sync_all()
-        };
-
-        wipe().map_err(|error: io::Error| failed(purpose, volume, "wiped", error.to_string()))
+        wipe_file(&self.path(purpose, volume))
+            .map_err(|error| credential_error(purpose, volume, "wiped", error.to_string()))
     }
 
     fn encrypt_args(&self, source: KeySource) -> [String; 3] {
-        [format!("--with-key={}", source.as_str()), self.tpm(), TPM2_PCRS.to_owned()]
+        [format!("--with-key={}", source.as_str()), self.tpm_device_arg(), TPM2_PCRS.to_owned()]
     }
 
     /// Returns the arguments for decryption. The PCRs are recorded in the ciphertext.
     fn decrypt_args(&self, source: KeySource) -> Vec<String> {
         match source {
-            KeySource::Tpm2 => vec![self.tpm()],
+            KeySource::Tpm2 => vec![self.tpm_device_arg()],
             KeySource::Host => Vec::new(),
         }
     }
 
-    fn tpm(&self) -> String {
+    fn tpm_device_arg(&self) -> String {
         format!("--tpm2-device={}", self.options.tpm2_device)
     }
 
-    async fn call(
+    async fn run_systemd_creds(
         &self,
         verb: &str,
         purpose: Purpose,
@@ -339,11 +320,16 @@ impl Credentials {
     }
 }
 
-fn failed(purpose: Purpose, volume: VolumeId, action: &'static str, reason: String) -> VolumeError {
-    call_failed(purpose, volume, action, &ProgramError::Other(reason))
+fn credential_error(
+    purpose: Purpose,
+    volume: VolumeId,
+    action: &'static str,
+    reason: String,
+) -> VolumeError {
+    program_error(purpose, volume, action, &ProgramError::Other(reason))
 }
 
-fn call_failed(
+fn program_error(
     purpose: Purpose,
     volume: VolumeId,
     operation: &'static str,
@@ -355,6 +341,39 @@ fn call_failed(
         reason: error.to_string(),
         is_tpm_lockout: matches!(error, ProgramError::TpmLockout),
     }
+}
+
+/// Reads the credential of a volume; `None` if the file does not exist.
+fn read(path: &Path, volume: VolumeId) -> io::Result<Option<Credential>> {
+    let length = match path.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        other => other?.len(),
+    };
+    if length > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("it has {length} bytes")));
+    }
+
+    let credential: Credential = serde_json::from_slice(&std::fs::read(path)?)?;
+    if credential.format != FORMAT || credential.volume != volume {
+        return Err(io::Error::other("it is of another format or volume"));
+    }
+    Ok(Some(credential))
+}
+
+/// Overwrites a file with zeros and removes it, if it exists.
+fn wipe_file(path: &Path) -> io::Result<()> {
+    let length = match path.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        other => usize::try_from(other?.len()).map_err(io::Error::other)?,
+    };
+
+    std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    let mut file = File::options().write(true).open(path)?;
+    file.write_all(&vec![0; length])?;
+    file.sync_all()?;
+
+    std::fs::remove_file(path)?;
+    File::open(parent(path))?.sync_all()
 }
 
 /// Writes the credential atomically: after a power cut, the file contains either the previous

@@ -29,22 +29,23 @@ pub(super) enum ContentId {
 
 impl ContentId {
     /// Reads the content identity of a volume, with a timeout for a disk that hangs.
-    pub(super) async fn of(volume: &Volume, deadline: Duration) -> Result<Self, VolumeError> {
+    pub(super) async fn read(volume: &Volume, deadline: Duration) -> Result<Self, VolumeError> {
         if let Some(id) = volume.id {
             return Ok(Self::Luks2(id));
         }
 
         let path = volume.path.clone();
         let name = volume.path.to_string_lossy();
-        let read = timeouts::call(&name, deadline, move || file_system(&path)).await;
-        let uuid =
-            read.map_err(|error| VolumeError::io(volume.path.display().to_string(), error))?;
+        let uuid = timeouts::call(&name, deadline, move || read_file_system_uuid(&path))
+            .await
+            .map_err(|error| VolumeError::io(volume.path.display().to_string(), error))?;
         Ok(uuid.map_or(Self::Other, Self::FileSystem))
     }
 }
 
-fn file_system(path: &Path) -> io::Result<Option<String>> {
-    Ok(file_system_at(&File::open(path)?, 0)?.map(|file_system| hex::encode(file_system.uuid)))
+fn read_file_system_uuid(path: &Path) -> io::Result<Option<String>> {
+    let file_system = file_system_at(&File::open(path)?, 0)?;
+    Ok(file_system.map(|file_system| hex::encode(file_system.uuid)))
 }
 
 /// The user's input for a volume, held for as long as it is needed.

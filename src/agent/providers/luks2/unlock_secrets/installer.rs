@@ -1,5 +1,5 @@
-//! Keeps the installer's passphrase as a credential after its file is removed. Only a test with the
-//! passphrase itself shows whether a user has set it again.
+//! Keeps the installer's passphrase as a credential after its file is removed. The agent needs the
+//! passphrase to test whether a user has set it again.
 
 use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
 
@@ -12,7 +12,8 @@ use crate::volume::{KeyName, UnlockOrigin, UnlockSecret};
 const MACHINE: VolumeId = VolumeId::from_bytes([0; 16]);
 
 impl SystemUnlocks {
-    /// Stores the passphrase, unless an admin key could not be stored safely either.
+    /// Stores the passphrase. Does nothing if the passphrase is too long, or if this machine cannot
+    /// store a long-lived key safely.
     pub(super) async fn store_installer(&self, secret: &UnlockSecret) -> Result<(), VolumeError> {
         let bytes = secret.expose_secret();
         if bytes.len() > MAX_SAVED_SECRET_BYTES
@@ -40,22 +41,28 @@ impl SystemUnlocks {
         let is_transient = |error: &VolumeError| {
             matches!(error, VolumeError::Credential { is_tpm_lockout: true, .. })
         };
-        let mut opened = self.credentials.open(Purpose::Installer, &credential).await;
-        if opened.as_ref().is_err_and(|error| !is_transient(error))
+        let mut outcome = self.credentials.open(Purpose::Installer, &credential).await;
+
+        // If systemd-creds works with a test value, try once more. A second failure then means that
+        // the credential is permanently lost.
+        if outcome.as_ref().is_err_and(|error| !is_transient(error))
             && self.credentials.round_trip_works(Purpose::Installer, &credential).await
         {
-            opened = self.credentials.open(Purpose::Installer, &credential).await;
-            if let Some(error) = opened.as_ref().err().filter(|error| !is_transient(error)) {
+            outcome = self.credentials.open(Purpose::Installer, &credential).await;
+            if let Err(error) = &outcome
+                && !is_transient(error)
+            {
                 tracing::warn!(
                     %error,
                     event = "agent.installer_secret_lost",
                     "the installer's passphrase can no longer be decrypted: new key slots are not \
                      tested with it"
                 );
-                return self.credentials.wipe(Purpose::Installer, MACHINE).map(|()| None);
+                self.credentials.wipe(Purpose::Installer, MACHINE)?;
+                return Ok(None);
             }
         }
 
-        Ok(UnlockSecret::new(UnlockOrigin::Passphrase, opened?).ok())
+        Ok(UnlockSecret::new(UnlockOrigin::Passphrase, outcome?).ok())
     }
 }

@@ -5,11 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_client::{ErrorKind, NewEscrow, Receipt, Refusal, SealedEscrow};
 use holdfast_core::crypto::Secret;
-use holdfast_core::domain::{ProtectorId, Rules, Timestamp};
+use holdfast_core::domain::{ProtectorId, Timestamp};
 use holdfast_proto::v1;
 
 use super::super::super::*;
 use super::{Inner, World};
+use crate::servers::uploader::StatedPolicy;
 use crate::testing::{CLUSTER, DEVICE, receipt, sealed, sealed_part};
 
 fn refusal(reason: &str, current_version: Option<KeyVersion>) -> ClientError {
@@ -71,8 +72,8 @@ impl Inner {
 }
 
 impl Servers for World {
-    fn policy(&self) -> Option<(Rules, Timestamp)> {
-        Some((self.0.lock().rules.clone(), Timestamp::default()))
+    fn policy(&self) -> Option<StatedPolicy> {
+        Some(StatedPolicy { rules: self.0.lock().rules.clone(), grace_ends: Timestamp::default() })
     }
 
     fn other_keys(&self) -> crate::volume::other_keys::OtherKeys {
