@@ -28,6 +28,13 @@ use super::params::Params;
 use super::perform::{Call, Outcome, request_id_for};
 use super::response::{Failure, HandlerResult};
 
+/// The failure of an action for one device.
+struct DeviceError {
+    /// The device's id; empty if the action is not taken on selected devices.
+    device: String,
+    failure: Failure,
+}
+
 /// The request for an action's page.
 struct Request<'a> {
     portal: &'a Portal,
@@ -47,44 +54,51 @@ impl<'a> Request<'a> {
     ) -> Result<Self, Failure> {
         let action = Action::named(name).ok_or_else(unknown_action)?;
 
-        // A report can have several rows for one device.
-        let devices: BTreeSet<_> = values.all("device").into_iter().collect();
-        if action.back == DEVICES && !(1..=PAGE_ROWS as usize).contains(&devices.len()) {
-            let problem = format!("go back and select 1 to {PAGE_ROWS} devices");
-            return Err(FieldError::new("device", problem).into());
+        let mut devices = BTreeSet::new();
+        if action.back == DEVICES {
+            // Collect the ids in a set, because a report can have several rows for one device.
+            devices.extend(values.all("device"));
+            if !(1..=PAGE_ROWS as usize).contains(&devices.len()) {
+                let problem = format!("go back and select 1 to {PAGE_ROWS} devices");
+                return Err(FieldError::new("device", problem).into());
+            }
         }
 
-        let devices = devices.into_iter().filter(|_| action.back == DEVICES).collect();
+        let devices = devices.into_iter().collect();
         Ok(Self { portal, person, action, values, devices })
     }
 
-    /// Returns the page that the user came from. Only a list of devices or another action is taken
-    /// from the request, so that a link cannot send the user to another site.
+    /// Returns the page that the user came from. The request's `back` value is used only if it
+    /// leads to a list of devices or to another action, so that a link cannot send the user to
+    /// another site.
     fn back(&self) -> String {
         let back = self.values.get("back");
         let is_list =
             [DEVICES, "/reports/", "/inbox", "/actions/"].iter().any(|list| back.starts_with(list));
+        if is_list && back.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return back.to_owned();
+        }
+
         match self.devices.as_slice() {
-            _ if is_list && back.bytes().all(|byte| byte.is_ascii_graphic()) => back.to_owned(),
             [device] if Uuid::try_parse(device).is_ok() => format!("{DEVICES}/{device}"),
             _ => self.action.back.to_owned(),
         }
     }
 
     /// Renders the form, with the errors of its last submission.
-    async fn page(&self, errors: &[(String, Failure)]) -> HandlerResult {
+    async fn show_form(&self, errors: &[DeviceError]) -> HandlerResult {
         let Self { portal, person, action, .. } = *self;
         let mut page = Page::new(portal.frame(person)?, action.title, action.effect);
 
         let mut form = Form::post(&page.frame.path, &page.frame.token, action.title);
-        // The menu marks the list that the action belongs to.
+        // Set the path to the list that the action belongs to, so that the menu marks that list.
+        // The form above has already taken the real path.
         action.back.clone_into(&mut page.frame.path);
         form = form.with(action.fields, &self.values).with(&[Field::hidden("back")], &self.values);
-        form = portal.with_groups(person, &mut page, form, action, &self.values).await?;
+        form = portal.offer_groups_in(person, &mut page, form, action, &self.values).await?;
 
-        let request_id = String::new();
-        let device = "";
-        let call = Call { portal, person, form: &self.values, request_id, device };
+        let call =
+            Call { portal, person, form: &self.values, request_id: String::new(), device: "" };
         call.offer_people(action.operation, &mut form).await?;
         if action.operation == Operation::MergeDevice && !self.values.get("into").is_empty() {
             offer_merge_targets(&call, &mut form, page.frame.now_ms).await?;
@@ -94,7 +108,8 @@ impl<'a> Request<'a> {
         form.dangerous = action.dangerous;
         form.cancel = Some(Link::new("Back", self.back()));
 
-        let messages: BTreeSet<_> = errors.iter().map(|(_, failure)| form.blame(failure)).collect();
+        let messages: BTreeSet<_> =
+            errors.iter().map(|error| form.mark_invalid_field(&error.failure)).collect();
         for message in messages {
             page.notice(Tone::Bad, super::layout::cell::sentence(&message));
         }
@@ -103,19 +118,20 @@ impl<'a> Request<'a> {
         self.describe_subject(&mut page).await?;
         if action.operation == Operation::DecideExemption {
             let is_conflict =
-                errors.iter().any(|(_, failure)| failure.has_reason(ErrorReason::ExemptionDecided));
-            form.inputs.push(
-                portal.describe_exemption(person, &mut page, &self.values, is_conflict).await?,
-            );
+                errors.iter().any(|error| error.failure.has_reason(ErrorReason::ExemptionDecided));
+            let input =
+                portal.describe_exemption(person, &mut page, &self.values, is_conflict).await?;
+            form.inputs.push(input);
         }
 
         page.form(form);
-        // The browser stays on this page after it has downloaded the set-up file.
+        // Show the install commands on the form's page, because the browser stays there after it
+        // has downloaded the set-up file.
         if action.operation == Operation::IssueToken {
             super::enrolment::show_install_commands(&mut page);
         }
 
-        let status = errors.first().map_or(StatusCode::OK, |(_, failure)| failure.status);
+        let status = errors.first().map_or(StatusCode::OK, |error| error.failure.status);
         Ok((status, page).into_response())
     }
 
@@ -123,22 +139,29 @@ impl<'a> Request<'a> {
     async fn describe_devices(
         &self,
         page: &mut Page,
-        errors: &[(String, Failure)],
+        errors: &[DeviceError],
     ) -> Result<(), Failure> {
         let is_restriction = matches!(
             self.action.operation,
             Operation::MarkDeviceLost | Operation::PlaceHold | Operation::RemoveUser
         );
-        let named = Some(self.values.text("device_id")).filter(|id| !id.is_empty());
+        let mut device_ids = self.devices.clone();
+        let named_id = self.values.text("device_id");
+        if !named_id.is_empty() {
+            device_ids.push(named_id);
+        }
 
         let mut rows = Vec::new();
-        for device_id in self.devices.iter().cloned().chain(named) {
-            // The names only inform the user, and the action itself is checked by a quorum.
+        for device_id in device_ids {
+            // A stale read is enough here, because the names only inform the user. The action
+            // itself is checked by a quorum.
             let request = v1::GetDeviceRequest { device_id: device_id.clone(), stale: true };
             let device = match self.portal.call(self.person, request).await {
                 Ok(response) => {
-                    let links = response.links.as_ref().filter(|_| is_restriction);
-                    if let Some(warning) = links.and_then(earlier_records_warning) {
+                    if is_restriction
+                        && let Some(links) = &response.links
+                        && let Some(warning) = earlier_records_warning(links)
+                    {
                         page.notice(Tone::Warning, warning);
                     }
                     DeviceView::from(response.device.unwrap_or_default())
@@ -164,9 +187,9 @@ impl<'a> Request<'a> {
             rows.push(Row { is_lost: device.lost.is_some(), ..row });
         }
 
-        let selected = self.values.all("device").into_iter().collect::<BTreeSet<_>>().len();
-        if !errors.is_empty() && selected > self.devices.len() && !self.devices.is_empty() {
-            let done = selected - self.devices.len();
+        let selected_count = self.values.all("device").into_iter().collect::<BTreeSet<_>>().len();
+        if !errors.is_empty() && selected_count > self.devices.len() && !self.devices.is_empty() {
+            let done = selected_count - self.devices.len();
             page.notice(
                 Tone::Good,
                 format!("The action succeeded for {done} of the selected devices. These remain:"),
@@ -187,30 +210,22 @@ impl<'a> Request<'a> {
     /// records that it would change.
     async fn describe_change(&self, page: &mut Page, number: &str) -> Result<(), Failure> {
         let changes = self.portal.pending_changes(self.person).await?;
-        let change = changes.into_iter().find(|change| change.change_id.to_string() == number);
-        let change = change.ok_or_else(|| gone("This change is no longer pending."))?;
+        let change = changes
+            .into_iter()
+            .find(|change| change.change_id.to_string() == number)
+            .ok_or_else(|| gone_failure("This change is no longer pending."))?;
         super::controls::changes::describe(page, &change);
 
         if change.is_erasure {
             let request = v1::PreviewErasureRequest { change_id: change.change_id };
             let counts = self.portal.call(self.person, request).await?.counts;
-            let row = |count: v1::ErasureCount| {
-                let [callers, subjects, kept] =
-                    [count.callers, count.subjects, count.kept].map(Cell::number);
-                Row::new([
-                    Cell::text(super::layout::cell::sentence(&count.action)),
-                    callers,
-                    subjects,
-                    kept,
-                ])
-            };
 
             let note = "An erasure cannot be undone. A name is kept under a legal hold, and where \
                  the person recently used a role.";
             page.heading("Effect on the audit log", None);
             page.text(note);
             let columns = ["Audit records", "Caller erased", "Subject erased", "Name kept"];
-            page.table(Table::new("Audit records", columns, counts.into_iter().map(row)));
+            page.table(Table::new("Audit records", columns, counts.into_iter().map(erasure_row)));
         }
 
         Ok(())
@@ -228,11 +243,11 @@ impl<'a> Request<'a> {
             }
             Operation::EndMassRecovery => {
                 let status = portal.named_disclosure_status(person, &mut page.frame).await?;
-                match status.mass_recovery.filter(|recovery| recovery.number.to_string() == number)
-                {
-                    Some(recovery) => page.facts(mass_recovery_facts(&recovery, &page.frame)),
-                    None => return Err(gone("This is not the current mass recovery.")),
-                }
+                let recovery = status
+                    .mass_recovery
+                    .filter(|recovery| recovery.number.to_string() == number)
+                    .ok_or_else(|| gone_failure("This is not the current mass recovery."))?;
+                page.facts(mass_recovery_facts(&recovery, &page.frame));
             }
             Operation::RevokeToken => {
                 portal.describe_token(person, page, self.values.get("token_id")).await?
@@ -252,16 +267,18 @@ impl<'a> Request<'a> {
     async fn perform(&self) -> Vec<(String, Result<Outcome, Failure>)> {
         let Self { portal, person, action, .. } = *self;
         let request_id = person.request_id(self.values.get("request_id"));
-        let call =
+        let build_call =
             |request_id, device| Call { portal, person, form: &self.values, request_id, device };
 
         if self.devices.is_empty() {
-            return vec![(String::new(), (action.perform)(&call(request_id, "")).await)];
+            let result = (action.perform)(&build_call(request_id, "")).await;
+            return vec![(String::new(), result)];
         }
 
         let mut results = Vec::new();
         for device in &self.devices {
-            let result = (action.perform)(&call(request_id_for(&request_id, device), device)).await;
+            let result =
+                (action.perform)(&build_call(request_id_for(&request_id, device), device)).await;
             let is_fatal = result.as_ref().is_err_and(|failure| !is_about_input(failure));
             results.push((device.clone(), result));
             if is_fatal {
@@ -273,39 +290,54 @@ impl<'a> Request<'a> {
     }
 }
 
+/// Returns the row that shows an erasure's effect on the audit records of one action.
+fn erasure_row(count: v1::ErasureCount) -> Row {
+    Row::new([
+        Cell::text(super::layout::cell::sentence(&count.action)),
+        Cell::number(count.callers),
+        Cell::number(count.subjects),
+        Cell::number(count.kept),
+    ])
+}
+
 /// Turns the name of the record that remains after a merge into a choice.
 async fn offer_merge_targets(call: &Call<'_>, form: &mut Form, now_ms: u64) -> Result<(), Failure> {
     let candidates = match call.merge_candidates(call.form.get("device")).await {
-        // The field keeps its text, and the submission reports what is wrong with it.
+        // Leave an invalid field as it was typed. Submitting the form reports what is wrong with
+        // it.
         Err(failure) if failure.invalid_field().is_some() => return Ok(()),
         candidates => candidates?,
     };
 
-    let option = |device: v1::Device| {
-        let [first, last] =
-            [device.first_seen_ms, device.last_contact_ms].map(|ms| Cell::ago(ms, now_ms).text);
-        let v1::Device { device_id, host_name, serial_number, groups, .. } = device;
-        let groups = if groups.is_empty() { "none".to_owned() } else { groups.join(", ") };
-        let label = format!(
-            "{host_name} {serial_number} ({device_id:.8}), first seen {first}, \
-             last contact {last}, groups: {groups}"
-        );
-        (device_id, label)
-    };
-
-    if !candidates.is_empty() {
-        let none = (String::new(), "Choose one".to_owned());
-        form.restrict(
-            "into",
-            std::iter::once(none).chain(candidates.into_iter().map(option)).collect(),
-        );
+    if candidates.is_empty() {
+        return Ok(());
     }
+
+    let mut options = vec![(String::new(), "Choose one".to_owned())];
+    for device in candidates {
+        let label = merge_target_label(&device, now_ms);
+        options.push((device.device_id, label));
+    }
+    form.restrict("into", options);
 
     Ok(())
 }
 
-/// Returns true for an error that is shown above the form. The others have their own page: a
-/// missing role, the login, and the retry page, which also keeps the input.
+/// Describes a device record so that it can be told from others with the same name.
+fn merge_target_label(device: &v1::Device, now_ms: u64) -> String {
+    let v1::Device { device_id, host_name, serial_number, groups, .. } = device;
+    let first = Cell::ago(device.first_seen_ms, now_ms).text;
+    let last = Cell::ago(device.last_contact_ms, now_ms).text;
+    let groups = if groups.is_empty() { "none".to_owned() } else { groups.join(", ") };
+
+    format!(
+        "{host_name} {serial_number} ({device_id:.8}), first seen {first}, \
+         last contact {last}, groups: {groups}"
+    )
+}
+
+/// Returns true for an error that is shown above the form. Other errors have their own pages: for a
+/// missing role, for the login, and for a retry. The retry page also keeps the input.
 pub(super) fn is_about_input(failure: &Failure) -> bool {
     failure.status.is_client_error()
         && failure.status != StatusCode::UNAUTHORIZED
@@ -316,7 +348,7 @@ fn unknown_action() -> Failure {
     Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", "There is no such action.")
 }
 
-fn gone(problem: &str) -> Failure {
+fn gone_failure(problem: &str) -> Failure {
     let message = format!("{problem} It was decided or has expired since the page was opened.");
     Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", message)
 }
@@ -334,13 +366,14 @@ pub(super) fn redirect_pending(page: &str, replaces: bool) -> Response {
 
 /// Returns a set-up file as a download. The browser stays on the form, so the file's name and first
 /// line have to show that its token is pending.
-fn setup_file(file: &SetupFile, is_pending: bool) -> Response {
-    let (name, note) = match is_pending {
-        true => (
+fn download_setup_file(file: &SetupFile, is_pending: bool) -> Response {
+    let (name, note) = if is_pending {
+        (
             "holdfast-setup-needs-approval.toml",
             "# This file works once a second administrator has approved its token.\n",
-        ),
-        false => (SetupFile::FILE_NAME, ""),
+        )
+    } else {
+        (SetupFile::FILE_NAME, "")
     };
     download(name, "application/toml", [note, file.expose_text().as_str()].concat().into())
 }
@@ -377,7 +410,7 @@ pub(super) async fn form(
             .with("dual_control_groups", policy.dual_control_groups.join(", "));
     }
 
-    request.page(&[]).await
+    request.show_form(&[]).await
 }
 
 /// Takes an action, and redirects to its result or shows the form again.
@@ -402,31 +435,39 @@ pub(super) async fn submit(
             Ok(Outcome::Changed(has_changed)) => changed |= has_changed,
             Ok(Outcome::Replaced) => return Ok(redirect(&request.back(), "replaced")),
             Ok(Outcome::SetupFile { file, is_pending }) => {
-                return Ok(setup_file(&file, is_pending));
+                return Ok(download_setup_file(&file, is_pending));
             }
             Err(failure) if failure.has_reason(ErrorReason::ChangePending) => {
+                // `Some(true)` is the greatest value, so this remembers whether any of the pending
+                // changes replaces another.
                 pending = pending.max(Some(failure.replaces_change()));
             }
             Err(failure) if failure.has_reason(ErrorReason::TokenExists) => {
                 return Ok(redirect(request.action.back, "token-exists"));
             }
-            Err(failure) if is_about_input(&failure) => errors.push((device, failure)),
+            Err(failure) if is_about_input(&failure) => {
+                errors.push(DeviceError { device, failure })
+            }
             Err(failure) => return Err(failure),
         }
     }
 
     if errors.is_empty() {
-        return Ok(match (pending, changed) {
-            (Some(replaces), _) => redirect_pending("/inbox", replaces),
-            (None, true) => redirect(&request.back(), request.action.name),
-            (None, false) => redirect(&request.back(), "unchanged"),
-        });
+        if let Some(replaces) = pending {
+            return Ok(redirect_pending("/inbox", replaces));
+        }
+
+        let confirmation = if changed { request.action.name } else { "unchanged" };
+        return Ok(redirect(&request.back(), confirmation));
     }
 
-    for (_, failure) in
-        errors.iter_mut().filter(|(_, failure)| failure.has_reason(ErrorReason::PolicyChanged))
-    {
-        // The page shows the other administrator's values, so a second submission is deliberate.
+    for DeviceError { failure, .. } in &mut errors {
+        if !failure.has_reason(ErrorReason::PolicyChanged) {
+            continue;
+        }
+
+        // Take the current revision, so that submitting the form again succeeds. That overwrite is
+        // deliberate, because the page now shows the other administrator's values.
         let revision = portal.disclosure_status(&person).await?.revision;
         request.values = request.values.with("revision", revision);
         "Another administrator changed the limits while you were editing, so nothing was saved. \
@@ -434,6 +475,6 @@ pub(super) async fn submit(
             .clone_into(&mut failure.message);
     }
 
-    request.devices.retain(|device| errors.iter().any(|(failed, _)| failed == device));
-    request.page(&errors).await
+    request.devices.retain(|device| errors.iter().any(|error| error.device == *device));
+    request.show_form(&errors).await
 }

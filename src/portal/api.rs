@@ -16,6 +16,8 @@ use super::response::Failure;
 
 /// Number of items that the portal requests per page when it reads a complete list.
 pub(super) const LISTING_PAGE_SIZE: u32 = 1000;
+/// The page size with which a report returns all of its rows.
+const UNPAGED: u32 = 0;
 /// Maximum number of disclosures on a device's page, which links to the full list.
 const MAX_RECENT_DISCLOSURES: usize = 3;
 
@@ -46,7 +48,8 @@ impl Portal {
         request: Q,
     ) -> Result<Q::Response, Status> {
         let request = OutgoingMessage::new(request);
-        rpc::decode(self.backend.unary(&person.caller, Q::PATH, request).await?)
+        let response = self.backend.unary(&person.caller, Q::PATH, request).await?;
+        rpc::decode(response)
     }
 
     /// Calls a server-streaming RPC on behalf of the user.
@@ -56,7 +59,8 @@ impl Portal {
         request: Q,
     ) -> Result<ResponseStream<Q::Response>, Status> {
         let request = OutgoingMessage::new(request);
-        Ok(self.backend.server_streaming(&person.caller, Q::PATH, request).await?.into())
+        let stream = self.backend.server_streaming(&person.caller, Q::PATH, request).await?;
+        Ok(stream.into())
     }
 
     listings! {
@@ -149,14 +153,14 @@ impl Portal {
         request: v1::RunReportRequest,
     ) -> Result<v1::RunReportResponse, Failure> {
         let mut parts = self.open_stream(person, request).await?;
-        let mut whole = parts.try_next().await?.unwrap_or_default();
+        let mut report = parts.try_next().await?.unwrap_or_default();
         while let Some(part) = parts.try_next().await? {
-            whole.lines.extend(part.lines);
-            whole.device_ids.extend(part.device_ids);
-            whole.next_page_token = part.next_page_token;
+            report.lines.extend(part.lines);
+            report.device_ids.extend(part.device_ids);
+            report.next_page_token = part.next_page_token;
         }
 
-        Ok(whole)
+        Ok(report)
     }
 
     /// Returns the ids of all devices that a report lists, in ascending order.
@@ -165,11 +169,14 @@ impl Portal {
         person: &PortalUser,
         request: v1::RunReportRequest,
     ) -> Result<Vec<Uuid>, Failure> {
-        let request = v1::RunReportRequest { page_size: 0, ids_only: true, ..request };
+        let request = v1::RunReportRequest { page_size: UNPAGED, ids_only: true, ..request };
         let raw_ids = self.report(person, request).await?.device_ids;
 
-        let ids: Result<Vec<_>, _> = raw_ids.iter().map(|id| Uuid::from_slice(id)).collect();
-        let mut ids = ids.map_err(|_| Failure::incomplete("a valid device id"))?;
+        let mut ids = raw_ids
+            .iter()
+            .map(|id| Uuid::from_slice(id))
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|_| Failure::incomplete("a valid device id"))?;
         ids.sort_unstable();
         Ok(ids)
     }
@@ -185,10 +192,10 @@ impl Portal {
         Ok(compliance_counts(&summary)?)
     }
 
-    /// Returns the audit records of the most recent disclosures of a device's keys, at the times
-    /// that the keys themselves record. The audit log has no index by device, and is too long to
-    /// be searched for a page.
-    pub(super) async fn disclosed(
+    /// Returns the audit records of the most recent disclosures of a device's keys. `times_ms` are
+    /// the disclosure times that the keys record. The records are looked up by these times, because
+    /// the audit log has no index by device and is too long to be searched for each page view.
+    pub(super) async fn fetch_disclosures(
         &self,
         person: &PortalUser,
         device_id: &str,

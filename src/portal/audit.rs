@@ -56,7 +56,15 @@ const LOG_FILTERS: [Field; 5] = [
     SINCE,
     UNTIL,
 ];
+const REQUEST_COLUMNS: [&str; 8] =
+    ["Time", "Requested by", "Request", "Result", "Computer", "End user", "Reason", "Ticket"];
 const LOG_COLUMNS: [&str; 7] = ["Time", "Who", "Action", "Result", "Computer", "Details", "Record"];
+
+/// The row of an audit record that matches the filter.
+struct Match {
+    sequence: u64,
+    row: Row,
+}
 
 /// The range of the audit log that one page examines.
 #[derive(Debug, PartialEq, Eq)]
@@ -78,51 +86,60 @@ impl Window {
         filters: &[Field],
         head: &v1::GetHeadResponse,
     ) -> Result<Self, FieldError> {
-        let sequence = |head: &Option<v1::AuditHead>| head.as_ref().map_or(0, |head| head.sequence);
-        let oldest = sequence(&head.archived).saturating_add(1);
-        let newest = sequence(&head.head).max(oldest);
+        let sequence_of =
+            |head: &Option<v1::AuditHead>| head.as_ref().map_or(0, |head| head.sequence);
+        let oldest = sequence_of(&head.archived).saturating_add(1);
+        let newest = sequence_of(&head.head).max(oldest);
 
         let is_search = filters.iter().any(|field| !params.get(field.name).is_empty());
         let span = if is_search { MAX_SEARCHED_RECORDS } else { MAX_BROWSED_RECORDS };
 
-        Ok(match (params.number::<u64>("before")?, params.number::<u64>("after")?) {
-            (_, after) if (oldest..newest).contains(&after) => Self {
+        let before = params.number::<u64>("before")?;
+        let after = params.number::<u64>("after")?;
+
+        // An absent parameter reads as 0. An absent `after` is thus below `oldest`, and an absent
+        // `before` makes the window end at the newest record.
+        if (oldest..newest).contains(&after) {
+            return Ok(Self {
                 first: after + 1,
                 last: newest.min(after.saturating_add(span)),
                 newest_first: false,
                 oldest_stored: oldest,
                 newest_stored: newest,
-            },
-            (before, _) => {
-                let last = before.checked_sub(1).map_or(newest, |last| last.clamp(oldest, newest));
-                Self {
-                    first: oldest.max(last.saturating_sub(span - 1)),
-                    last,
-                    newest_first: true,
-                    oldest_stored: oldest,
-                    newest_stored: newest,
-                }
-            }
+            });
+        }
+
+        let last = before.checked_sub(1).map_or(newest, |last| last.clamp(oldest, newest));
+        Ok(Self {
+            first: oldest.max(last.saturating_sub(span - 1)),
+            last,
+            newest_first: true,
+            oldest_stored: oldest,
+            newest_stored: newest,
         })
     }
 
-    /// Builds the page's table from the records in the order in which they were read. There is one
-    /// more than a page holds if the range has further matches.
-    fn table(
+    /// Builds the page's table. `matches` are in the order in which they were read. If the range
+    /// has further matches, `matches` holds more entries than fit on a page.
+    fn build_table(
         mut self,
         columns: &[&str],
-        mut matches: Vec<(u64, Row)>,
+        mut matches: Vec<Match>,
         path: &str,
         params: &Params,
     ) -> Table {
+        // If the page is full, shrink the window to the last record shown, so that the link to the
+        // next page continues from there.
         if matches.len() > PAGE_ROWS as usize {
             matches.truncate(PAGE_ROWS as usize);
             let end = if self.newest_first { &mut self.first } else { &mut self.last };
-            *end = matches.last().map_or(*end, |(sequence, _)| *sequence);
+
+            // The fallback is unreachable, because a full page has a last record.
+            *end = matches.last().map_or(*end, |last| last.sequence);
         }
 
-        matches.sort_by_key(|(sequence, _)| std::cmp::Reverse(*sequence));
-        let rows = matches.into_iter().map(|(_, row)| row);
+        matches.sort_by_key(|entry| std::cmp::Reverse(entry.sequence));
+        let rows = matches.into_iter().map(|entry| entry.row);
         let mut table = Table::new("Audit records", columns.iter().copied(), rows);
 
         let first = grouped(self.first);
@@ -173,7 +190,8 @@ impl Portal {
                  earlier. Treat this as a security incident.",
             );
         }
-        if let Some(notice) = head.archived.as_ref().and_then(|last| archived_notice(last.sequence))
+        if let Some(last) = &head.archived
+            && let Some(notice) = archived_notice(last.sequence)
         {
             page.text(format!("Note: {notice}."));
         }
@@ -183,7 +201,7 @@ impl Portal {
 }
 
 /// Ends a page with its filter and its table, or with the error in the filter.
-fn finish(mut page: Page, mut filter: Form, table: Result<Table, Failure>) -> HandlerResult {
+fn finish_page(mut page: Page, mut filter: Form, table: Result<Table, Failure>) -> HandlerResult {
     page.buttons([Link::new("Verify and export", "/audit/verify")]);
 
     match table {
@@ -193,7 +211,7 @@ fn finish(mut page: Page, mut filter: Form, table: Result<Table, Failure>) -> Ha
             Ok(page.into_response())
         }
         Err(failure) if failure.status == StatusCode::BAD_REQUEST => {
-            page.notice(Tone::Bad, filter.blame(&failure));
+            page.notice(Tone::Bad, filter.mark_invalid_field(&failure));
             page.form(filter);
             Ok((failure.status, page).into_response())
         }
@@ -206,8 +224,12 @@ fn recovery_request(params: &Params) -> Result<v1::RunRecoveryAuditRequest, Fiel
         helpdesk_user: params.text("helpdesk_user"),
         end_user: params.text("end_user"),
         computer: params.text("computer"),
-        result: params.named("result", "RECOVERY_RESULT", v1::RecoveryResult::from_str_name)?,
-        key_type: params.named(
+        result: params.parse_enum(
+            "result",
+            "RECOVERY_RESULT",
+            v1::RecoveryResult::from_str_name,
+        )?,
+        key_type: params.parse_enum(
             "key_type",
             "RECOVERY_KEY_TYPE",
             v1::RecoveryKeyType::from_str_name,
@@ -225,20 +247,17 @@ pub(super) async fn requests(
     person: PortalUser,
     Query(params): Query<Params>,
 ) -> HandlerResult {
-    let run = |request: v1::RunRecoveryAuditRequest| portal.open_stream(&person, request);
     if params.get("format") == "csv" {
-        let parts = run(recovery_request(&params)?).await?;
-        let lines = parts.map_ok(|answer| answer.part.unwrap_or_default().csv);
-        return Ok(csv_download(
-            "recovery-audit",
-            Body::from_stream(lines.map_err(std::io::Error::other)),
-        ));
+        let parts = portal.open_stream(&person, recovery_request(&params)?).await?;
+        let lines = parts
+            .map_ok(|answer| answer.part.unwrap_or_default().csv)
+            .map_err(std::io::Error::other);
+        return Ok(csv_download("recovery-audit", Body::from_stream(lines)));
     }
 
     if params.get("format") == "fields" {
-        let parts =
-            run(v1::RunRecoveryAuditRequest { records: true, ..recovery_request(&params)? })
-                .await?;
+        let request = v1::RunRecoveryAuditRequest { records: true, ..recovery_request(&params)? };
+        let parts = portal.open_stream(&person, request).await?;
         return Ok(export::csv(portal.clone(), "key-requests", parts.map_ok(|part| part.records)));
     }
 
@@ -246,46 +265,43 @@ pub(super) async fn requests(
         "MBAM's Recovery Audit: searches for keys and disclosures, including refused attempts.";
     let (page, head) = portal.audit_page(&person, "Key requests", intro).await?;
 
-    let search = async {
-        let window = Window::new(&params, &REQUEST_FILTERS, &head)?;
-        let Window { first: first_sequence, last: last_sequence, newest_first, .. } = window;
-        let filter = recovery_request(&params)?;
-        let mut parts = run(v1::RunRecoveryAuditRequest {
-            records: true,
-            first_sequence,
-            last_sequence,
-            newest_first,
-            ..filter
-        })
-        .await?;
+    let table = request_table(&portal, &person, &params, &head).await;
+    finish_page(page, Form::filter("/audit", &REQUEST_FILTERS, &params), table)
+}
 
-        let mut records = Vec::new();
-        while records.len() <= PAGE_ROWS as usize
-            && let Some(part) = parts.try_next().await?
-        {
-            records.extend(part.records);
-        }
-
-        Ok::<_, Failure>((window, records))
+/// Returns one page of the key requests that match the filter.
+async fn request_table(
+    portal: &Portal,
+    person: &PortalUser,
+    params: &Params,
+    head: &v1::GetHeadResponse,
+) -> Result<Table, Failure> {
+    let window = Window::new(params, &REQUEST_FILTERS, head)?;
+    let request = v1::RunRecoveryAuditRequest {
+        records: true,
+        first_sequence: window.first,
+        last_sequence: window.last,
+        newest_first: window.newest_first,
+        ..recovery_request(params)?
     };
 
-    let table = search.await.and_then(|(window, records)| {
-        let rows = records.iter().map(|record| Ok((record.sequence, rows::request(record)?)));
-        let rows = rows.collect::<Result<_, Failure>>()?;
-        let columns = [
-            "Time",
-            "Requested by",
-            "Request",
-            "Result",
-            "Computer",
-            "End user",
-            "Reason",
-            "Ticket",
-        ];
-        Ok(window.table(&columns, rows, "/audit", &params))
-    });
+    let mut parts = portal.open_stream(person, request).await?;
+    let mut records = Vec::new();
 
-    finish(page, Form::filter("/audit", &REQUEST_FILTERS, &params), table)
+    // Read more records than fit on a page, so that `build_table` can tell that there are further
+    // matches.
+    while records.len() <= PAGE_ROWS as usize
+        && let Some(part) = parts.try_next().await?
+    {
+        records.extend(part.records);
+    }
+
+    let mut matches = Vec::new();
+    for record in &records {
+        matches.push(Match { sequence: record.sequence, row: rows::request_row(record)? });
+    }
+
+    Ok(window.build_table(&REQUEST_COLUMNS, matches, "/audit", params))
 }
 
 fn log_request(params: &Params) -> Result<v1::ListRecordsRequest, FieldError> {
@@ -316,34 +332,43 @@ pub(super) async fn log(
         return Ok(export::csv(portal.clone(), "audit-log", parts.map_ok(|part| part.records)));
     }
 
-    let table = async {
-        let window = Window::new(&params, &LOG_FILTERS, &head)?;
-        let request = v1::ListRecordsRequest {
-            first_sequence: window.first,
-            last_sequence: window.last,
-            newest_first: window.newest_first,
-            limit: PAGE_ROWS + 1,
-            ..log_request(&params)?
-        };
-
-        let mut parts = portal.open_stream(&person, request).await?;
-        let mut rows = Vec::new();
-        while let Some(part) = parts.try_next().await? {
-            for record in &part.records {
-                rows.push((record.sequence, rows::record(&portal, record)?));
-            }
-        }
-
-        Ok::<_, Failure>(window.table(&LOG_COLUMNS, rows, "/audit/log", &params))
-    };
-    let table = table.await;
+    let table = log_table(&portal, &person, &params, &head).await;
 
     let mut actions =
         AuditAction::ALL.map(|action| (action.to_string(), wording::action(action.as_str())));
     actions.sort_by(|(_, first), (_, second)| first.cmp(second));
     let filter =
         Form::filter("/audit/log", &LOG_FILTERS, &params).offer("action", actions.into_iter());
-    finish(page, filter, table)
+    finish_page(page, filter, table)
+}
+
+/// Returns one page of the audit records that match the filter.
+async fn log_table(
+    portal: &Portal,
+    person: &PortalUser,
+    params: &Params,
+    head: &v1::GetHeadResponse,
+) -> Result<Table, Failure> {
+    let window = Window::new(params, &LOG_FILTERS, head)?;
+    let request = v1::ListRecordsRequest {
+        first_sequence: window.first,
+        last_sequence: window.last,
+        newest_first: window.newest_first,
+        // One more than fits on a page, so that `build_table` can tell that there are more.
+        limit: PAGE_ROWS + 1,
+        ..log_request(params)?
+    };
+
+    let mut parts = portal.open_stream(person, request).await?;
+    let mut matches = Vec::new();
+    while let Some(part) = parts.try_next().await? {
+        for record in &part.records {
+            matches
+                .push(Match { sequence: record.sequence, row: rows::record_row(portal, record)? });
+        }
+    }
+
+    Ok(window.build_table(&LOG_COLUMNS, matches, "/audit/log", params))
 }
 
 #[cfg(test)]

@@ -21,8 +21,8 @@ use tonic::{Result, Status, Streaming};
 pub type Refund<'a> = Box<dyn FnOnce() + Send + 'a>;
 
 /// The portal's only access to a server. Devices, keys and all changes to them go through the calls
-/// of the public API. The other methods authenticate people, or supply what a page shows around its
-/// content without needing a majority. Errors are those of the API.
+/// of the public API. The other methods authenticate people, or supply menus, names and notices,
+/// for which they need no majority. Errors are those of the API.
 #[tonic::async_trait]
 pub trait Backend: Send + Sync {
     // The public API, with the same metrics and per-caller limits as on the client port.
@@ -91,7 +91,8 @@ pub trait Backend: Send + Sync {
         remote: SocketAddr,
         is_self_service: bool,
     ) -> Option<Refund<'_>>;
-    /// Counts a password for `account`. Returns false if it must not be sent to the directory.
+    /// Counts a password attempt for `account`. Returns false if the password must not be sent to
+    /// the directory.
     async fn count_login_attempt(&self, account: &Account, is_self_service: bool) -> Result<bool>;
     /// Resets the counts of an account whose password was accepted.
     async fn clear_login_attempts(&self, account: &Caller) -> Result<()>;
@@ -120,7 +121,7 @@ pub trait Backend: Send + Sync {
         remote: SocketAddr,
     ) -> Result<Option<SessionKey>>;
 
-    // Menus, names and notices. They inform, and never decide.
+    // Menus, names and notices. These values are only displayed, and never decide about access.
 
     /// Returns the caller's roles.
     fn roles(&self, caller: &Caller) -> Result<BTreeSet<Role>>;

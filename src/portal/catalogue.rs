@@ -1,6 +1,6 @@
-//! The actions of the console. Each has a page that states the effect, asks for the values, and so
-//! serves as the confirmation. Each row of the table names the method of `perform.rs` that turns
-//! the submitted form into a call of the API.
+//! The actions of the console. Each action has a page that states its effect and asks for its
+//! values, and that also serves as the confirmation. Each row of the `actions!` table below names
+//! the method of `perform.rs` that turns the submitted form into a call of the API.
 
 use futures::future::BoxFuture;
 use holdfast_auth::Operation;
@@ -60,8 +60,12 @@ impl Frame {
         action: &Action,
         values: [(&str, &str); N],
     ) -> Option<Link> {
+        if !self.may(action.operation) {
+            return None;
+        }
+
         let path = format!("/actions/{}", action.name);
-        self.may(action.operation).then(|| Link::new(action.label, Params::from(values).url(&path)))
+        Some(Link::new(action.label, Params::from(values).url(&path)))
     }
 
     /// Returns the confirmation that the parameter `done` of a URL asks for. Only fixed texts are

@@ -29,8 +29,8 @@ const MAX_REQUESTS_PER_MINUTE: u32 = 300;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ViaProxy(pub(super) bool);
 
-/// Returns the client's address. `X-Forwarded-For` entries count only as far as trusted proxies
-/// wrote them.
+/// Returns the client's address. An `X-Forwarded-For` entry is used only if a trusted proxy wrote
+/// it.
 pub(super) fn client_address(
     headers: &HeaderMap,
     remote: SocketAddr,
@@ -38,12 +38,17 @@ pub(super) fn client_address(
 ) -> SocketAddr {
     let mut client_address = SocketAddr::new(remote.ip().to_canonical(), remote.port());
 
-    // Split before decoding. A proxy appends to the client's line, so an invalid byte from the
-    // client must not discard the proxy's entry.
-    let lines = headers.get_all("x-forwarded-for").iter();
-    let entries: Vec<_> =
-        lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).collect();
+    // Split the header into entries before decoding them as text. A proxy appends its entry to the
+    // line that the client sent, so an invalid byte from the client must not invalidate the whole
+    // line.
+    let entries: Vec<_> = headers
+        .get_all("x-forwarded-for")
+        .iter()
+        .flat_map(|line| line.as_bytes().split(|byte| *byte == b','))
+        .collect();
 
+    // Each proxy appends the address of its peer. So walk back from the last entry, and stop at the
+    // first address that is not a trusted proxy.
     for forwarded in entries.into_iter().rev() {
         if !proxies.contains(&client_address.ip()) {
             break;
@@ -64,7 +69,7 @@ pub(super) fn client_address(
 ///
 /// The service's GCRA limiter is not used here. It refills during a burst, so it would admit almost
 /// twice the limit within one clock minute. A fixed window also discards all addresses every
-/// minute, which matters because unauthenticated clients choose them.
+/// minute. That limits memory, because unauthenticated clients can choose their addresses.
 #[derive(Debug, Default)]
 pub(super) struct AddressRateLimiter(Mutex<MinuteCounts>);
 
@@ -79,7 +84,7 @@ struct MinuteCounts {
 impl AddressRateLimiter {
     /// Counts a request from this address. Returns false if the address has exceeded its limit for
     /// the current minute.
-    pub(super) fn count(&self, address: IpAddr, now: Timestamp) -> bool {
+    pub(super) fn try_count_request(&self, address: IpAddr, now: Timestamp) -> bool {
         let minute = now.as_millis() / 60_000;
         let mut counts = self.0.lock();
         if counts.minute != minute {
@@ -100,7 +105,8 @@ pub(super) async fn rate_limit(
     request: Request,
     next: Next,
 ) -> Result<Response, Failure> {
-    if calls.count(origin(peer.remote()), SystemClock.now()) {
+    let is_within_limit = calls.try_count_request(origin(peer.remote()), SystemClock.now());
+    if is_within_limit {
         return Ok(next.run(request).await);
     }
 
@@ -164,9 +170,9 @@ mod tests {
         let address = IpAddr::from([203, 0, 113, 7]);
         let at = |second: u64| Timestamp::from_millis(second * 1000);
 
-        assert!((0..MAX_REQUESTS_PER_MINUTE).all(|_| calls.count(address, at(1))));
-        assert!(!calls.count(address, at(59)));
-        assert!(calls.count(IpAddr::from([203, 0, 113, 8]), at(59)));
-        assert!(calls.count(address, at(60)));
+        assert!((0..MAX_REQUESTS_PER_MINUTE).all(|_| calls.try_count_request(address, at(1))));
+        assert!(!calls.try_count_request(address, at(59)));
+        assert!(calls.try_count_request(IpAddr::from([203, 0, 113, 8]), at(59)));
+        assert!(calls.try_count_request(address, at(60)));
     }
 }

@@ -26,7 +26,8 @@ use super::layout::table::{Row, Table};
 use super::response::{Failure, HandlerResult};
 
 impl Portal {
-    /// Returns the disclosure limits and the mass recovery, and looks up the people whom they name.
+    /// Returns the disclosure limits and the state of mass recovery. Also adds the names of the
+    /// people who set or approved them to `frame`.
     pub(super) async fn named_disclosure_status(
         &self,
         person: &PortalUser,
@@ -35,11 +36,9 @@ impl Portal {
         let status = self.disclosure_status(person).await?;
         self.add_names(frame, [(&status.set_by, status.set_at_ms)])?;
         if let Some(recovery) = &status.mass_recovery {
-            self.add_names(
-                frame,
-                [&recovery.started_by, &recovery.approved_by]
-                    .map(|by| (by, recovery.started_at_ms)),
-            )?;
+            let people = [&recovery.started_by, &recovery.approved_by]
+                .map(|actor| (actor, recovery.started_at_ms));
+            self.add_names(frame, people)?;
         }
 
         Ok(status)
@@ -52,13 +51,17 @@ pub(super) fn limit_facts(
     frame: &Frame,
 ) -> Vec<(&'static str, Cell)> {
     let policy = status.policy.clone().unwrap_or_default();
-    let groups = Some(policy.dual_control_groups.join(", ")).filter(|groups| !groups.is_empty());
+    let mut groups = policy.dual_control_groups.join(", ");
+    if groups.is_empty() {
+        groups.push_str("None");
+    }
+
     let mut facts = vec![
         ("Keys per person and hour", Cell::number(policy.requester_per_hour.into())),
         ("Keys per person and day", Cell::number(policy.requester_per_day.into())),
         ("Keys per hour in total", Cell::number(policy.cluster_per_hour.into())),
         ("Minutes for which an approval is valid", Cell::number(policy.approval_ms / 60_000)),
-        ("Groups under dual control", Cell::text(groups.unwrap_or_else(|| "None".to_owned()))),
+        ("Groups under dual control", Cell::text(groups)),
     ];
 
     if !status.set_by.is_empty() {
@@ -87,19 +90,20 @@ pub(super) fn mass_recovery_facts(
 }
 
 fn show_mode(page: &mut Page, status: &v1::GetDisclosureStatusResponse) {
-    let (title, switch, text) = match status.two_person_mode {
-        true => (
+    let (title, switch, text) = if status.two_person_mode {
+        (
             "Two-person mode",
             Action::STANDARD_MODE,
             "Sensitive changes need a second administrator, and a proposal expires after 7 days. \
              The mode does not bind the holders of the root key or of the CA keys.",
-        ),
-        false => (
+        )
+    } else {
+        (
             "Standard mode",
             Action::TWO_PERSON_MODE,
             "Changes apply at once, and only deletions wait. This mode protects against \
              mistakes and records what happens, but does not stop an administrator.",
-        ),
+        )
     };
 
     page.heading(title, page.frame.action(switch, []));
@@ -123,8 +127,9 @@ pub(super) async fn limits(State(portal): State<Arc<Portal>>, person: PortalUser
     page.heading("Quotas and dual control", frame.action(Action::QUOTAS, []));
     page.facts(limit_facts(&status, &frame));
 
-    let is_current = |recovery: &v1::MassRecovery| now_ms < recovery.until_ms;
-    let Some(recovery) = status.mass_recovery.filter(is_current) else {
+    let Some(recovery) =
+        status.mass_recovery.filter(|recovery: &v1::MassRecovery| now_ms < recovery.until_ms)
+    else {
         page.heading("Mass recovery", frame.action(Action::MASS_RECOVERY, []));
         page.text(
             "The quotas apply. If many computers are locked at once, a mass recovery lifts \
@@ -161,9 +166,10 @@ pub(super) async fn cluster(
     State(portal): State<Arc<Portal>>,
     person: PortalUser,
 ) -> HandlerResult {
-    // Other roles receive only the health of the servers from the API, which Home shows.
+    // The API tells roles without this permission only the health of the servers, and the home page
+    // already shows that.
     portal.require(&person, Operation::ListSettings)?;
-    let (raw, status) = portal.cluster_status(&person).await?;
+    let (response, status) = portal.cluster_status(&person).await?;
 
     let intro = "The root key and the cluster's members are managed on the command line.";
     let mut page = Page::new(portal.frame(&person)?, "Servers", intro);
@@ -190,7 +196,7 @@ pub(super) async fn cluster(
     }
 
     show_custody(&mut page, &status);
-    show_certificates(&mut page, &raw);
+    show_certificates(&mut page, &response);
     Ok(page.into_response())
 }
 
@@ -199,36 +205,36 @@ fn show_certificates(page: &mut Page, raw: &v1::GetStatusResponse) {
     let server = wording::server(raw.node_id, &address);
     page.heading(&format!("Certificates, as server {server} has them"), None);
 
-    let in_browser = |certificate: &v1::CertificateExpiry| {
-        certificate.kind() == v1::CertificateKind::UserInBrowser
-    };
-    if raw.certificates.iter().any(in_browser) {
+    let has_browser_certificate = raw
+        .certificates
+        .iter()
+        .any(|certificate| certificate.kind() == v1::CertificateKind::UserInBrowser);
+    if has_browser_certificate {
         let remedy = "A certificate in a browser cannot be renewed there. On the machine with the \
              CAs, create a new certificate with the same name, and give the user the new .p12 \
              file and its password. Their roles stay the same.";
         page.notice(Tone::Warning, remedy);
     }
 
-    let row = |certificate: &v1::CertificateExpiry| {
-        let status = match certificate {
-            _ if certificate.not_after_ms <= page.frame.now_ms => {
-                Cell::badge("Not valid", Tone::Bad)
-            }
-            _ if certificate.renewal_due => Cell::badge("Renew now", Tone::Warning),
-            _ => Cell::badge("Valid", Tone::Good),
-        };
-        Row::new([
-            Cell::text(certificate_label(certificate)),
-            status,
-            page.frame.ago(certificate.not_after_ms),
-        ])
-    };
-    let table = Table::new(
-        "Certificates",
-        ["Certificate", "Status", "Expires"],
-        raw.certificates.iter().map(row),
-    );
+    let rows = raw.certificates.iter().map(|certificate| certificate_row(certificate, &page.frame));
+    let table = Table::new("Certificates", ["Certificate", "Status", "Expires"], rows);
     page.table(table);
+}
+
+/// Returns the row with the name, the status and the expiry of a certificate.
+fn certificate_row(certificate: &v1::CertificateExpiry, frame: &Frame) -> Row {
+    let status = if certificate.not_after_ms <= frame.now_ms {
+        Cell::badge("Not valid", Tone::Bad)
+    } else if certificate.renewal_due {
+        Cell::badge("Renew now", Tone::Warning)
+    } else {
+        Cell::badge("Valid", Tone::Good)
+    };
+    Row::new([
+        Cell::text(certificate_label(certificate)),
+        status,
+        frame.ago(certificate.not_after_ms),
+    ])
 }
 
 /// Returns the name of a certificate. A user's name is kept exact, because commands need it.

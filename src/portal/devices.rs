@@ -37,6 +37,13 @@ struct Event {
     detail: String,
 }
 
+/// A user in the list on a device's page.
+struct UserLine {
+    name: String,
+    /// How the user came to be linked to the device.
+    kinds: String,
+}
+
 #[derive(Template)]
 #[template(path = "device.html")]
 struct DevicePage {
@@ -70,12 +77,12 @@ impl DevicePage {
     /// Returns the frequent actions that the user may take and that fit the device's state.
     fn actions(&self) -> Vec<Link> {
         let DeviceView { state, lost, .. } = &self.device;
-        // The servers refuse the agent of a lost device, so no order would reach it.
+        // The servers refuse the agent of a lost device, so that agent cannot receive any order.
         let reports = *state == DeviceState::Active && lost.is_none();
         let has_key = self.device.volumes.iter().any(|volume| !volume.protector_id.is_empty());
         let may_exempt = self.action(Action::EXEMPT, "", "").is_some();
 
-        let fitting = [
+        let candidates = [
             (Action::ROTATE, reports && has_key),
             (Action::ENROL_TPM, reports && self.device.has_stale_tpm()),
             (Action::DISMISS_FINDINGS, self.device.has_dismissible_finding()),
@@ -84,9 +91,11 @@ impl DevicePage {
             (Action::RETIRE, matches!(state, DeviceState::Active | DeviceState::Unmanaged)),
         ];
 
-        let links = fitting.into_iter().filter(|(_, fits)| *fits);
-        let links = links.filter_map(|(action, _)| self.action(action, "", ""));
-        self.evidence().into_iter().chain(links).collect()
+        let links = candidates
+            .into_iter()
+            .filter(|(_, fits)| *fits)
+            .filter_map(|(action, _)| self.action(action, "", ""));
+        self.evidence_link().into_iter().chain(links).collect()
     }
 
     /// Returns the actions under "More".
@@ -94,37 +103,47 @@ impl DevicePage {
         let DeviceView { state, hold, .. } = &self.device;
         let merge = if *state == DeviceState::Merged { Action::UNMERGE } else { Action::MERGE };
         let hold = if hold.is_some() { Action::LIFT_HOLD } else { Action::HOLD };
-        let deletion =
-            if self.deletion.is_some() { Action::DELETION_CANCEL } else { Action::DELETE };
-        let deletion = (*state == DeviceState::Retired).then_some(deletion);
 
-        let actions = [merge, hold].into_iter().chain(deletion);
-        actions.filter_map(|action| self.action(action, "", "")).collect()
+        let mut actions = vec![merge, hold];
+        if *state == DeviceState::Retired {
+            actions.push(if self.deletion.is_some() {
+                Action::DELETION_CANCEL
+            } else {
+                Action::DELETE
+            });
+        }
+
+        actions.into_iter().filter_map(|action| self.action(action, "", "")).collect()
     }
 
     /// Returns the link to the signed evidence, if the user may obtain it for this device.
-    fn evidence(&self) -> Option<Link> {
+    fn evidence_link(&self) -> Option<Link> {
         let Self { frame, device, .. } = self;
         let is_permitted =
             frame.may(Operation::GetDeviceEvidence) && (device.lost.is_some() || frame.reads_audit);
-        is_permitted.then(|| {
-            Link::new("Signed evidence", super::compliance::evidence::path(&device.device_id))
-        })
+        if !is_permitted {
+            return None;
+        }
+
+        Some(Link::new("Signed evidence", super::compliance::evidence::path(&device.device_id)))
     }
 
     /// Returns a key that is denied, or that has inherited the lost mark of another device.
     fn suspect_key(&self) -> Option<&KeyView> {
-        let lost = self.keys.iter().find(|key| key.device_lost.is_some());
-        lost.or_else(|| self.keys.iter().find(|key| key.device_denied))
+        self.keys
+            .iter()
+            .find(|key| key.device_lost.is_some())
+            .or_else(|| self.keys.iter().find(|key| key.device_denied))
     }
 
     /// Describes the TPM, as the device has last reported it.
     fn tpm(&self) -> Cell {
         let frame = &self.frame;
+        if self.device.has_stale_tpm() {
+            return Cell::badge(frame.t("No longer unlocks"), Tone::Bad);
+        }
+
         match self.device.has_tpm {
-            _ if self.device.has_stale_tpm() => {
-                Cell::badge(frame.t("No longer unlocks"), Tone::Bad)
-            }
             Some(true) => Cell::text(frame.t("Present")),
             Some(false) => Cell::text(frame.t("Not present")),
             None => Cell::text(frame.t("Not known")),
@@ -141,15 +160,24 @@ impl DevicePage {
 
     /// Returns the link to assign a key to a user, if the key was imported.
     fn key_assignment(&self, key_id: &str, version: u32) -> Option<Link> {
-        let link = self.action(Action::KEY_ASSIGN, "key_id", key_id);
-        link.filter(|_| KeyVersion::new(version) == KeyVersion::IMPORTED)
+        if KeyVersion::new(version) != KeyVersion::IMPORTED {
+            return None;
+        }
+
+        self.action(Action::KEY_ASSIGN, "key_id", key_id)
     }
 
-    /// Returns the link to assign a user to the device, unless it has only imported keys, which
-    /// that user would not get.
+    /// Returns the link to assign a user to the device. There is no link if the device has only
+    /// imported keys, because assigning a user to a device does not give access to its imported
+    /// keys.
     fn user_assignment(&self) -> Option<Link> {
-        let has_only_imports = self.device.last_contact_ms == 0 && !self.keys.is_empty();
-        self.action(Action::USER_ADD, "", "").filter(|_| !has_only_imports)
+        let has_never_reported = self.device.last_contact_ms == 0;
+        let has_only_imports = has_never_reported && !self.keys.is_empty();
+        if has_only_imports {
+            return None;
+        }
+
+        self.action(Action::USER_ADD, "", "")
     }
 
     /// Names a key by the first eight digits of its ID.
@@ -158,23 +186,33 @@ impl DevicePage {
     }
 
     /// Returns a user's name, and how the user came to be linked to the device.
-    fn describe(&self, user: &v1::DeviceUser) -> (String, String) {
+    fn user_line(&self, user: &v1::DeviceUser) -> UserLine {
         let frame = &self.frame;
         let mut kinds = Vec::new();
-        kinds.extend(user.primary.then(|| frame.t("primary user")));
-        kinds.extend(user.assigned.then(|| frame.t("assigned")));
+        if user.primary {
+            kinds.push(frame.t("primary user"));
+        }
+        if user.assigned {
+            kinds.push(frame.t("assigned"));
+        }
         kinds.extend(user.assigned_key_ids.iter().map(|id| self.key_label(id)));
-        kinds.extend(user.self_service.then(|| frame.t("self-service")));
+        if user.self_service {
+            kinds.push(frame.t("self-service"));
+        }
 
-        (user.user.as_ref().map(user_text).unwrap_or_default(), kinds.join(", "))
+        UserLine {
+            name: user.user.as_ref().map(user_text).unwrap_or_default(),
+            kinds: kinds.join(", "),
+        }
     }
 
-    /// Returns who received a key at this time, for whom, and the ticket.
+    /// Describes the key's latest disclosure: who received the key, for which user, and under which
+    /// ticket.
     fn disclosure_detail(&self, key: &KeyView) -> String {
-        let is_its_record = |record: &&v1::AuditRecord| {
+        let record = self.disclosed.iter().find(|record| {
             record.time_ms == key.disclosed_at_ms && record.protector_id == key.protector_id
-        };
-        let Some(record) = self.disclosed.iter().find(is_its_record) else { return String::new() };
+        });
+        let Some(record) = record else { return String::new() };
 
         let user = record.user.as_ref().map(user_text).unwrap_or_default();
         let requester = Cell::person(&record.actor_name, &record.actor).exact();
@@ -185,10 +223,10 @@ impl DevicePage {
     /// Returns the device's history, newest first, as far as its record and its keys show it.
     fn timeline(&self) -> Vec<Event> {
         let Self { frame, device, .. } = self;
-        let event = |at_ms, tone, text| Event { at_ms, tone, text, detail: String::new() };
+        let new_event = |at_ms, tone, text| Event { at_ms, tone, text, detail: String::new() };
         let mut events = vec![
-            event(device.last_contact_ms, Tone::Neutral, frame.t("Last contact")),
-            event(
+            new_event(device.last_contact_ms, Tone::Neutral, frame.t("Last contact")),
+            new_event(
                 device.id_conflict_at_ms,
                 Tone::Warning,
                 frame.t("Several machines used this device ID"),
@@ -203,26 +241,28 @@ impl DevicePage {
         for (mark, tone, text) in marks {
             let Some(mark) = mark else { continue };
             let detail = format!("{} · {}", frame.name(&mark.by), mark.reason);
-            events.push(Event { detail, ..event(mark.at_ms, tone, text) });
+            events.push(Event { detail, ..new_event(mark.at_ms, tone, text) });
         }
 
         for key in &self.keys {
             let id = key.protector_id.get(..8).unwrap_or_default().to_uppercase();
-            let disclosed =
-                event(key.disclosed_at_ms, Tone::Warning, frame.fill("Key {} disclosed", &id));
-            let stored = if key.imported_by.is_empty() {
+            let disclosure =
+                new_event(key.disclosed_at_ms, Tone::Warning, frame.fill("Key {} disclosed", &id));
+            let origin = if key.imported_by.is_empty() {
                 frame.fill("Key {} escrowed", &id)
             } else {
                 frame.fill("Key {} imported", &id)
             };
             events.extend([
-                Event { detail: self.disclosure_detail(key), ..disclosed },
-                event(key.verified_at_ms, Tone::Good, frame.fill("Key {} verified", &id)),
-                event(key.escrowed_at_ms, Tone::Good, stored),
+                Event { detail: self.disclosure_detail(key), ..disclosure },
+                new_event(key.verified_at_ms, Tone::Good, frame.fill("Key {} verified", &id)),
+                new_event(key.escrowed_at_ms, Tone::Good, origin),
             ]);
         }
 
-        events.push(event(device.first_seen_ms, Tone::Neutral, frame.t("First seen")));
+        events.push(new_event(device.first_seen_ms, Tone::Neutral, frame.t("First seen")));
+
+        // A time of 0 means that the event has not happened.
         events.retain(|event| event.at_ms != 0);
         events.sort_by_key(|event| Reverse(event.at_ms));
         events.truncate(MAX_LISTED);
@@ -231,7 +271,7 @@ impl DevicePage {
 }
 
 impl Portal {
-    async fn all_keys(
+    async fn fetch_all_keys(
         &self,
         person: &PortalUser,
         device_id: &str,
@@ -261,13 +301,16 @@ pub(super) async fn page(
 ) -> HandlerResult {
     let request = v1::GetDeviceRequest { device_id: device_id.clone(), stale: false };
     let details = portal.call(&person, request).await?;
+    let frame = portal.frame(&person)?;
+    let keys = portal.fetch_all_keys(&person, &device_id).await?;
+
     let mut page = DevicePage {
-        frame: portal.frame(&person)?,
+        frame,
         device: details.device.unwrap_or_default().into(),
         links: details.links.unwrap_or_default().into(),
         deletion: details.deletion.map(Into::into),
         network_unlock: details.network_unlock.map(Into::into),
-        keys: portal.all_keys(&person, &device_id).await?,
+        keys,
         primary_user_change: details.primary_user_change.map(Into::into),
         users: Vec::new(),
         disclosed: Vec::new(),
@@ -283,8 +326,9 @@ pub(super) async fn page(
     page.users = portal.call(&person, request).await?.users;
     page.users.retain(|user| !user.removed);
     if page.frame.reads_audit {
+        // A time of 0 means that the key has not been disclosed.
         let times = page.keys.iter().map(|key| key.disclosed_at_ms).filter(|ms| *ms != 0).collect();
-        page.disclosed = portal.disclosed(&person, &device_id, times).await?;
+        page.disclosed = portal.fetch_disclosures(&person, &device_id, times).await?;
     }
 
     Ok(response::page(&page))

@@ -62,11 +62,14 @@ pub(super) fn show_install_commands(page: &mut Page) {
 }
 
 fn token_status(token: &v1::EnrolmentToken, frame: &Frame) -> TokenStatus {
-    match token {
-        v1::EnrolmentToken { revoked: true, .. } => TokenStatus::Revoked,
-        _ if token.expires_at_ms <= frame.now_ms => TokenStatus::Expired,
-        _ if token.used >= token.count => TokenStatus::UsedUp,
-        _ => TokenStatus::Active,
+    if token.revoked {
+        TokenStatus::Revoked
+    } else if token.expires_at_ms <= frame.now_ms {
+        TokenStatus::Expired
+    } else if token.used >= token.count {
+        TokenStatus::UsedUp
+    } else {
+        TokenStatus::Active
     }
 }
 
@@ -74,21 +77,27 @@ fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
     let status = token_status(token, frame);
     let admits = format!("Group {}", token.group);
     let link = Params::from([("group", token.group.as_str())]).url("/devices");
-    let mut used = Cell::number(token.used.into());
-    used.text = format!("{} of {}", used.text, grouped(token.count.into()));
-    let revoke = frame.action(Action::TOKEN_REVOKE, [("token_id", &token.token_id)]);
+    let mut usage = Cell::number(token.used.into());
+    usage.text = format!("{} of {}", usage.text, grouped(token.count.into()));
+
+    // An expired or used-up token can still be revoked, because that clears the fault that is
+    // reported for the token.
+    let revoke_link = if status == TokenStatus::Revoked {
+        None
+    } else {
+        frame.action(Action::TOKEN_REVOKE, [("token_id", &token.token_id)])
+    };
 
     Row::new([
         Cell::text(admits).to(if frame.reads_devices { link } else { String::new() }),
         Cell::status(status),
-        used,
+        usage,
         frame.ago(token.expires_at_ms),
         frame.person(&token.issued_by),
         frame.ago(token.issued_at_ms),
         Cell::code(token.token_id.get(..8).unwrap_or_default()),
     ])
-    // Revoking a token that has expired or is used up ends its fault.
-    .action(revoke.filter(|_| status != TokenStatus::Revoked))
+    .action(revoke_link)
 }
 
 impl Portal {
@@ -99,7 +108,8 @@ impl Portal {
         page: &mut Page,
         id: &str,
     ) -> Result<(), Failure> {
-        match self.enrolment_tokens(person).await?.iter().find(|token| token.token_id == id) {
+        let tokens = self.enrolment_tokens(person).await?;
+        match tokens.iter().find(|token| token.token_id == id) {
             Some(token) => {
                 self.add_names(&mut page.frame, [(&token.issued_by, token.issued_at_ms)])?;
                 page.facts(TOKEN_COLUMNS.into_iter().zip(token_row(token, &page.frame).cells));
@@ -130,10 +140,8 @@ pub(super) async fn enrolment(
         page.heading("Tokens", None);
     }
 
-    let table = Table::new(
-        "List of tokens",
-        TOKEN_COLUMNS,
-        tokens.iter().map(|token| token_row(token, &page.frame)),
-    );
-    page.list(table.or_else("No set-up file has been created yet."), &params)
+    let rows = tokens.iter().map(|token| token_row(token, &page.frame));
+    let table = Table::new("List of tokens", TOKEN_COLUMNS, rows)
+        .or_else("No set-up file has been created yet.");
+    page.list(table, &params)
 }

@@ -53,8 +53,8 @@ impl Count {
     }
 }
 
-/// The computers whose keys are stored. A decrypted computer still has a key, so these numbers are
-/// no measure of compliance.
+/// The numbers of computers whose keys are stored. They do not measure compliance, because the key
+/// of a computer remains stored after the computer is decrypted.
 struct KeysCard {
     /// The number of devices in use, with or without the agent, of which a key is stored.
     with_key: u64,
@@ -69,22 +69,31 @@ struct SourceComputers {
 }
 
 impl SourceComputers {
-    /// Returns the numbers of each source, from the service that has counted most recently. If the
-    /// names of the sources are hidden from the user, each status is listed under its service.
+    /// Returns the numbers of each source. If several services report on one source, the most
+    /// recent count is used. If the user may not see the names of the sources, the statuses are not
+    /// merged, and each is labelled with the name of its service.
     fn list(syncs: &[v1::SyncStatus], sees_names: bool) -> Vec<Self> {
-        let source = |sync: &v1::SyncStatus| Some(sync.report.as_ref()?.source.clone());
-        let counts = |sync: &v1::SyncStatus| sync.report.as_ref()?.computers;
+        let source_of = |sync: &v1::SyncStatus| Some(sync.report.as_ref()?.source.clone());
+        let counts_of = |sync: &v1::SyncStatus| sync.report.as_ref()?.computers;
 
-        let by_source = syncs.chunk_by(|left, right| sees_names && source(left) == source(right));
-        let newest = by_source.filter_map(|statuses| {
-            statuses.iter().max_by_key(|sync| (counts(sync).is_some(), sync.succeeded_at_ms))
-        });
-        let line = |sync: &v1::SyncStatus| {
-            let name = source(sync).filter(|_| sees_names);
-            let name = name.unwrap_or_else(|| format!("A source of {}", sync.service));
-            Self { name, counts: counts(sync) }
-        };
-        newest.map(line).collect()
+        let mut sources = Vec::new();
+        for statuses in
+            syncs.chunk_by(|left, right| sees_names && source_of(left) == source_of(right))
+        {
+            // Prefer a status that has counts, and among those the latest successful sync.
+            let newest = statuses
+                .iter()
+                .max_by_key(|sync| (counts_of(sync).is_some(), sync.succeeded_at_ms));
+            let Some(sync) = newest else { continue };
+
+            let name = match source_of(sync) {
+                Some(name) if sees_names => name,
+                _ => format!("A source of {}", sync.service),
+            };
+            sources.push(Self { name, counts: counts_of(sync) });
+        }
+
+        sources
     }
 }
 
@@ -96,7 +105,8 @@ struct ComplianceCard {
     /// The percentage of compliant devices, formatted.
     percent: String,
     statuses: Vec<Count>,
-    /// The daily percentages; `None` for a user who is limited to groups, for which none are kept.
+    /// The daily percentages; `None` for a user who is limited to groups, because the history is
+    /// not kept per group.
     chart: Option<Chart>,
 }
 
@@ -108,7 +118,7 @@ struct HomePage {
     faults: Option<FaultCard>,
     is_unavailable: bool,
     checklist: Option<Checklist>,
-    /// The deletions, erasures and shorter retention that wait.
+    /// The pending deletions, erasures and reductions of the retention period.
     destruction: Option<Table>,
     keys: Option<KeysCard>,
     /// The devices that need attention.
@@ -124,122 +134,146 @@ impl HomePage {
     }
 }
 
+/// A report whose devices need attention, and the tile that shows their number.
+struct AttentionQuery {
+    label: &'static str,
+    request: v1::RunReportRequest,
+    href: String,
+    tone: Tone,
+}
+
+/// Returns the queries for the tiles of the devices that need attention, in the order of the page.
+fn attention_queries() -> [AttentionQuery; 6] {
+    let report_path = |report: Report| format!("/reports/{}", report.name());
+    [
+        AttentionQuery {
+            label: "Encrypted without a working key",
+            request: count_request(Report::NoKeyHere),
+            href: report_path(Report::NoKeyHere),
+            tone: Tone::Bad,
+        },
+        AttentionQuery {
+            label: "Will not boot unattended",
+            request: v1::RunReportRequest {
+                stranded_only: true,
+                ..count_request(Report::KeyHealth)
+            },
+            href: format!("{}?stranded=yes", report_path(Report::KeyHealth)),
+            tone: Tone::Bad,
+        },
+        AttentionQuery {
+            label: "Lost or stolen",
+            request: device_count_request(v1::DeviceState::Lost),
+            href: "/devices?status=lost".to_owned(),
+            tone: Tone::Warning,
+        },
+        AttentionQuery {
+            label: "Key disclosed and not yet rotated",
+            request: count_request(Report::NotRotated),
+            href: report_path(Report::NotRotated),
+            tone: Tone::Warning,
+        },
+        AttentionQuery {
+            label: "No report for 30 days",
+            request: v1::RunReportRequest {
+                silent_days: MAX_SILENT_DAYS,
+                ..device_count_request(v1::DeviceState::Active)
+            },
+            href: format!(
+                "/devices?status=active&silent={MAX_SILENT_DAYS}&sort=last-contact&reverse=yes"
+            ),
+            tone: Tone::Warning,
+        },
+        AttentionQuery {
+            label: "Several machines share one ID",
+            request: count_request(Report::IdConflicts),
+            href: report_path(Report::IdConflicts),
+            tone: Tone::Warning,
+        },
+    ]
+}
+
+/// Returns the request for the number of devices in a report.
+fn count_request(report: Report) -> v1::RunReportRequest {
+    v1::RunReportRequest { report: report.name().to_owned(), page_size: 1, ..Default::default() }
+}
+
+/// Returns the request for the number of devices in a state.
+fn device_count_request(state: v1::DeviceState) -> v1::RunReportRequest {
+    v1::RunReportRequest { state: state.into(), ..count_request(Report::Devices) }
+}
+
 impl Portal {
     /// Counts the devices that need attention.
-    async fn attention(&self, person: &PortalUser) -> Result<Vec<Count>, Failure> {
-        let request_for = |report: Report| v1::RunReportRequest {
-            report: report.name().to_owned(),
-            page_size: 1,
-            ..Default::default()
-        };
-        let devices = || v1::RunReportRequest {
-            state: v1::DeviceState::Active.into(),
-            ..request_for(Report::Devices)
-        };
-        let path = |report: Report| format!("/reports/{}", report.name());
-        let silent = format!(
-            "/devices?status=active&silent={MAX_SILENT_DAYS}&sort=last-contact&reverse=yes"
-        );
-        let dead_keys = v1::RunReportRequest { reason: Some(ReasonCodes::KEY_LOST), ..devices() };
-
+    async fn count_attention(&self, person: &PortalUser) -> Result<Vec<Count>, Failure> {
         let mut counts = Vec::new();
-        for (label, request, href, tone) in [
-            (
-                "Encrypted without a working key",
-                request_for(Report::NoKeyHere),
-                path(Report::NoKeyHere),
-                Tone::Bad,
-            ),
-            (
-                "Will not boot unattended",
-                v1::RunReportRequest { stranded_only: true, ..request_for(Report::KeyHealth) },
-                format!("{}?stranded=yes", path(Report::KeyHealth)),
-                Tone::Bad,
-            ),
-            (
-                "Lost or stolen",
-                v1::RunReportRequest {
-                    state: v1::DeviceState::Lost.into(),
-                    ..request_for(Report::Devices)
-                },
-                "/devices?status=lost".to_owned(),
-                Tone::Warning,
-            ),
-            (
-                "Key disclosed and not yet rotated",
-                request_for(Report::NotRotated),
-                path(Report::NotRotated),
-                Tone::Warning,
-            ),
-            (
-                "No report for 30 days",
-                v1::RunReportRequest { silent_days: MAX_SILENT_DAYS, ..devices() },
-                silent,
-                Tone::Warning,
-            ),
-            (
-                "Several machines share one ID",
-                request_for(Report::IdConflicts),
-                path(Report::IdConflicts),
-                Tone::Warning,
-            ),
-        ] {
-            let report = self.report(person, request).await?;
-            let count = Count::new(label, report.total_devices, href, tone);
+        for query in attention_queries() {
+            let report = self.report(person, query.request).await?;
+            let count = Count::new(query.label, report.total_devices, query.href, query.tone);
             counts.push(Count { is_upper_bound: report.total_is_upper_bound, ..count });
         }
 
-        // These devices are among those of the first tile, so a tile of their own would count
-        // twice.
-        let dead = self.report(person, dead_keys).await?.total_devices;
-        if dead > 0
-            && let Some(keyless) = counts.first_mut()
+        // Devices whose key has stopped working are already counted in the first tile. They get a
+        // note on that tile, because a tile of their own would count them twice.
+        let request = v1::RunReportRequest {
+            reason: Some(ReasonCodes::KEY_LOST),
+            ..device_count_request(v1::DeviceState::Active)
+        };
+        let dead_keys = self.report(person, request).await?.total_devices;
+        if dead_keys > 0
+            && let Some(first_tile) = counts.first_mut()
         {
-            keyless.note = format!("including {} whose key has stopped working", grouped(dead));
+            first_tile.note =
+                format!("including {} whose key has stopped working", grouped(dead_keys));
         }
 
         counts.retain(|count| count.number > 0);
         Ok(counts)
     }
 
-    async fn compliance(
+    async fn build_compliance_card(
         &self,
         person: &PortalUser,
         counts: Counts,
         now_ms: u64,
     ) -> Result<ComplianceCard, Failure> {
-        let count = |label, status: Compliance, counted| {
-            Count::of_status(label, status, counts.of(counted))
+        let status_count = |label, status: Compliance, counted_status| {
+            Count::of_status(label, status, counts.of(counted_status))
         };
         let mut statuses = vec![
-            count("Compliant", Compliance::Compliant, ComplianceStatus::Compliant),
-            count("Non-compliant", Compliance::NonCompliant, ComplianceStatus::NonCompliant),
-            count("No recovery key", Compliance::NoRecoveryKey, ComplianceStatus::NoRecoveryKey),
-            count(
+            status_count("Compliant", Compliance::Compliant, ComplianceStatus::Compliant),
+            status_count("Non-compliant", Compliance::NonCompliant, ComplianceStatus::NonCompliant),
+            status_count(
+                "No recovery key",
+                Compliance::NoRecoveryKey,
+                ComplianceStatus::NoRecoveryKey,
+            ),
+            status_count(
                 "Policy not enforced",
                 Compliance::PolicyNotEnforced,
                 ComplianceStatus::PolicyNotEnforced,
             ),
-            count(
+            status_count(
                 "Temporarily exempt",
                 Compliance::TemporarilyExempt,
                 ComplianceStatus::TemporarilyExempt,
             ),
-            count("Exempt", Compliance::Exempt, ComplianceStatus::Exempt),
-            count("Unknown", Compliance::Unknown, ComplianceStatus::Unknown),
+            status_count("Exempt", Compliance::Exempt, ComplianceStatus::Exempt),
+            status_count("Unknown", Compliance::Unknown, ComplianceStatus::Unknown),
             Count::of_status("Unmanaged", DeviceState::Unmanaged, counts.unmanaged),
             Count::of_status("Retired", DeviceState::Retired, counts.retired),
         ];
         statuses.retain(|count| count.number > 0);
 
-        let rounded = |percent: f64| (percent * 10.0).round() / 10.0;
-        let percent = rounded(counts.percent(counts.of(ComplianceStatus::Compliant)));
+        let round_to_tenth = |percent: f64| (percent * 10.0).round() / 10.0;
+        let percent = round_to_tenth(counts.percent(counts.of(ComplianceStatus::Compliant)));
         let mut chart = None;
         if self.reads_all_devices(person)? {
             let report = Report::OverTime.name().to_owned();
             let days =
                 self.report(person, v1::RunReportRequest { report, ..Default::default() }).await?;
-            let points = days.trend.iter().map(|day| (day.day_ms, rounded(day.percent_compliant)));
+            let points =
+                days.trend.iter().map(|day| (day.day_ms, round_to_tenth(day.percent_compliant)));
             chart = Some(Chart::new(points, now_ms, percent));
         }
 
@@ -256,39 +290,41 @@ impl Portal {
 }
 
 /// Summarises the servers, the last backup, the certificates and the mode.
-fn health(
+fn summarise_health(
     raw: &v1::GetStatusResponse,
     status: &StatusView,
     now_ms: u64,
 ) -> Vec<(&'static str, Cell)> {
-    let healthy = status.members.len();
+    let total = status.members.len();
     let servers = match status.faults.iter().find(|fault| fault.needs_attention()) {
-        None => Cell::badge(format!("{healthy} of {healthy} healthy"), Tone::Good),
+        None => Cell::badge(format!("{total} of {total} healthy"), Tone::Good),
         Some(worst) => Cell::badge("Need attention", tone(worst.severity)),
     };
 
     let backups = raw.backups.clone().unwrap_or_default();
-    let backup = match backups.newest_ms {
-        _ if backups.location.is_empty() => Cell::badge("Not scheduled", Tone::Warning),
-        0 => Cell::badge("None stored", Tone::Warning),
-        at_ms if backups.overdue => Cell::badge(Cell::ago(at_ms, now_ms).text, Tone::Warning),
-        at_ms => Cell::badge(Cell::ago(at_ms, now_ms).text, Tone::Good),
+    let has_stored_backup = backups.newest_ms != 0;
+    let backup = if backups.location.is_empty() {
+        Cell::badge("Not scheduled", Tone::Warning)
+    } else if !has_stored_backup {
+        Cell::badge("None stored", Tone::Warning)
+    } else {
+        let tone = if backups.overdue { Tone::Warning } else { Tone::Good };
+        Cell::badge(Cell::ago(backups.newest_ms, now_ms).text, tone)
     };
 
-    let certificates =
-        match raw.certificates.iter().filter(|certificate| certificate.renewal_due).count() {
-            0 => Cell::badge("None due", Tone::Good),
-            due => Cell::badge(format!("{due} to renew"), Tone::Warning),
-        };
+    let due_count = raw.certificates.iter().filter(|certificate| certificate.renewal_due).count();
+    let certificates = match due_count {
+        0 => Cell::badge("None due", Tone::Good),
+        _ => Cell::badge(format!("{due_count} to renew"), Tone::Warning),
+    };
 
-    let facts = [
-        ("Servers", servers),
-        ("Last scheduled backup", backup),
-        ("Expiring certificates", certificates),
-    ];
     let mode = if raw.two_person_mode { "Two-person" } else { "Standard" };
-    let mode = ("Mode", Cell::badge(mode, Tone::Neutral).to("/limits"));
-    facts.into_iter().map(|(label, cell)| (label, cell.to("/cluster"))).chain([mode]).collect()
+    vec![
+        ("Servers", servers.to("/cluster")),
+        ("Last scheduled backup", backup.to("/cluster")),
+        ("Expiring certificates", certificates.to("/cluster")),
+        ("Mode", Cell::badge(mode, Tone::Neutral).to("/limits")),
+    ]
 }
 
 pub(super) async fn show(
@@ -309,15 +345,17 @@ pub(super) async fn show(
     let is_unavailable = status.exit() == Exit::Unavailable;
     if !is_unavailable {
         if frame.reads_devices {
-            attention = portal.attention(&person).await?;
+            attention = portal.count_attention(&person).await?;
             let counts = portal.counts(&person, v1::RunReportRequest::default()).await?;
-            compliance = Some(portal.compliance(&person, counts, frame.now_ms).await?);
+            compliance = Some(portal.build_compliance_card(&person, counts, frame.now_ms).await?);
 
-            // A directory's computers are in no device group.
+            // The computers of a directory belong to no device group, so only a user who may read
+            // all devices sees their numbers.
             let syncs = if portal.reads_all_devices(&person)? { raw.syncs.as_slice() } else { &[] };
             let sources = SourceComputers::list(syncs, sees_servers);
-            keys = (counts.with_key > 0 || !sources.is_empty())
-                .then_some(KeysCard { with_key: counts.with_key, sources });
+            if counts.with_key > 0 || !sources.is_empty() {
+                keys = Some(KeysCard { with_key: counts.with_key, sources });
+            }
         }
 
         if frame.may(Operation::ListDeletions) {
@@ -328,7 +366,8 @@ pub(super) async fn show(
         checklist = portal.checklist(&person, &frame, &raw, via_proxy, has_device).await?;
     }
 
-    let health = if sees_servers { health(&raw, &status, frame.now_ms) } else { Vec::new() };
+    let health =
+        if sees_servers { summarise_health(&raw, &status, frame.now_ms) } else { Vec::new() };
     let faults = sees_servers.then_some(FaultCard { faults: status.faults, shows_details: false });
     Ok(page(&HomePage {
         frame,

@@ -77,8 +77,8 @@ impl Page {
     }
 
     pub(super) fn facts<'a>(&mut self, facts: impl IntoIterator<Item = (&'a str, Cell)>) {
-        let facts = facts.into_iter().map(|(label, cell)| (label.to_owned(), cell));
-        self.blocks.push(Block::Facts(facts.collect()));
+        let facts = facts.into_iter().map(|(label, cell)| (label.to_owned(), cell)).collect();
+        self.blocks.push(Block::Facts(facts));
     }
 
     pub(super) fn faults(&mut self, card: FaultCard) {
@@ -100,13 +100,14 @@ impl Page {
             self.form(Form::filter(&path, &[Field::text("q", "Contains")], params));
         }
 
-        table.arrange(&path, params);
+        table.filter_and_sort(&path, params);
         if params.get("format") == "csv" {
+            // The fallback is unreachable, because `rsplit` always yields at least one part.
             let name = path.rsplit('/').next().unwrap_or_default();
             return Ok(csv_download(name, table.csv().into()));
         }
 
-        table.cut(&path, params)?;
+        table.cut_to_page(&path, params)?;
         self.table(table);
         Ok(self.into_response())
     }

@@ -133,26 +133,30 @@ pub fn router(portal: Portal) -> Router {
 
     let pages = if portal.self_service_only {
         let self_service =
-            Router::new().route("/", get(own::list)).merge(common()).route_layer(retry);
+            Router::new().route("/", get(own::list)).merge(common_routes()).route_layer(retry);
         let limiter = (Arc::<AddressRateLimiter>::default(), Arc::clone(&portal.counters));
-        self_service.merge(health()).layer(from_fn_with_state(limiter, client_address::rate_limit))
+        self_service
+            .merge(health_routes())
+            .layer(from_fn_with_state(limiter, client_address::rate_limit))
     } else {
         let editor: MethodRouter<Arc<Portal>> =
             get(policy::editor::open).post(policy::editor::submit).layer(retry.clone());
         let editor = editor.layer(DefaultBodyLimit::max(MAX_POLICY_FORM_BYTES));
 
-        let subject: MethodRouter<Arc<Portal>> =
+        let settings_form: MethodRouter<Arc<Portal>> =
             get(settings::show).post(settings::submit).layer(retry.clone());
-        let subject = subject.layer(DefaultBodyLimit::max(MAX_SETTINGS_FORM_BYTES));
+        let settings_form = settings_form.layer(DefaultBodyLimit::max(MAX_SETTINGS_FORM_BYTES));
 
         let menu = from_fn_with_state(Arc::clone(&portal), middleware::with_menu);
-        staff()
-            .merge(console())
-            .merge(common())
+
+        // The order matters: a layer applies only to the routes that were added before it.
+        staff_routes()
+            .merge(console_routes())
+            .merge(common_routes())
             .route_layer(retry.clone())
             .route(policy::EDITOR_PATH, editor)
-            .route(settings::SUBJECT_PATH, subject)
-            .merge(health())
+            .route(settings::SUBJECT_PATH, settings_form)
+            .merge(health_routes())
             .layer(menu)
             .merge(rest::routes().route_layer(retry))
     };
@@ -161,7 +165,7 @@ pub fn router(portal: Portal) -> Router {
 }
 
 /// Returns the routes for the help desk, auditors and administrators.
-fn staff() -> Router<Arc<Portal>> {
+fn staff_routes() -> Router<Arc<Portal>> {
     Router::new()
         .route("/", get(find::search))
         .route("/devices/{id}", get(devices::page))
@@ -181,7 +185,7 @@ fn staff() -> Router<Arc<Portal>> {
 }
 
 /// Returns the routes of the console.
-fn console() -> Router<Arc<Portal>> {
+fn console_routes() -> Router<Arc<Portal>> {
     let pages = [
         ("/home", get(home::show)),
         ("/devices", get(reports::devices)),
@@ -203,17 +207,22 @@ fn console() -> Router<Arc<Portal>> {
         ("/manual/{*path}", get(manual::show)),
         ("/actions/{name}", get(actions::form).post(actions::submit)),
     ];
-    pages.into_iter().fold(Router::new(), |router, (path, page)| router.route(path, page))
+
+    let mut router = Router::new();
+    for (path, page) in pages {
+        router = router.route(path, page);
+    }
+    router
 }
 
 /// Returns the routes for the health check and for the request with which a browser leaves an
 /// unhealthy server.
-fn health() -> Router<Arc<Portal>> {
+fn health_routes() -> Router<Arc<Portal>> {
     Router::new().route("/healthz", get(failover::health)).route("/failover", post(failover::leave))
 }
 
 /// Returns the routes that both ports serve: self-service keys, login and static assets.
-fn common() -> Router<Arc<Portal>> {
+fn common_routes() -> Router<Arc<Portal>> {
     Router::new()
         .route("/me", get(own::list))
         .route("/me/keys/{id}", post(own::disclose))

@@ -80,8 +80,9 @@ pub(super) async fn show(
 async fn with_manual<T: Send + 'static>(
     call: impl FnOnce(Manual) -> Result<T, ManualError> + Send + 'static,
 ) -> Result<T, ManualError> {
-    let read = move || io::Result::Ok(Manual::open(files::DIRECTORY).and_then(call));
-    BULKHEAD.run(READ_TIMEOUT, read).await?
+    BULKHEAD
+        .run(READ_TIMEOUT, move || io::Result::Ok(Manual::open(files::DIRECTORY).and_then(call)))
+        .await?
 }
 
 impl From<ManualError> for Failure {

@@ -1,7 +1,8 @@
 //! The browser's wording of the API's errors.
 //!
-//! Some of the API's messages name a command as the remedy, or a person by a permanent identity. A
-//! page shows the text that is listed here for the reason code instead. JSON keeps the API's text.
+//! Some of the API's messages do not suit a browser, because they suggest a command or name a
+//! person by a permanent identity. For those reason codes, a page shows the text that is listed
+//! here. JSON responses keep the API's text.
 
 /// The reason codes, each with its text.
 const MESSAGES: &[(&str, &str)] = &[

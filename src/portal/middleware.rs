@@ -27,8 +27,8 @@ const CSP: HeaderValue = HeaderValue::from_static(
 );
 /// Content type of the errors that axum's extractors produce.
 const ROUTER_ERROR_TYPE: &str = "text/plain; charset=utf-8";
-/// The paths that are served under any host name. Load balancers send their health checks to an
-/// address, and the page that names the portal's address needs the assets.
+/// The paths that are served under any host name. Load balancers send their health checks to an IP
+/// address instead of the portal's name. The error page for a wrong host name needs the assets.
 const PATHS_OF_ANY_HOST: [&str; 4] = [HEALTH_PATH, STYLE_PATH, SCRIPT_PATH, LOGO_PATH];
 const SECURITY_HEADERS: [(HeaderName, HeaderValue); 5] = [
     // One year. Without `includeSubDomains`, because other services may use names below this one.
@@ -63,7 +63,8 @@ pub(super) async fn wrap_request(
     }
 
     let is_exempt = PATHS_OF_ANY_HOST.contains(&request.uri().path());
-    let answered = match reject_request(&portal, request.headers()).filter(|_| !is_exempt) {
+    let rejection = if is_exempt { None } else { find_rejection(&portal, request.headers()) };
+    let result = match rejection {
         Some(failure) => Err(failure),
         None => tokio::time::timeout(limits::REQUEST_BODY_TIMEOUT, next.run(request))
             .await
@@ -73,9 +74,9 @@ pub(super) async fn wrap_request(
             }),
     };
 
-    let mut response = match answered {
-        Ok(response) => shown(response, json),
-        Err(failure) => failure.show(json, Frame::default()),
+    let mut response = match result {
+        Ok(response) => render_error(response, json),
+        Err(failure) => failure.render(json, Frame::default()),
     };
 
     let headers = response.headers_mut();
@@ -111,13 +112,14 @@ pub(super) async fn with_menu(
 }
 
 /// Renders any error response, whether a handler or the router produced it.
-fn shown(mut response: Response, json: bool) -> Response {
+fn render_error(mut response: Response, json: bool) -> Response {
     if let Some(failure) = response.extensions_mut().remove::<Failure>() {
-        let mut shown = failure.show(json, response.extensions_mut().remove().unwrap_or_default());
+        let frame: Frame = response.extensions_mut().remove().unwrap_or_default();
+        let mut error_response = failure.render(json, frame);
         for cookie in response.headers().get_all(SET_COOKIE) {
-            shown.headers_mut().append(SET_COOKIE, cookie.clone());
+            error_response.headers_mut().append(SET_COOKIE, cookie.clone());
         }
-        return shown;
+        return error_response;
     }
 
     let status = response.status();
@@ -130,32 +132,37 @@ fn shown(mut response: Response, json: bool) -> Response {
 
     let problem = status.canonical_reason().unwrap_or("it failed");
     let reason = problem.to_uppercase().replace([' ', '-'], "_");
-    let explanation = match json {
-        true => "the internal port lists the operations at /api/v1/openapi.json",
-        false => "there is no such page or form here",
+    let explanation = if json {
+        "the internal port lists the operations at /api/v1/openapi.json"
+    } else {
+        "there is no such page or form here"
     };
-    let mut rendered = Failure::new(status, &reason, format!("{problem}: {explanation}"))
-        .show(json, Frame::default());
+    let mut error_response = Failure::new(status, &reason, format!("{problem}: {explanation}"))
+        .render(json, Frame::default());
 
     // Keep the `Allow` header, which lists the supported methods.
-    let kept = response.headers().iter().filter(|(name, _)| *name == http::header::ALLOW);
-    rendered.headers_mut().extend(kept.map(|(name, value)| (name.clone(), value.clone())));
-    rendered
+    for methods in response.headers().get_all(http::header::ALLOW) {
+        error_response.headers_mut().append(http::header::ALLOW, methods.clone());
+    }
+    error_response
 }
 
 /// Returns an error for a request that must not be served: a prefetch, or a request for another
 /// host name.
-fn reject_request(portal: &Portal, headers: &HeaderMap) -> Option<Failure> {
+fn find_rejection(portal: &Portal, headers: &HeaderMap) -> Option<Failure> {
     let purpose = headers.get("sec-purpose").and_then(|purpose| purpose.to_str().ok());
     if purpose.is_some_and(|purpose| purpose.contains("prefetch")) {
-        // A search is audited, and a login can be completed only once.
+        // A prefetch could have effects that the user did not ask for: a search is audited, and a
+        // login can be completed only once.
         let message = "prefetching is not supported";
         return Some(Failure::new(StatusCode::SERVICE_UNAVAILABLE, "PREFETCH", message));
     }
 
-    is_other_host(&portal.url, headers).then(|| {
+    if is_other_host(&portal.url, headers) {
         let message = format!("this portal has one address: {}", portal.url);
         let failure = Failure::new(StatusCode::MISDIRECTED_REQUEST, "OTHER_HOST", message);
-        Failure { next: NextAction::Relocate(portal.url.clone()), ..failure }
-    })
+        return Some(Failure { next: NextAction::Relocate(portal.url.clone()), ..failure });
+    }
+
+    None
 }

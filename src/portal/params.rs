@@ -37,10 +37,13 @@ impl Params {
 
     /// Returns the items of all values with this name. Commas or spaces separate the items.
     pub(super) fn list(&self, name: &str) -> Vec<String> {
-        let values = self.0.iter().filter(|(key, _)| key == name);
-        let items =
-            values.flat_map(|(_, value)| value.split([',', ' '])).filter(|item| !item.is_empty());
-        items.map(str::to_owned).collect()
+        self.0
+            .iter()
+            .filter(|(key, _)| key == name)
+            .flat_map(|(_, value)| value.split([',', ' ']))
+            .filter(|item| !item.is_empty())
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Parses a whole number. An empty value is 0.
@@ -72,12 +75,14 @@ impl Params {
         }
 
         let time = parse_time(self.get(name)).map_err(|problem| FieldError::new(name, problem))?;
+
+        // 0 stands for an empty value, so a time at or before the epoch becomes 1.
         Ok(u64::try_from(time.as_millisecond()).unwrap_or(0).max(1))
     }
 
-    /// Returns the number of the API's enum value that is named like `non-compliant`. An empty
-    /// value is 0.
-    pub(super) fn named<E: Into<i32>>(
+    /// Parses a value such as `non-compliant` as a variant of one of the API's enums, whose names
+    /// start with `prefix`, and returns the variant's number. An empty value is 0.
+    pub(super) fn parse_enum<E: Into<i32>>(
         &self,
         name: &'static str,
         prefix: &str,
@@ -88,15 +93,16 @@ impl Params {
         }
 
         let value = self.get(name).to_ascii_uppercase().replace('-', "_");
-        let unknown = || FieldError::new(name, "must be one of the named values");
-        parse(&format!("{prefix}_{value}")).map(Into::into).ok_or_else(unknown)
+        parse(&format!("{prefix}_{value}"))
+            .map(Into::into)
+            .ok_or_else(|| FieldError::new(name, "must be one of the named values"))
     }
 
     /// Returns a copy in which `value` replaces every value with this name.
     pub(super) fn with(&self, name: &str, value: impl ToString) -> Self {
-        let mut changed = self.without(&[name]);
-        changed.0.push((name.to_owned(), value.to_string()));
-        changed
+        let mut copy = self.without(&[name]);
+        copy.0.push((name.to_owned(), value.to_string()));
+        copy
     }
 
     /// Returns a copy without the values with these names.
@@ -107,11 +113,9 @@ impl Params {
     /// Returns the URL of `path` with the values that are not empty. The confirmation of an earlier
     /// action (`done`) is left out, so that it is shown only once.
     pub(super) fn url(&self, path: &str) -> String {
-        let set = self.0.iter().filter(|(name, value)| !value.is_empty() && name != "done");
-        match form_urlencoded::Serializer::new(String::new()).extend_pairs(set).finish() {
-            query if query.is_empty() => path.to_owned(),
-            query => format!("{path}?{query}"),
-        }
+        let pairs = self.0.iter().filter(|(name, value)| !value.is_empty() && name != "done");
+        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
+        if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") }
     }
 }
 

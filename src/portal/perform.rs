@@ -41,8 +41,15 @@ impl From<bool> for Outcome {
     }
 }
 
-/// Returns the id of the request that a form makes for one of its devices, so that a form that is
-/// sent again repeats the same requests.
+/// What is decided about an exemption.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Decision {
+    Approve,
+    Deny,
+}
+
+/// Derives the request id for one device of a form from the ids of both. The result is
+/// deterministic, so a form that is sent again repeats the same requests.
 pub(super) fn request_id_for(form_id: &str, device: &str) -> String {
     let [form, device] =
         [form_id, device].map(|id| uuid::Uuid::try_parse(id).unwrap_or_default().as_u128());
@@ -99,7 +106,7 @@ impl Call<'_> {
     }
 
     pub(super) async fn exempt_device(&self) -> Result<bool, Failure> {
-        self.decide_exemption(None, self.device_id(), true).await
+        self.decide_exemption(None, self.device_id(), Decision::Approve).await
     }
 
     pub(super) async fn request_exemption(&self) -> Result<bool, Failure> {
@@ -142,9 +149,10 @@ impl Call<'_> {
 
     pub(super) async fn merge(&self) -> Result<bool, Failure> {
         let old_device_id = self.device_id();
-        let new_device_id = self.merge_target(self.device).await?;
-        Ok(send!(self, MergeDeviceRequest { old_device_id, new_device_id, automatic: false })
-            .changed)
+        let new_device_id = self.require_merge_target(self.device).await?;
+        let response =
+            send!(self, MergeDeviceRequest { old_device_id, new_device_id, automatic: false });
+        Ok(response.changed)
     }
 
     pub(super) async fn unmerge(&self) -> Result<bool, Failure> {
@@ -173,11 +181,11 @@ impl Call<'_> {
     }
 
     pub(super) async fn approve_exemption(&self) -> Result<bool, Failure> {
-        self.decide_exemption(self.user()?, self.form.text("device_id"), true).await
+        self.decide_exemption(self.user()?, self.form.text("device_id"), Decision::Approve).await
     }
 
     pub(super) async fn deny_exemption(&self) -> Result<bool, Failure> {
-        self.decide_exemption(self.user()?, self.form.text("device_id"), false).await
+        self.decide_exemption(self.user()?, self.form.text("device_id"), Decision::Deny).await
     }
 
     pub(super) async fn set_quotas(&self) -> Result<bool, Failure> {
@@ -258,17 +266,20 @@ impl Call<'_> {
         Ok(candidates)
     }
 
-    /// Returns the id of the device that was chosen in the field `into`. A name only leads to the
-    /// choice, because any device can report it, and that device's groups would get imported keys.
-    async fn merge_target(&self, old: &str) -> Result<String, Failure> {
+    /// Returns the device id in the field `into`. If the field has a name instead, this fails so
+    /// that the user chooses among the matches. A name is not enough, because any device can report
+    /// any name, and the merge would give that device's groups access to imported keys.
+    async fn require_merge_target(&self, old: &str) -> Result<String, Failure> {
         let search = self.form.text("into");
         if uuid::Uuid::try_parse(&search).is_ok() {
             return Ok(search);
         }
 
-        let problem = match self.merge_candidates(old).await?.as_slice() {
-            [] => "no other device has this name or serial number",
-            _ => "any device can report this name, so check the matches and choose one",
+        let candidates = self.merge_candidates(old).await?;
+        let problem = if candidates.is_empty() {
+            "no other device has this name or serial number"
+        } else {
+            "any device can report this name, so check the matches and choose one"
         };
         Err(FieldError::new("into", problem).into())
     }
@@ -277,15 +288,17 @@ impl Call<'_> {
         &self,
         user: Option<v1::User>,
         device_id: String,
-        approve: bool,
+        decision: Decision,
     ) -> Result<bool, Failure> {
+        let approve = decision == Decision::Approve;
         let volume_id = self.form.text("volume_id");
         let reason = self.form.text("reason");
         let days = self.form.number("days")?;
-        // A form that does not state what it has seen replaces no decision.
+        // `seen` identifies the decision that the form showed. A missing value becomes 1 instead of
+        // 0, so that such a form cannot replace an existing decision.
         let seen_sequence = self.form.number::<u64>("seen")?.max(1);
 
-        Ok(send!(
+        let response = send!(
             self,
             DecideExemptionRequest {
                 user,
@@ -296,13 +309,14 @@ impl Call<'_> {
                 reason,
                 seen_sequence
             }
-        )
-        .changed)
+        );
+        Ok(response.changed)
     }
 
-    /// Issues an enrolment token, and returns its set-up file. The token has the id of the form,
-    /// so the servers refuse a second submission. The secret exists only in the first response.
-    /// While the token is pending, a second submission replaces it instead.
+    /// Issues an enrolment token, and returns its set-up file. The token's id is the form's request
+    /// id, so the servers refuse a second submission of the form, and the secret exists only in the
+    /// first response. As an exception, a second submission replaces a token that still awaits
+    /// approval.
     pub(super) async fn issue_token(&self) -> Result<Outcome, Failure> {
         let name = self.form.text("group");
         let count = self.form.number("count")?;
@@ -315,14 +329,14 @@ impl Call<'_> {
             group: Some(v1::TokenGroup { name, count }),
         };
 
-        let (servers, is_pending) =
-            match self.portal.call(self.person, request).await.map_err(Failure::from) {
-                Ok(issued) => (issued.servers, false),
-                Err(failure) => match failure.detail.as_deref() {
-                    Some(Detail::PendingToken(servers)) => (servers.to_vec(), true),
-                    _ => return Err(failure),
-                },
-            };
+        let result = self.portal.call(self.person, request).await.map_err(Failure::from);
+        let (servers, is_pending) = match result {
+            Ok(response) => (response.servers, false),
+            Err(failure) => match failure.detail.as_deref() {
+                Some(Detail::PendingToken(servers)) => (servers.to_vec(), true),
+                _ => return Err(failure),
+            },
+        };
 
         let file = Box::new(SetupFile::new(token, &self.portal.authorities.node(), &servers)?);
         Ok(Outcome::SetupFile { file, is_pending })

@@ -15,7 +15,7 @@ use tonic_types::StatusExt as _;
 
 use super::Portal;
 use super::layout::frame::Frame;
-use super::words::Translation;
+use super::words::Language;
 
 /// `Cache-Control` value for static assets. It limits how long a browser keeps a stylesheet or
 /// script that a newer server may have changed.
@@ -68,8 +68,8 @@ pub(super) struct Retry {
     pub(super) target: String,
     /// Names and values of the submitted form's fields, to be resent; `None` for a GET request.
     pub(super) fields: Option<Vec<(String, String)>>,
-    /// Language tag and translated texts of the retry page.
-    pub(super) language: &'static (&'static str, Translation),
+    /// The language of the retry page.
+    pub(super) language: &'static Language,
     /// Whether the retry page links to the reports, which work without a quorum.
     pub(super) links_reports: bool,
 }
@@ -84,7 +84,7 @@ pub(super) struct Failure {
     pub(super) message: String,
     pub(super) retry_after_s: Option<u64>,
     pub(super) next: NextAction,
-    /// The values from which a page words the error in its own terms.
+    /// The error's structured values, from which a page can build its own wording.
     pub(super) detail: Option<Box<Detail>>,
 }
 
@@ -93,7 +93,8 @@ pub(super) struct Failure {
 pub(super) enum Detail {
     /// A field of the request is invalid.
     Field(FieldError),
-    /// The user may not perform `action`, which may come with the `requirement` that is not met.
+    /// The user may not perform `action`. `requirement` names the unmet requirement, if the API
+    /// states one.
     Forbidden { action: String, requirement: Option<String> },
     /// The change is pending, and has discarded another pending change.
     Replaced,
@@ -102,16 +103,17 @@ pub(super) enum Detail {
 }
 
 impl Detail {
-    fn of(status: &Status) -> Option<Self> {
+    fn from_status(status: &Status) -> Option<Self> {
         if status.code() == Code::PermissionDenied {
             let mut metadata = status.get_details_error_info()?.metadata;
             let action = metadata.remove("action")?;
             return Some(Self::Forbidden { action, requirement: metadata.remove("requirement") });
         }
 
-        let info = status.get_details_error_info();
-        if info.is_some_and(|info| info.metadata.get("replaced").is_some_and(|ids| !ids.is_empty()))
-        {
+        let has_replaced = status
+            .get_details_error_info()
+            .is_some_and(|info| info.metadata.get("replaced").is_some_and(|ids| !ids.is_empty()));
+        if has_replaced {
             return Some(Self::Replaced);
         }
 
@@ -146,7 +148,7 @@ struct ResendPage<'a> {
 
 impl ResendPage<'_> {
     fn t<'a>(&self, english: &'a str) -> &'a str {
-        super::phrases::translate(self.retry.language.0, english)
+        super::phrases::translate(self.retry.language.tag, english)
     }
 }
 
@@ -203,7 +205,7 @@ impl Failure {
         Self::log_in(next, "Your last login was not completed.")
     }
 
-    /// Returns the advice that the page shows folded; empty if there is none.
+    /// Returns the advice that the page shows in a collapsed section; empty if there is none.
     fn advice(&self) -> &str {
         if let NextAction::OfferLogin { advice, .. } = &self.next { advice } else { "" }
     }
@@ -213,7 +215,7 @@ impl Failure {
         if let NextAction::Reenter(fields) = &self.next { fields } else { &[] }
     }
 
-    /// Returns false for a page that only confirms, or that leads to the login.
+    /// Returns false for a page that only confirms a success or leads to the login.
     fn is_error(&self) -> bool {
         !self.status.is_success()
             && !matches!(self.next, NextAction::RefreshLogin(_) | NextAction::OfferLogin { .. })
@@ -246,20 +248,20 @@ impl Failure {
             return;
         };
 
-        let who_grants = match actor {
-            _ if !self.has_reason(ErrorReason::RoleMissing) => "",
-            Actor::Oidc(_) => {
-                ". An administrator can grant it to you, or to one of your groups. After a change \
-                 of your groups, log out and in again."
-            }
-            _ => ". An administrator can grant it to you.",
+        let who_grants = if !self.has_reason(ErrorReason::RoleMissing) {
+            ""
+        } else if matches!(actor, Actor::Oidc(_)) {
+            ". An administrator can grant it to you, or to one of your groups. After a change \
+             of your groups, log out and in again."
+        } else {
+            ". An administrator can grant it to you."
         };
 
         let requirement = requirement.as_ref().map(|text| format!(": {text}")).unwrap_or_default();
         self.message = format!("You may not {action}{requirement}{who_grants}");
     }
 
-    fn html(&self, frame: Frame) -> Response {
+    fn render_html(&self, frame: Frame) -> Response {
         let (next, link) = match &self.next {
             NextAction::LogInAndResend(retry) => return page(&ResendPage { failure: self, retry }),
             NextAction::Retry(retry) => return page(&RetryPage { frame, failure: self, retry }),
@@ -280,18 +282,19 @@ impl Failure {
     }
 
     /// Renders the error as JSON, or as a page with the user's menu if the user is known.
-    pub(super) fn show(&self, json: bool, frame: Frame) -> Response {
-        if let (NextAction::RedirectToLogin(path), false) = (&self.next, json) {
+    pub(super) fn render(&self, json: bool, frame: Frame) -> Response {
+        if !json && let NextAction::RedirectToLogin(path) = &self.next {
             return Redirect::to(&login_url(path)).into_response();
         }
 
         let mut response = if json {
             super::problem::render(self.status, &self.reason, &self.message, self.invalid_field())
         } else {
-            self.html(frame)
+            self.render_html(frame)
         };
 
-        if let (NextAction::RefreshLogin(path), false) = (&self.next, json)
+        if !json
+            && let NextAction::RefreshLogin(path) = &self.next
             && let Ok(refresh) = HeaderValue::try_from(format!("0;url={}", login_url(path)))
         {
             response.headers_mut().insert("refresh", refresh);
@@ -305,28 +308,38 @@ impl Failure {
     }
 }
 
+/// Returns the HTTP status for a call that the API has refused with this gRPC code.
+fn http_status(code: Code, refusal: &Refusal) -> StatusCode {
+    if code == Code::Unauthenticated {
+        return StatusCode::UNAUTHORIZED;
+    }
+    // A server that has not yet joined the cluster may already be among the portal's addresses.
+    // Report it as unavailable, because another server can answer.
+    if refusal.has_reason(ErrorReason::ClusterNotInitialised) {
+        return StatusCode::SERVICE_UNAVAILABLE;
+    }
+
+    match refusal.kind {
+        ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        ErrorKind::NotFound => StatusCode::NOT_FOUND,
+        ErrorKind::Denied => StatusCode::FORBIDDEN,
+        ErrorKind::Conflict => StatusCode::CONFLICT,
+        ErrorKind::Invalid => StatusCode::BAD_REQUEST,
+        ErrorKind::Exhausted => StatusCode::TOO_MANY_REQUESTS,
+        ErrorKind::Integrity | ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
         let refusal = Refusal::from_status(&status);
-        let code = match refusal.kind {
-            _ if status.code() == Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-            // A server that is waiting to be added may already be among the portal's addresses.
-            _ if refusal.has_reason(ErrorReason::ClusterNotInitialised) => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
-            ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-            ErrorKind::NotFound => StatusCode::NOT_FOUND,
-            ErrorKind::Denied => StatusCode::FORBIDDEN,
-            ErrorKind::Conflict => StatusCode::CONFLICT,
-            ErrorKind::Invalid => StatusCode::BAD_REQUEST,
-            ErrorKind::Exhausted => StatusCode::TOO_MANY_REQUESTS,
-            ErrorKind::Integrity | ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
-        };
+        let code = http_status(status.code(), &refusal);
 
         let retry_after_s = refusal.retry_after.map(|after| after.as_secs().max(1));
-        let mut detail = match refusal.servers.is_empty() {
-            true => Detail::of(&status).map(Box::new),
-            false => Some(Box::new(Detail::PendingToken(refusal.servers))),
+        let mut detail = if refusal.servers.is_empty() {
+            Detail::from_status(&status).map(Box::new)
+        } else {
+            Some(Box::new(Detail::PendingToken(refusal.servers)))
         };
         if let Some(Detail::Field(error)) = detail.as_deref_mut()
             && let Some(text) = super::messages::for_browser(&refusal.reason)
@@ -383,16 +396,20 @@ pub(super) async fn style(State(portal): State<Arc<Portal>>) -> Response {
 }
 
 pub(super) async fn script() -> Response {
-    // Comments and indentation would count towards the size limit of every page. No string in the
-    // script spans lines.
-    let lines = include_str!("assets/portal.js").lines().map(str::trim_start);
-    let code: Vec<&str> = lines.filter(|line| !line.starts_with("//")).collect();
+    // Strip comments and indentation, which would count towards the size limit of every page. This
+    // is safe because no string in the script spans several lines.
+    let code: Vec<&str> = include_str!("assets/portal.js")
+        .lines()
+        .map(str::trim_start)
+        .filter(|line| !line.starts_with("//"))
+        .collect();
     let script = Bytes::from(code.join("\n"));
     asset(HeaderValue::from_static("text/javascript; charset=utf-8"), script)
 }
 
 pub(super) async fn logo(State(portal): State<Arc<Portal>>) -> Response {
-    // One administrator can set an SVG file, which must not open as a page under the portal's name.
+    // A single administrator can upload an SVG logo, and SVG can contain scripts. Serve it as an
+    // attachment, so that a browser never opens it as a page of the portal's origin.
     let download = [(http::header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"))];
     (download, asset(portal.branding.kind.clone(), portal.branding.logo.clone())).into_response()
 }

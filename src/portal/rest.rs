@@ -60,9 +60,13 @@ struct Time(String);
 
 impl Time {
     /// Converts milliseconds since the Unix epoch, of which 0 means never.
-    fn of(ms: u64) -> Option<Self> {
+    fn from_millis(ms: u64) -> Option<Self> {
+        if ms == 0 {
+            return None;
+        }
+
         let time = jiff::Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok()?;
-        (ms != 0).then(|| Self(format!("{time:.3}")))
+        Some(Self(format!("{time:.3}")))
     }
 }
 

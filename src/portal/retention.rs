@@ -23,41 +23,49 @@ pub(super) const PATH: &str = "/destruction";
 /// Maximum number of rows on Home.
 const MAX_HOME_ROWS: usize = 5;
 
-/// Lists the waiting changes first, so that the deletion of many devices does not hide them.
-fn table(
+/// Builds the table of the waiting changes and the scheduled deletions. The changes come first, so
+/// that a long list of device deletions does not hide them.
+fn build_table(
     changes: &[v1::PendingChange],
     mut deletions: Vec<v1::ScheduledDeletion>,
     frame: &Frame,
 ) -> Table {
-    let change_row = |change: &v1::PendingChange| {
-        let cancel =
-            frame.action(Action::CHANGE_CANCEL, [("number", &change.change_id.to_string())]);
-        Row::new([
-            Cell::lines([sentence(&change.title)].into_iter().chain(changes::lines(change))),
-            Cell::person(&change.proposer_name, &change.proposed_by),
-            frame.ago(change.effective_at_ms),
-        ])
-        .action(cancel.map(|link| Link::new("Cancel", link.href)))
-    };
-
-    let deletion_row = |deletion: &v1::ScheduledDeletion| {
-        let authors: Vec<_> =
-            deletion.administrators.iter().map(|admin| frame.name(admin)).collect();
-        let cancel = frame.action(Action::DELETION_CANCEL, [("device", &deletion.device_id)]);
-        let title = format!("Delete the device {} and its keys", deletion.host_name);
-        Row::new([
-            Cell::device(&title, &deletion.device_id),
-            Cell::text(authors.join(", ")),
-            frame.ago(deletion.due_at_ms),
-        ])
-        .action(cancel.map(|link| Link::new("Cancel", link.href)))
-    };
-
     deletions.sort_by_key(|deletion| deletion.due_at_ms);
-    let waiting = changes.iter().filter(|change| !change.needs_approval).map(change_row);
-    let rows = waiting.chain(deletions.iter().map(deletion_row));
+    let rows = changes
+        .iter()
+        .filter(|change| !change.needs_approval)
+        .map(|change| change_row(change, frame))
+        .chain(deletions.iter().map(|deletion| deletion_row(deletion, frame)));
     Table::new("List of scheduled deletions", ["What", "Ordered by", "Due"], rows)
         .or_else("No deletion, erasure or shorter retention is scheduled.")
+}
+
+/// Returns the row of a change that takes effect after its waiting time.
+fn change_row(change: &v1::PendingChange, frame: &Frame) -> Row {
+    let cancel = frame
+        .action(Action::CHANGE_CANCEL, [("number", &change.change_id.to_string())])
+        .map(|link| Link::new("Cancel", link.href));
+    Row::new([
+        Cell::lines([sentence(&change.title)].into_iter().chain(changes::lines(change))),
+        Cell::person(&change.proposer_name, &change.proposed_by),
+        frame.ago(change.effective_at_ms),
+    ])
+    .action(cancel)
+}
+
+/// Returns the row of a device whose deletion is scheduled.
+fn deletion_row(deletion: &v1::ScheduledDeletion, frame: &Frame) -> Row {
+    let authors: Vec<_> = deletion.administrators.iter().map(|admin| frame.name(admin)).collect();
+    let cancel = frame
+        .action(Action::DELETION_CANCEL, [("device", &deletion.device_id)])
+        .map(|link| Link::new("Cancel", link.href));
+    let title = format!("Delete the device {} and its keys", deletion.host_name);
+    Row::new([
+        Cell::device(&title, &deletion.device_id),
+        Cell::text(authors.join(", ")),
+        frame.ago(deletion.due_at_ms),
+    ])
+    .action(cancel)
 }
 
 /// Returns the administrators who ordered the deletions, each with the time of the order.
@@ -80,7 +88,8 @@ impl Portal {
         let mut frame = frame.clone();
         self.add_names(&mut frame, authors(&response.deletions))?;
 
-        let mut table = table(&self.pending_changes(person).await?, response.deletions, &frame);
+        let changes = self.pending_changes(person).await?;
+        let mut table = build_table(&changes, response.deletions, &frame);
         let count = table.rows.len();
         if count > MAX_HOME_ROWS {
             let more = if response.next_page_token.is_empty() { "" } else { " and more" };
@@ -103,7 +112,7 @@ pub(super) async fn show(
     let mut frame = portal.frame(&person)?;
     portal.add_names(&mut frame, authors(&deletions))?;
 
-    let table = table(&changes, deletions, &frame);
+    let table = build_table(&changes, deletions, &frame);
     let intro =
         "Any administrator can cancel these until they are due. Then they cannot be undone.";
     Page::new(frame, "Scheduled deletions", intro).list(table, &params)

@@ -64,8 +64,8 @@ pub(super) struct Translation {
 }
 
 impl Translation {
-    /// Returns the name of a key's drive: its drive letter or mount point, if that is known.
-    /// Otherwise a data drive has the start of its LUKS UUID, which some boot prompts show.
+    /// Returns the name of a key's drive, with its drive letter or mount point if that is known.
+    /// Otherwise a data drive is named by the start of its LUKS UUID, which some boot prompts show.
     pub(super) fn drive_label(&self, key: &KeyView) -> String {
         match (key.volume_kind == VolumeKind::OperatingSystem, key.mount_point.as_str()) {
             (true, name) => format!("{} {name}", self.system_drive).trim_end().to_owned(),
@@ -76,16 +76,18 @@ impl Translation {
 
     /// Returns the words that tell a user whether to choose this key.
     pub(super) fn key_label(&self, key: &KeyView) -> String {
+        let is_verified = key.verified_at_ms != 0;
         if key.is_not_on_volume() {
             self.not_on_volume.clone()
         } else if key.is_superseded() {
             self.superseded.clone()
         } else if key.device_shared {
-            // The digits let the user tell the keys of one drive apart.
+            // A shared device has several keys for one drive, so show the first digits of the id to
+            // tell them apart.
             format!("{}: {}", key.protector_id.get(..8).unwrap_or_default(), self.one_of_several)
         } else if key.volume_gone {
             self.volume_gone.clone()
-        } else if key.verified_at_ms == 0 {
+        } else if !is_verified {
             self.newest.clone()
         } else {
             format!(
@@ -98,27 +100,35 @@ impl Translation {
     }
 }
 
-static LANGUAGES: LazyLock<Vec<(&str, Translation)>> = LazyLock::new(|| {
-    let read = |(tag, text)| Some((tag, toml::from_str(text).ok()?));
-    FILES.into_iter().filter_map(read).collect()
-});
-static NONE: LazyLock<(&str, Translation)> = LazyLock::new(Default::default);
-
-/// Returns the first supported language in `Accept-Language` with its tag, or English. Browsers
-/// list their preferred language first.
-pub(super) fn words(headers: &HeaderMap) -> &'static (&'static str, Translation) {
-    let accepted = headers.get(ACCEPT_LANGUAGE).and_then(|accepted| accepted.to_str().ok());
-    let tags = accepted.unwrap_or_default().split(',');
-    let mut tags = tags.filter_map(|tag| tag.trim().split(['-', ';']).next());
-
-    let language = tags.find_map(|tag| {
-        LANGUAGES.iter().find(|(supported, _)| tag.eq_ignore_ascii_case(supported))
-    });
-    language.unwrap_or_else(english)
+/// A supported language.
+#[derive(Debug, Default)]
+pub(super) struct Language {
+    /// The language tag, such as `en`.
+    pub(super) tag: &'static str,
+    pub(super) words: Translation,
 }
 
-/// Returns the English texts, with their language tag.
-fn english() -> &'static (&'static str, Translation) {
+static LANGUAGES: LazyLock<Vec<Language>> = LazyLock::new(|| {
+    FILES
+        .into_iter()
+        .filter_map(|(tag, text)| Some(Language { tag, words: toml::from_str(text).ok()? }))
+        .collect()
+});
+static NONE: LazyLock<Language> = LazyLock::new(Default::default);
+
+/// Returns the first supported language in `Accept-Language`, or English. Browsers list their
+/// preferred language first.
+pub(super) fn words(headers: &HeaderMap) -> &'static Language {
+    let header =
+        headers.get(ACCEPT_LANGUAGE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    header
+        .split(',')
+        .filter_map(|tag| tag.trim().split(['-', ';']).next())
+        .find_map(|tag| LANGUAGES.iter().find(|language| tag.eq_ignore_ascii_case(language.tag)))
+        .unwrap_or_else(english)
+}
+
+fn english() -> &'static Language {
     LANGUAGES.first().unwrap_or(&NONE)
 }
 
@@ -132,7 +142,7 @@ mod tests {
         use holdfast_core::domain::{ProtectorKind, RecoveryKey};
         // The letters that differ between the layout `us` and `fr`, `be` or `de` in xkb-data.
         for letter in ['A', 'Q', 'Z', 'W', 'M', 'Y'] {
-            for (tag, words) in LANGUAGES.iter() {
+            for Language { tag, words } in LANGUAGES.iter() {
                 let mut named = words.keyboard.split(|c: char| !c.is_ascii_alphabetic());
                 assert!(named.any(|word| word == letter.to_string()), "{tag}: {letter}");
             }
@@ -146,15 +156,14 @@ mod tests {
     #[test]
     fn every_language_is_complete_and_chosen_by_accept_language() {
         assert_eq!(LANGUAGES.len(), FILES.len());
-        for (tag, translation) in LANGUAGES.iter() {
-            let is_complete =
-                REASONS.iter().all(|reason| translation.reasons.contains_key(reason.code));
-            assert!(is_complete && translation.reasons.len() == REASONS.len(), "{tag}");
+        for Language { tag, words } in LANGUAGES.iter() {
+            let is_complete = REASONS.iter().all(|reason| words.reasons.contains_key(reason.code));
+            assert!(is_complete && words.reasons.len() == REASONS.len(), "{tag}");
         }
 
         let chosen = |accepted: &'static str| {
             let header = (ACCEPT_LANGUAGE, http::HeaderValue::from_static(accepted));
-            words(&[header].into_iter().collect()).0
+            words(&[header].into_iter().collect()).tag
         };
         for (accepted, tag) in
             [("ko-KR,ko;q=0.9,en;q=0.8", "ko"), ("pt, de;q=0.5", "de"), ("*", "en"), ("", "en")]

@@ -77,26 +77,20 @@ impl PendingLogin {
 }
 
 /// Returns the redirect that begins the login again.
-fn restart(again: bool, to: &str) -> Response {
-    let to: String = form_urlencoded::byte_serialize(to.as_bytes()).collect();
-    Redirect::to(&format!("/login?again={again}&to={to}")).into_response()
+fn restart(query: &LoginQuery) -> Response {
+    let to: String = form_urlencoded::byte_serialize(query.to.as_bytes()).collect();
+    Redirect::to(&format!("/login?again={}&to={to}", query.again)).into_response()
 }
 
 impl Portal {
     /// Returns the OIDC provider and its discovery metadata.
-    async fn provider(&self, to: &str) -> Result<(&Provider, Metadata), Failure> {
-        let off = || {
-            let message = "This portal has no identity provider: create a login link with your \
-                 certificate, and open it.";
-            Failure::new(StatusCode::UNAUTHORIZED, "OIDC_OFF", message)
-        };
-
-        let provider = self.provider.as_ref().ok_or_else(off)?;
+    async fn fetch_provider(&self, to: &str) -> Result<(&Provider, Metadata), Failure> {
+        let provider = self.provider.as_ref().ok_or_else(no_provider)?;
         let metadata = provider.tokens.provider().await.ok_or_else(|| provider_unreachable(to))?;
         Ok((provider, metadata))
     }
 
-    fn login<'a>(
+    fn build_login<'a>(
         &self,
         secret: LoginSecret,
         provider: &'a Provider,
@@ -112,8 +106,12 @@ impl Portal {
         }
     }
 
-    /// Returns the session `key`, if the provider can renew it. That needs a role.
-    async fn renewable(&self, key: Option<&SessionKey>) -> Result<Option<LoggedIn>, Failure> {
+    /// Returns the session with this `key`, if it can be renewed at the provider. Only a session
+    /// that has a role and is not from a user certificate can be renewed.
+    async fn renewable_session(
+        &self,
+        key: Option<&SessionKey>,
+    ) -> Result<Option<LoggedIn>, Failure> {
         let Some(key) = key else { return Ok(None) };
         let session = self.backend.session(key).await?;
         Ok(session.filter(|session| {
@@ -121,8 +119,8 @@ impl Portal {
         }))
     }
 
-    /// Starts or renews the session of a login. The inner error means that the person's
-    /// authentication at the provider is not proven to be recent enough for either.
+    /// Starts or renews the session of a login. The inner error means that the provider has not
+    /// proved the person's authentication to be recent enough for a new session or for a renewal.
     async fn store_session(
         &self,
         login: &Login<'_>,
@@ -131,22 +129,24 @@ impl Portal {
         remote: SocketAddr,
     ) -> Result<Result<SessionKey, LoginError>, Failure> {
         let now = self.backend.now();
-        let previous = self.renewable(known_key.as_ref()).await?;
+        let previous = self.renewable_session(known_key.as_ref()).await?;
 
-        let mut checked = login.caller(provider_login, now);
-        if let Ok(caller) = checked {
+        let mut verdict = login.caller(provider_login, now);
+        if let Ok(caller) = verdict {
             let caller = self.backend.resolve_groups(caller.with_address(remote))?;
             if !caller.has_access() {
                 self.backend.record_login(&caller).await?;
             }
-            checked = check_access(caller);
+            verdict = check_access(caller);
         }
 
-        let caller = match checked {
+        let caller = match verdict {
             Ok(caller) => self.caller_at_port(caller, remote),
             Err(rejection) => {
-                // A person who has lost all roles must not keep them in the old session, unless
-                // their own change of the login may be the cause. That session is not renewed.
+                // End the old session, so that a person who has lost all roles does not keep them
+                // there. The exception is a person who has changed the login settings, because that
+                // change may be the cause of the rejection. Their session is kept, but is not
+                // renewed.
                 let actor = rejection.subject.clone().map(Actor::Oidc);
                 if let (Some(key), Some(previous)) = (&known_key, &previous)
                     && actor.as_ref() == Some(previous.caller.actor())
@@ -160,19 +160,32 @@ impl Portal {
             }
         };
 
+        // A recent authentication starts a session. An older one may still suffice to renew the
+        // existing session.
         let Err(too_old) = login.check_age(provider_login, LoginKind::New, now) else {
-            return Ok(Ok(self.backend.keep_session(&caller, known_key).await?));
+            let key = self.backend.keep_session(&caller, known_key).await?;
+            return Ok(Ok(key));
         };
 
-        if let Some(key) = known_key.filter(|_| previous.is_some())
+        if previous.is_some()
+            && let Some(key) = known_key
             && login.check_age(provider_login, LoginKind::Renewal, now).is_ok()
-            && self.backend.renew_session(&caller, &key).await?
         {
-            return Ok(Ok(key));
+            let is_renewed = self.backend.renew_session(&caller, &key).await?;
+            if is_renewed {
+                return Ok(Ok(key));
+            }
         }
 
         Ok(Err(too_old))
     }
+}
+
+/// Returns the 401 error page for a portal without an OIDC provider.
+fn no_provider() -> Failure {
+    let message = "This portal has no identity provider: create a login link with your \
+                   certificate, and open it.";
+    Failure::new(StatusCode::UNAUTHORIZED, "OIDC_OFF", message)
 }
 
 /// Returns the 503 error page for an unreachable OIDC provider.
@@ -184,9 +197,9 @@ fn provider_unreachable(to: &str) -> Failure {
     Failure { next: NextAction::LogIn(to.to_owned()), ..failure }
 }
 
-fn failed(error: &LoginError, to: &str) -> Failure {
-    let refused = matches!(error, LoginError::Refused(_));
-    if !refused {
+fn report_failure(error: &LoginError, to: &str) -> Failure {
+    let is_refused = matches!(error, LoginError::Refused(_));
+    if !is_refused {
         tracing::warn!(%error, event = "portal.login_failed", "a login at the portal failed");
     }
 
@@ -199,7 +212,7 @@ fn failed(error: &LoginError, to: &str) -> Failure {
         return provider_unreachable(to);
     }
 
-    let status = if refused { StatusCode::FORBIDDEN } else { StatusCode::BAD_GATEWAY };
+    let status = if is_refused { StatusCode::FORBIDDEN } else { StatusCode::BAD_GATEWAY };
     let next = NextAction::LogIn(to.to_owned());
     Failure { status, ..Failure::log_in(next, &format!("The login failed: {error}.")) }
 }
@@ -209,29 +222,34 @@ pub(crate) async fn begin(
     State(portal): State<Arc<Portal>>,
     Extension(token): Extension<CsrfToken>,
     headers: HeaderMap,
-    Query(LoginQuery { to, again }): Query<LoginQuery>,
+    Query(query): Query<LoginQuery>,
 ) -> HandlerResult {
-    let to = local_path(&to);
+    let to = local_path(&query.to);
     if portal.directory.is_some() {
-        return Ok(password::form(&portal, &headers, &token, to, "", None));
+        return Ok(password::render_form(&portal, &headers, &token, to, "", None));
     }
 
-    let (provider, metadata) = portal.provider(to).await?;
-    let renews = !again && portal.renewable(portal.session_key(&headers).as_ref()).await?.is_some();
+    let (provider, metadata) = portal.fetch_provider(to).await?;
+    let key = portal.session_key(&headers);
+    let renews = !query.again && portal.renewable_session(key.as_ref()).await?.is_some();
     let reauthentication = provider.client.reauthentication;
     let now = portal.backend.now();
     if !renews && let Some(page) = unfinished::advice(&headers, reauthentication, now, to) {
         return Ok(page);
     }
 
-    let login = portal.login(LoginSecret::generate(), provider, &metadata);
-    let kind = match PendingLogin::read(&headers).map(|unfinished| unfinished.kind) {
-        _ if !renews => LoginKind::New,
-        // The provider has refused the silent request, or has shown an error page for it.
-        Some(LoginKind::SilentRenewal) => LoginKind::Renewal,
-        Some(LoginKind::New | LoginKind::Renewal) | None => LoginKind::SilentRenewal,
+    let login = portal.build_login(LoginSecret::generate(), provider, &metadata);
+    let previous_kind = PendingLogin::read(&headers).map(|unfinished| unfinished.kind);
+    let kind = if !renews {
+        LoginKind::New
+    } else if previous_kind == Some(LoginKind::SilentRenewal) {
+        // The previous attempt was silent and did not finish, so the provider has refused it or has
+        // shown an error page. Retry with a renewal that may interact with the person.
+        LoginKind::Renewal
+    } else {
+        LoginKind::SilentRenewal
     };
-    let url = login.url(kind).map_err(|error| failed(&error, to))?;
+    let url = login.url(kind).map_err(|error| report_failure(&error, to))?;
 
     let pending = PendingLogin { secret: login.secret, kind, to: to.to_owned() };
     Ok(with_cookies(Redirect::to(&url), [pending.cookie(), unfinished::start(now)]))
@@ -246,16 +264,17 @@ pub(crate) async fn finish(
 ) -> HandlerResult {
     let known_key = portal.session_key(&headers);
     let query = query.unwrap_or_default();
-    let mut fields = form_urlencoded::parse(query.as_bytes());
-    if fields.any(|(name, value)| name == "state" && value.starts_with(LoginSecret::TEST_PREFIX)) {
+    let is_test = form_urlencoded::parse(query.as_bytes())
+        .any(|(name, value)| name == "state" && value.starts_with(LoginSecret::TEST_PREFIX));
+    if is_test {
         let text = "Return to the tab or the terminal in which you have started the test. If it \
              shows no result, paste the address of this page there. Give it to nobody else.";
         return Ok(StepPage::new("en", "Test of the login", text).show());
     }
 
     let Some(PendingLogin { secret, kind, to }) = PendingLogin::read(&headers) else {
-        // Browsers reload or prefetch pages, in which case the first request has already completed
-        // the login.
+        // The login cookie is gone. If there is a session, the browser has reloaded or prefetched
+        // this page, and the first request has already completed the login.
         if known_key.is_some() {
             return Ok(Redirect::to("/").into_response());
         }
@@ -263,41 +282,49 @@ pub(crate) async fn finish(
     };
 
     let to = local_path(&to);
-    let (provider, metadata) = portal.provider(to).await?;
-    let login = portal.login(secret, provider, &metadata);
+    let (provider, metadata) = portal.fetch_provider(to).await?;
+    let login = portal.build_login(secret, provider, &metadata);
     let code = match login.code(&query) {
         Err(LoginError::Refused(_)) if kind == LoginKind::SilentRenewal => {
-            return Ok(restart(false, to));
+            return Ok(restart(&LoginQuery { to: to.to_owned(), again: false }));
         }
         // The usual cause is a tab that stayed at the provider while another tab began a login.
         Err(error @ LoginError::Foreign(_)) => {
             return Err(Failure::abandoned_login(to, error.to_string()));
         }
-        code => code.map_err(|error| failed(&error, to))?,
+        code => code.map_err(|error| report_failure(&error, to))?,
     };
 
-    // The provider redeems a code only once, so leave it to a server that can store the session.
+    // The provider redeems a code only once. So check first that this server can store the session,
+    // and otherwise leave the code for another server.
     portal.backend.check_caught_up().await?;
-    let redeemed = login.redeem(provider.tokens.fetcher(), &code, portal.backend.now()).await;
-    let provider_login = redeemed.map_err(|error| failed(&error, to))?;
+    let provider_login = login
+        .redeem(provider.tokens.fetcher(), &code, portal.backend.now())
+        .await
+        .map_err(|error| report_failure(&error, to))?;
 
     let key = match portal.store_session(&login, &provider_login, known_key, peer.remote()).await? {
         Ok(key) => key,
-        // Some providers ignore `max_age`, but honour `prompt=login`.
-        Err(_) if kind != LoginKind::New => return Ok(restart(true, to)),
-        Err(too_old) => return Err(failed(&too_old, to)),
+        // The authentication is too old for a renewal. Start a new login, because some providers
+        // ignore `max_age` but honour `prompt=login`.
+        Err(_) if kind != LoginKind::New => {
+            return Ok(restart(&LoginQuery { to: to.to_owned(), again: true }));
+        }
+        Err(too_old) => return Err(report_failure(&too_old, to)),
     };
 
     let to = if kind == LoginKind::New { landing_page(&portal, &key, to).await? } else { to };
-    let id_token = match provider_login.id_token.len() <= MAX_ID_TOKEN_COOKIE_BYTES {
-        true => Cookie::IdToken.set(&provider_login.id_token),
-        false => Cookie::IdToken.forget(),
+    let id_token = if provider_login.id_token.len() <= MAX_ID_TOKEN_COOKIE_BYTES {
+        Cookie::IdToken.set(&provider_login.id_token)
+    } else {
+        Cookie::IdToken.forget()
     };
     let cookies = [Cookie::Session.set(&key.expose_text()), Cookie::Login.forget(), id_token];
     Ok(with_cookies(Redirect::to(to), cookies))
 }
 
-/// Shows the end of a login that was opened in a new tab so that a form is kept.
+/// Shows the last page of a login that was opened in a new tab. The new tab is used so that the
+/// form in the original tab keeps its input.
 pub(crate) async fn done(person: PortalUser) -> Response {
     let text = "Close this tab, and send the form in the other tab again.";
     StepPage::new(person.language, "You are logged in", text).show()
@@ -321,12 +348,12 @@ pub(crate) async fn logout(
         is_link_session = matches!(person, Some(Actor::Operator(_)));
     }
 
-    // Without the form cookie, the browser's Back button cannot send an old form again.
+    // Forget the form cookie too, so that the browser's Back button cannot send an old form again.
     let cookies = [Cookie::Session, Cookie::IdToken, Cookie::Form].map(Cookie::forget);
-    let logged_out = |text| StepPage::new(words(&headers).0, "You are logged out", text);
-    let Some(provider) = portal.provider.as_ref().filter(|_| key.is_some() && !is_link_session)
-    else {
-        return Ok(with_cookies(logged_out("").with_link("Log in", "/login").show(), cookies));
+    let logged_out = |text| StepPage::new(words(&headers).tag, "You are logged out", text);
+    let provider = match &portal.provider {
+        Some(provider) if key.is_some() && !is_link_session => provider,
+        _ => return Ok(with_cookies(logged_out("").with_link("Log in", "/login").show(), cookies)),
     };
 
     let metadata = provider.tokens.provider().await;

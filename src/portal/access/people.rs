@@ -40,65 +40,79 @@ fn person_row(
     denials: &[v1::Denial],
     frame: &Frame,
 ) -> Option<Row> {
-    // Certificates come first, and only a login has the person's full name.
+    // A person's certificates are sorted before their logins. The name is taken from the last
+    // credential, because only a login has the person's full name.
     let first = credentials.first()?;
     let last = credentials.last()?;
 
-    let grants = || credentials.iter().flat_map(|credential| &credential.grants);
-    let with_source = |grant: &v1::Grant| match group_label(grant) {
-        Some(group) => format!("{}, through the group {group}", role_text(grant)),
-        None => format!("{}, granted by {}", role_text(grant), frame.name(&grant.granted_by)),
-    };
-    let describe = |credential: &v1::Credential| {
-        let note = if credential.needs_link { " (not linked)" } else { "" };
-        format!("{}{note}", credential_label(credential))
+    let all_grants = || credentials.iter().flat_map(|credential| &credential.grants);
+    let roles: BTreeSet<_> = all_grants().map(|grant| role_with_source(grant, frame)).collect();
+    let denial = denials.iter().find(|denial| first.person.contains(&denial.subject));
+    let access = match denial {
+        Some(denial) => {
+            let note = format!("By {}: {}", frame.name(&denial.denied_by), denial.reason);
+            Cell::badge("Denied", Tone::Bad).with_note(note)
+        }
+        None => Cell::text("Allowed"),
     };
 
-    let denial = denials.iter().find(|denial| first.person.contains(&denial.subject));
     let row = Row::new([
         Cell::prose(credential_name(last)),
-        Cell::lines(credentials.iter().map(describe)),
-        Cell::lines(grants().map(with_source).collect::<BTreeSet<_>>()),
+        Cell::lines(credentials.iter().map(credential_line)),
+        Cell::lines(roles),
         frame.ago(credentials.iter().map(|credential| credential.seen_at_ms).max()?),
-        denial.map_or_else(
-            || Cell::text("Allowed"),
-            |denial| {
-                let note = format!("By {}: {}", frame.name(&denial.denied_by), denial.reason);
-                Cell::badge("Denied", Tone::Bad).with_note(note)
-            },
-        ),
+        access,
     ]);
 
-    let action = |label: &str, action, field| {
+    let action_link = |label: &str, action, field| {
         frame.action(action, [(field, &first.identity)]).map(|link| Link::new(label, link.href))
     };
     let is_service = matches!(first.identity.parse(), Ok(Actor::Service(_)));
-    let has_own_grant = grants().any(|grant| provider_group(&grant.grantee).is_none());
-    let revoke = action("Revoke", Action::REVOKE, "grantee").filter(|_| has_own_grant);
+    let has_own_grant = all_grants().any(|grant| provider_group(&grant.grantee).is_none());
+    let revoke =
+        if has_own_grant { action_link("Revoke", Action::REVOKE, "grantee") } else { None };
+    if let Some(denial) = denial {
+        let allow = frame.action(Action::ALLOW, [("subject", &denial.subject)]);
+        return Some(row.action(revoke).action(allow));
+    }
 
-    Some(match denial {
-        Some(denial) => {
-            row.action(revoke).action(frame.action(Action::ALLOW, [("subject", &denial.subject)]))
-        }
-        None => row
-            .action(action("Grant", Action::GRANT, "grantee"))
-            .action(revoke)
-            .action(action("Link", Action::LINK, "person").filter(|_| !is_service))
-            .action(action("Deny", Action::DENY, "subject")),
-    })
+    let grant = action_link("Grant", Action::GRANT, "grantee");
+    let link = if is_service { None } else { action_link("Link", Action::LINK, "person") };
+    let deny = action_link("Deny", Action::DENY, "subject");
+    Some(row.action(grant).action(revoke).action(link).action(deny))
 }
 
-/// Adds the denied credentials that have neither a role nor a link.
-fn with_denied(credentials: Vec<v1::Credential>, denials: &[v1::Denial]) -> Vec<v1::Credential> {
-    let known: BTreeSet<_> =
+/// Describes a role with the group or the person that it comes from.
+fn role_with_source(grant: &v1::Grant, frame: &Frame) -> String {
+    match group_label(grant) {
+        Some(group) => format!("{}, through the group {group}", role_text(grant)),
+        None => format!("{}, granted by {}", role_text(grant), frame.name(&grant.granted_by)),
+    }
+}
+
+/// Describes a credential, and whether it still has to be linked.
+fn credential_line(credential: &v1::Credential) -> String {
+    let note = if credential.needs_link { " (not linked)" } else { "" };
+    format!("{}{note}", credential_label(credential))
+}
+
+/// Adds a credential for each denied identity that is missing from `credentials` because it has
+/// neither a role nor a link.
+fn add_denied_credentials(
+    credentials: Vec<v1::Credential>,
+    denials: &[v1::Denial],
+) -> Vec<v1::Credential> {
+    let identities: BTreeSet<_> =
         credentials.iter().map(|credential| credential.identity.clone()).collect();
-    let only_denied = denials.iter().filter(|denial| !known.contains(&denial.subject));
-    let only_denied = only_denied.map(|denial| v1::Credential {
-        identity: denial.subject.clone(),
-        name: denial.name.clone(),
-        person: vec![denial.subject.clone()],
-        ..Default::default()
-    });
+    let only_denied =
+        denials.iter().filter(|denial| !identities.contains(&denial.subject)).map(|denial| {
+            v1::Credential {
+                identity: denial.subject.clone(),
+                name: denial.name.clone(),
+                person: vec![denial.subject.clone()],
+                ..Default::default()
+            }
+        });
 
     credentials.into_iter().chain(only_denied).collect()
 }
@@ -110,27 +124,11 @@ fn export(credentials: &[v1::Credential], denials: &[v1::Denial]) -> Table {
     for credential in credentials {
         let is_denied = denials.iter().any(|denial| credential.person.contains(&denial.subject));
 
-        // A credential without a role still gets one row.
-        for grant in
-            credential.grants.iter().map(Some).chain(credential.grants.is_empty().then_some(None))
-        {
-            let grant_cell =
-                |text: fn(&v1::Grant) -> String| Cell::text(grant.map(text).unwrap_or_default());
-            rows.push(Row::new([
-                Cell::text(credential_name(credential)),
-                Cell::text(&credential.identity),
-                Cell::text(credential.person.first().unwrap_or(&credential.identity)),
-                grant_cell(|grant| role(grant.role).to_owned()),
-                grant_cell(|grant| grant.groups.join(" ")),
-                grant_cell(|grant| group_label(grant).unwrap_or_default()),
-                grant_cell(|grant| grant.granted_by.clone()),
-                if credential.seen_at_ms == 0 {
-                    Cell::default()
-                } else {
-                    Cell::at(credential.seen_at_ms)
-                },
-                Cell::text(if is_denied { "Denied" } else { "Allowed" }),
-            ]));
+        if credential.grants.is_empty() {
+            rows.push(export_row(credential, None, is_denied));
+        }
+        for grant in &credential.grants {
+            rows.push(export_row(credential, Some(grant), is_denied));
         }
     }
 
@@ -148,6 +146,26 @@ fn export(credentials: &[v1::Credential], denials: &[v1::Denial]) -> Table {
     Table::new("Roles", columns, rows)
 }
 
+/// Returns the exported row for one role of a credential, or for a credential without a role.
+fn export_row(credential: &v1::Credential, grant: Option<&v1::Grant>, is_denied: bool) -> Row {
+    let grant_cell =
+        |text: fn(&v1::Grant) -> String| Cell::text(grant.map(text).unwrap_or_default());
+    let has_logged_in = credential.seen_at_ms != 0;
+    let last_login = if has_logged_in { Cell::at(credential.seen_at_ms) } else { Cell::default() };
+
+    Row::new([
+        Cell::text(credential_name(credential)),
+        Cell::text(&credential.identity),
+        Cell::text(credential.person.first().unwrap_or(&credential.identity)),
+        grant_cell(|grant| role(grant.role).to_owned()),
+        grant_cell(|grant| grant.groups.join(" ")),
+        grant_cell(|grant| group_label(grant).unwrap_or_default()),
+        grant_cell(|grant| grant.granted_by.clone()),
+        last_login,
+        Cell::text(if is_denied { "Denied" } else { "Allowed" }),
+    ])
+}
+
 /// Returns one row for each person, ordered by name.
 fn people_table(credentials: Vec<v1::Credential>, denials: &[v1::Denial], frame: &Frame) -> Table {
     let mut people = BTreeMap::<_, Vec<_>>::new();
@@ -162,37 +180,44 @@ fn people_table(credentials: Vec<v1::Credential>, denials: &[v1::Denial], frame:
 }
 
 fn group_table(grants: &[v1::Grant], frame: &Frame) -> Table {
-    let row = |grant: &v1::Grant| {
-        let values = [("grantee", grant.grantee.as_str()), ("role", role(grant.role))];
-        let row = Row::new([
-            Cell::prose(group_label(grant)?),
-            Cell::prose(role_text(grant)),
-            frame.person(&grant.granted_by),
-            frame.ago(grant.granted_at_ms),
-        ]);
-        Some(row.action(frame.action(Action::REVOKE, values)))
-    };
-
     let columns = ["Group", "Role", "Granted by", "Granted"];
-    Table::new("Roles of groups", columns, grants.iter().filter_map(row))
+    let rows = grants.iter().filter_map(|grant| group_row(grant, frame));
+    Table::new("Roles of groups", columns, rows)
         .or_else("No group has a role. The members of a group get its roles when they log in.")
+}
+
+/// Returns the row of a grant; `None` if its grantee is not a group.
+fn group_row(grant: &v1::Grant, frame: &Frame) -> Option<Row> {
+    let cells = [
+        Cell::prose(group_label(grant)?),
+        Cell::prose(role_text(grant)),
+        frame.person(&grant.granted_by),
+        frame.ago(grant.granted_at_ms),
+    ];
+    let values = [("grantee", grant.grantee.as_str()), ("role", role(grant.role))];
+    Some(Row::new(cells).action(frame.action(Action::REVOKE, values)))
 }
 
 /// Lists the logins without a role, newest first.
 fn newcomer_table(mut logins: Vec<v1::Credential>, frame: &Frame) -> Table {
     logins.sort_by_key(|login| Reverse(login.seen_at_ms));
-    let row = |login: &v1::Credential| {
-        let grant = frame.action(Action::GRANT, [("grantee", &login.identity)]);
-        Row::new([
-            Cell::code(person_name(&login.identity)),
-            Cell::prose(&login.name),
-            frame.ago(login.seen_at_ms),
-        ])
-        .action(grant.map(|link| Link::new("Grant", link.href)))
-    };
 
     let columns = ["ID at the provider", "Name", "Last login"];
-    Table::new("Logins without a role", columns, logins.iter().map(row))
+    let rows = logins.iter().map(|login| newcomer_row(login, frame));
+    Table::new("Logins without a role", columns, rows)
+}
+
+/// Returns the row of a login without a role.
+fn newcomer_row(login: &v1::Credential, frame: &Frame) -> Row {
+    let grant = frame
+        .action(Action::GRANT, [("grantee", &login.identity)])
+        .map(|link| Link::new("Grant", link.href));
+    Row::new([
+        Cell::code(person_name(&login.identity)),
+        Cell::prose(&login.name),
+        frame.ago(login.seen_at_ms),
+    ])
+    .action(grant)
 }
 
 impl Portal {
@@ -210,8 +235,9 @@ impl Portal {
 
         let mut rows = Vec::new();
         for denial in denials.iter().skip(skip).take(size) {
+            let label = self.subject_label(person, frame, denial.subject.parse()?).await?;
             let row = Row::new([
-                Cell::prose(self.subject_label(person, frame, denial.subject.parse()?).await?),
+                Cell::prose(label),
                 Cell::prose(&denial.reason),
                 frame.person(&denial.denied_by),
                 frame.ago(denial.denied_at_ms),
@@ -220,10 +246,16 @@ impl Portal {
         }
 
         let mut table = Table::new("Denials", ["Name", "Reason", "Denied by", "Denied"], rows);
-        let link = |label, skip: usize| Link::new(label, params.with("denials", skip).url(PATH));
+        let page_link =
+            |label, skip: usize| Link::new(label, params.with("denials", skip).url(PATH));
         let next = skip.saturating_add(size);
-        table.links.extend((skip > 0).then(|| link("Newer", skip.saturating_sub(size))));
-        table.links.extend((next < denials.len()).then(|| link("Older", next)));
+        if skip > 0 {
+            table.links.push(page_link("Newer", skip.saturating_sub(size)));
+        }
+        if next < denials.len() {
+            table.links.push(page_link("Older", next));
+        }
+
         Ok(table)
     }
 }
@@ -252,7 +284,7 @@ pub(crate) async fn show(
         denials.into_iter().partition(|denial| {
             denial.subject.parse::<Actor>().is_ok_and(|actor| Grantee::of(&actor).is_some())
         });
-    let credentials = with_denied(credentials, &people_denials);
+    let credentials = add_denied_credentials(credentials, &people_denials);
     if params.get("format") == "csv" {
         return Ok(csv_download("people", export(&credentials, &people_denials).csv().into()));
     }
@@ -260,8 +292,8 @@ pub(crate) async fn show(
     let needs_link =
         credentials.iter().any(|credential| credential.needs_link && !credential.denied);
     let mut people = people_table(credentials, &people_denials, &frame);
-    people.arrange(PATH, &params);
-    people.cut(PATH, &params)?;
+    people.filter_and_sort(PATH, &params);
+    people.cut_to_page(PATH, &params)?;
 
     let intro = "Everyone who has a role or is denied. The last login is recorded once a day.";
     let mut page = Page::new(frame.clone(), "People", intro);
@@ -294,7 +326,8 @@ pub(crate) async fn show(
 
     if !other_denials.is_empty() {
         page.heading("Denied devices and certificates", None);
-        page.table(portal.denial_table(&person, other_denials, &frame, &params).await?);
+        let table = portal.denial_table(&person, other_denials, &frame, &params).await?;
+        page.table(table);
     }
 
     Ok(page.into_response())

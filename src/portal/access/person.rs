@@ -18,15 +18,15 @@ use uuid::Uuid;
 use crate::Portal;
 use crate::response::{FOREIGN_FORM, Failure, NextAction};
 
-/// Maximum time since a session's roles were refreshed by a login, in milliseconds, for opening a
-/// page without a new login. It is shorter than the limit for forms, so that a freshly opened form
-/// can still be submitted.
+/// Maximum age of a session's roles at which a page opens without a new login, in milliseconds. It
+/// is shorter than the limit for forms, so that a freshly opened form can still be submitted.
 const MAX_ROLE_AGE_FOR_PAGE_MS: u64 = 5 * 60_000;
-/// Maximum time since a session's roles were refreshed by a login, in milliseconds, for submitting
-/// a form without a new login.
+/// Maximum age of a session's roles at which a form can be submitted without a new login, in
+/// milliseconds.
 const MAX_ROLE_AGE_FOR_FORM_MS: u64 = 15 * 60_000;
-/// The age until which the roles are not refreshed after the session's user has changed the login,
-/// in milliseconds. A refresh with wrong settings would end the session that can correct them.
+/// Maximum age of a session's roles after its user has changed the login settings, in milliseconds.
+/// The roles are not refreshed before that age, because a refresh with wrong settings would end the
+/// session that can correct them.
 const MAX_ROLE_AGE_AFTER_CHANGE_MS: u64 = 2 * MAX_ROLE_AGE_FOR_FORM_MS;
 
 holdfast_core::named_enum! {
@@ -48,15 +48,15 @@ holdfast_core::named_enum! {
 impl Cookie {
     /// Returns the `Set-Cookie` value that stores the cookie until the browser closes.
     pub(crate) fn set(self, value: &str) -> HeaderValue {
-        self.header(value, "")
+        self.format_header(value, "")
     }
 
     /// Returns the `Set-Cookie` value that deletes the cookie.
     pub(crate) fn forget(self) -> HeaderValue {
-        self.header("", "; Max-Age=0")
+        self.format_header("", "; Max-Age=0")
     }
 
-    fn header(self, value: &str, rest: &str) -> HeaderValue {
+    fn format_header(self, value: &str, rest: &str) -> HeaderValue {
         // `SameSite=Lax`, so that a user who follows a link in a ticket is still logged in.
         let text =
             format!("{}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{rest}", self.as_str());
@@ -69,13 +69,20 @@ impl Cookie {
 
 /// Returns a cookie's value, or `None` if it is missing, empty or sent more than once.
 pub(crate) fn cookie(headers: &HeaderMap, wanted: Cookie) -> Option<String> {
-    let cookie_headers = headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
-    let mut values = cookie_headers.flat_map(|header| header.split(';')).filter_map(|pair| {
-        let (name, value) = pair.trim().split_once('=')?;
-        (name == wanted.as_str()).then_some(value)
-    });
+    let mut values = headers
+        .get_all(COOKIE)
+        .iter()
+        .filter_map(|header| header.to_str().ok())
+        .flat_map(|header| header.split(';'))
+        .filter_map(|pair| pair.trim().split_once('='))
+        .filter(|(name, _)| *name == wanted.as_str());
 
-    values.next().filter(|value| !value.is_empty() && values.next().is_none()).map(str::to_owned)
+    let (_, value) = values.next()?;
+    if value.is_empty() || values.next().is_some() {
+        return None;
+    }
+
+    Some(value.to_owned())
 }
 
 /// Returns whether a request is for the API. Only the address decides between JSON and HTML.
@@ -105,7 +112,8 @@ pub(crate) struct PortalUser {
 
 impl PortalUser {
     /// Returns the request id of a command: the one in the body, else the proxy's, else a new one.
-    /// A proxy that retries a program's request at another server must not cause two disclosures.
+    /// With the proxy's id, a request that the proxy retries at another server is recognised as a
+    /// repetition, and does not cause a second disclosure.
     pub(crate) fn request_id(&self, in_body: &str) -> String {
         if !in_body.is_empty() {
             return in_body.to_owned();
@@ -124,14 +132,16 @@ impl FromRequestParts<Arc<Portal>> for PortalUser {
 
     async fn from_request_parts(parts: &mut Parts, portal: &Arc<Portal>) -> Result<Self, Failure> {
         let csrf_token = parts.extensions.get::<CsrfToken>().map(|token| token.0.clone());
-        let caller = portal.caller(parts).await?;
+        let caller = portal.authenticate(parts).await?;
 
-        // Other proxies use this header for tracing, with values that are not UUIDs.
-        let id = parts.headers.get("x-request-id");
-        let proxy_request_id = id.and_then(|id| Uuid::try_parse_ascii(id.as_bytes()).ok());
+        // Ignore a value that is not a UUID, because other proxies use this header for tracing.
+        let proxy_request_id = parts
+            .headers
+            .get("x-request-id")
+            .and_then(|id| Uuid::try_parse_ascii(id.as_bytes()).ok());
 
         let uri = parts.uri.clone();
-        let language = crate::words::words(&parts.headers).0;
+        let language = crate::words::words(&parts.headers).tag;
         let has_browser_certificate = portal.is_connection_certificate(parts, &caller);
         let person = Self {
             has_browser_certificate,
@@ -158,13 +168,14 @@ impl Portal {
         Some(if self.self_service_only { key.at_self_service_port() } else { key })
     }
 
-    /// Returns a person whom the provider or the directory has described, as this port knows them.
+    /// Adds the client's address to a caller from the provider or the directory. At the
+    /// self-service port, also restricts the caller to self-service.
     pub(crate) fn caller_at_port(&self, caller: Caller, remote: SocketAddr) -> Caller {
         let caller = caller.with_address(remote);
         if self.self_service_only { caller.for_self_service_only() } else { caller }
     }
 
-    async fn caller(&self, parts: &mut Parts) -> Result<Arc<Caller>, Failure> {
+    async fn authenticate(&self, parts: &mut Parts) -> Result<Arc<Caller>, Failure> {
         let Some(peer) = parts.extensions.get::<PeerCertificates>().cloned() else {
             return Err(Failure::log_in(NextAction::Home, "the client could not be identified"));
         };
@@ -172,50 +183,52 @@ impl Portal {
         // Only the API takes tokens, and the self-service port does not serve the API.
         let is_api = is_api(&parts.uri);
         if is_api
-            && let Some(authenticated) =
-                self.backend.authenticate_headers(&mut parts.headers, &peer).await
+            && let Some(result) = self.backend.authenticate_headers(&mut parts.headers, &peer).await
         {
-            return Ok(authenticated?);
+            return Ok(result?);
         }
 
         if let Some(key) = self.session_key(&parts.headers)
-            && let Some(caller) = self.logged_in(&key, parts, &peer).await?
+            && let Some(caller) = self.resume_session(&key, parts, &peer).await?
         {
             return Ok(caller);
         }
 
-        // Certificates carry roles, so the self-service port accepts only its sessions.
+        // The self-service port does not accept client certificates, because they carry roles.
         if !self.self_service_only && !peer.chain().is_empty() {
             return Ok(self.backend.identify(&peer)?);
         }
 
-        // A proxy that has its own login may add a token to the requests of a browser.
+        // An `Authorization` header alone does not identify a program, because a proxy with its own
+        // login may add one to a browser's requests. Browsers also send `Sec-Fetch-Site`.
         let is_program = parts.headers.contains_key(AUTHORIZATION)
             && !parts.headers.contains_key("sec-fetch-site");
-        if is_api || is_program && !self.self_service_only {
+        if is_api || (is_program && !self.self_service_only) {
             let message = "A program has to call an address under /api/v1, with its token in the \
                  header Authorization: Bearer.";
             return Err(Failure::new(StatusCode::UNAUTHORIZED, "TOKEN_REQUIRED", message));
         }
 
-        Err(Failure::log_in(back_to(parts), "You are not logged in."))
+        Err(Failure::log_in(login_action_for(parts), "You are not logged in."))
     }
 
     /// Returns whether `caller` is the holder of the connection's certificate, and not the user of
     /// a session or of a token.
     fn is_connection_certificate(&self, parts: &Parts, caller: &Caller) -> bool {
-        let peer = parts.extensions.get::<PeerCertificates>();
-        peer.filter(|peer| !peer.chain().is_empty()).is_some_and(|peer| {
-            self.backend.identify(peer).is_ok_and(|holder| {
-                holder.actor() == caller.actor() && holder.not_after() == caller.not_after()
-            })
+        let Some(peer) = parts.extensions.get::<PeerCertificates>() else { return false };
+        if peer.chain().is_empty() {
+            return false;
+        }
+
+        self.backend.identify(peer).is_ok_and(|holder| {
+            holder.actor() == caller.actor() && holder.not_after() == caller.not_after()
         })
     }
 
     /// Returns the user of the session with this key. If the session's roles are old, they are
     /// read from Active Directory again, or a new login at the provider is required. While neither
     /// is reachable, the old roles are used until the session rejects them.
-    async fn logged_in(
+    async fn resume_session(
         &self,
         key: &SessionKey,
         parts: &Parts,
@@ -225,7 +238,8 @@ impl Portal {
             return Ok(None);
         };
 
-        // No provider refreshes the session of a login link. Its roles come from the grants.
+        // The session of a login link has no provider that could refresh it, and its roles come
+        // from the grants. It is valid as long as its certificate is trusted.
         if let Some(certificate) = session.caller.user_certificate() {
             let caller = session.caller.with_address(peer.remote());
             return Ok(self.authorities.trusts(&certificate).then(|| Arc::new(caller)));
@@ -242,7 +256,8 @@ impl Portal {
             return Ok(caller.map(Arc::new));
         }
 
-        // A person who has returned from a login that does not complete can still open pages.
+        // While a login is unfinished, apply the longer limit to pages too. A person who has
+        // returned from a login that does not complete can then still open pages.
         let is_logging_in = cookie(&parts.headers, Cookie::Login).is_some();
         let max_age_ms = if parts.method == Method::GET && !is_logging_in {
             MAX_ROLE_AGE_FOR_PAGE_MS
@@ -251,14 +266,14 @@ impl Portal {
         };
 
         // A session without a role is never renewed.
-        let provider =
-            self.provider.as_ref().filter(|_| age_ms > max_age_ms && session.caller.has_role());
-        if let Some(provider) = provider
+        let needs_renewal = age_ms > max_age_ms && session.caller.has_role();
+        if needs_renewal
+            && let Some(provider) = &self.provider
             && provider.tokens.provider().await.is_some()
         {
             let message =
                 "Your login was too old: nothing was done. Log in, and send the form again.";
-            return Err(Failure::log_in(back_to(parts), message));
+            return Err(Failure::log_in(login_action_for(parts), message));
         }
 
         Ok(Some(Arc::new(session.caller.with_address(peer.remote()))))
@@ -267,17 +282,18 @@ impl Portal {
 
 /// Returns how to resume after a login: a GET request is repeated automatically. A submitted form
 /// is kept by [`crate::cluster::failover::offer_retry`].
-fn back_to(parts: &Parts) -> NextAction {
-    let fetch_site = parts.headers.get("sec-fetch-site").map(http::HeaderValue::as_bytes);
-    match parts.uri.path_and_query() {
-        _ if parts.method != Method::GET => NextAction::LogIn("/".to_owned()),
-        // Browsers do not follow a form's redirect to another host (`form-action`), and this may be
-        // the search form.
-        Some(path) if fetch_site == Some(b"same-origin") => {
-            NextAction::RefreshLogin(path.to_string())
-        }
-        Some(path) => NextAction::RedirectToLogin(path.to_string()),
-        _ => NextAction::LogIn("/".to_owned()),
+fn login_action_for(parts: &Parts) -> NextAction {
+    let path = match parts.uri.path_and_query() {
+        Some(path) if parts.method == Method::GET => path.to_string(),
+        _ => return NextAction::LogIn("/".to_owned()),
+    };
+
+    // A same-origin GET request may come from the search form. It cannot be redirected to the
+    // provider, because browsers do not follow a form's redirect to another host (`form-action`).
+    if parts.headers.get("sec-fetch-site").is_some_and(|site| site == "same-origin") {
+        NextAction::RefreshLogin(path)
+    } else {
+        NextAction::RedirectToLogin(path)
     }
 }
 
@@ -290,12 +306,13 @@ impl<T: DeserializeOwned> FromRequest<Arc<Portal>> for Submitted<T> {
     async fn from_request(request: Request, portal: &Arc<Portal>) -> Result<Self, Failure> {
         refuse_cross_site(request.headers())?;
 
-        let unreadable =
+        let unreadable_form_failure =
             |problem: String| Failure::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", problem);
         let expected = request.extensions().get::<CsrfToken>().cloned();
         let (parts, body) = request.into_parts();
-        let bytes = Bytes::from_request(Request::new(body), portal).await;
-        let bytes = bytes.map_err(|error| unreadable(error.body_text()))?;
+        let bytes = Bytes::from_request(Request::new(body), portal)
+            .await
+            .map_err(|error| unreadable_form_failure(error.body_text()))?;
 
         let token = form_urlencoded::parse(&bytes).find(|(name, _)| name == "token");
         let (Some((_, token)), Some(CsrfToken(expected))) = (token, expected) else {
@@ -305,8 +322,11 @@ impl<T: DeserializeOwned> FromRequest<Arc<Portal>> for Submitted<T> {
             return Err(csrf_failure());
         }
 
-        let form = Form::from_request(Request::from_parts(parts, Body::from(bytes)), portal).await;
-        form.map(|Form(fields)| Self(fields)).map_err(|error| unreadable(error.body_text()))
+        let request = Request::from_parts(parts, Body::from(bytes));
+        let Form(fields) = Form::<T>::from_request(request, portal)
+            .await
+            .map_err(|error| unreadable_form_failure(error.body_text()))?;
+        Ok(Self(fields))
     }
 }
 

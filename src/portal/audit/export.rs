@@ -25,7 +25,7 @@ fn malformed(error: impl ToString) -> Failure {
     ClientError::BadResponse(error.to_string()).into()
 }
 
-fn position(head: Option<&v1::AuditHead>) -> Result<AuditPosition, Failure> {
+fn parse_position(head: Option<&v1::AuditHead>) -> Result<AuditPosition, Failure> {
     let Some(head) = head else { return Ok(AuditPosition::default()) };
     Ok(AuditPosition {
         sequence: head.sequence,
@@ -37,8 +37,8 @@ fn position(head: Option<&v1::AuditHead>) -> Result<AuditPosition, Failure> {
 pub(crate) async fn log(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
     let mut parts = portal.open_stream(&person, v1::ListRecordsRequest::default()).await?;
     let first = parts.try_next().await?.unwrap_or_default();
-    let start = position(first.archived.as_ref())?;
-    let end = position(first.head.as_ref())?;
+    let start = parse_position(first.archived.as_ref())?;
+    let end = parse_position(first.head.as_ref())?;
 
     let mut head = ExportHead::new(portal.backend.cluster(), end, portal.backend.now().as_millis());
     head.first = start.sequence.saturating_add(1);
@@ -46,10 +46,10 @@ pub(crate) async fn log(State(portal): State<Arc<Portal>>, person: PortalUser) -
     let name = format!("audit-{}-{}.jsonl", head.first, head.last);
 
     let writer = ExportWriter::begin(Vec::new(), head).map_err(malformed)?;
-    Ok(download(&name, "application/jsonl", Body::from_stream(lines(writer, first, parts))))
+    Ok(download(&name, "application/jsonl", Body::from_stream(stream_lines(writer, first, parts))))
 }
 
-fn lines(
+fn stream_lines(
     mut writer: ExportWriter<Vec<u8>>,
     first: v1::ListRecordsResponse,
     mut rest: ResponseStream<v1::ListRecordsResponse>,
@@ -79,10 +79,12 @@ pub(crate) async fn checkpoint(
         Checkpoint::from_message(head.checkpoint.unwrap_or_default()).map_err(malformed)?;
 
     let name = format!("checkpoint-{}.json", checkpoint.fields.head.sequence);
-    Ok(download(&name, "application/json", checkpoint.to_line().map_err(malformed)?.into()))
+    let line = checkpoint.to_line().map_err(malformed)?;
+    Ok(download(&name, "application/json", line.into()))
 }
 
-/// The columns of a CSV file. Programs read the verifiable export, which has every field.
+/// The columns of a CSV file. They omit some fields, because programs are meant to read the
+/// verifiable export, which has every field.
 const CSV_COLUMNS: [&str; 14] = [
     "Record",
     "Time",
@@ -100,7 +102,7 @@ const CSV_COLUMNS: [&str; 14] = [
     "Key ID",
 ];
 
-fn cells(wording: &Wording, record: &AuditRecord) -> [String; CSV_COLUMNS.len()] {
+fn format_cells(wording: &Wording, record: &AuditRecord) -> [String; CSV_COLUMNS.len()] {
     fn text(value: Option<impl ToString>) -> String {
         value.map(|value| value.to_string()).unwrap_or_default()
     }
@@ -128,7 +130,7 @@ fn cells(wording: &Wording, record: &AuditRecord) -> [String; CSV_COLUMNS.len()]
         result,
         record.host_name.to_string(),
         text(record.user.as_ref()),
-        text(record.reason.as_ref().map(|given| wording::reason(given.code(), given.text()))),
+        text(record.reason.as_ref().map(|reason| wording::reason(reason.code(), reason.text()))),
         record.ticket.to_string(),
         wording.joined(notes),
         text(record.device),
@@ -148,7 +150,7 @@ pub(super) fn csv(
         for record in &records.map_err(io::Error::other)? {
             let record = parse_record(record).map_err(io::Error::other)?;
             let wording = portal.backend.wording(&record).map_err(io::Error::other)?;
-            for cell in &cells(&wording, &record) {
+            for cell in &format_cells(&wording, &record) {
                 csv.text(cell);
             }
             csv.end();

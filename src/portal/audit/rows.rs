@@ -19,13 +19,17 @@ const ERASED: &str = "(erased)";
 
 /// Returns the renderer of a record, which knows the console's labels of settings and rights.
 fn record_wording(portal: &Portal, record: &AuditRecord) -> Result<Wording, Failure> {
-    let keys = [Detail::Setting, Detail::Settings].map(|detail| record.details.all(detail));
-    let mut wording = page_wording(keys.into_iter().flatten());
+    let keys = [Detail::Setting, Detail::Settings]
+        .map(|detail| record.details.all(detail))
+        .into_iter()
+        .flatten();
+    let mut wording = page_wording(keys);
     wording.names.extend(portal.backend.wording(record)?.names);
 
-    let refused = record.details.get(Detail::Operation);
-    let operation = Operation::ALL.iter().find(|operation| Some(operation.name()) == refused);
-    if let Some(operation) = operation.filter(|operation| !operation.is_for_devices())
+    let refused_name = record.details.get(Detail::Operation);
+    let operation = Operation::ALL.iter().find(|operation| Some(operation.name()) == refused_name);
+    if let Some(operation) = operation
+        && !operation.is_for_devices()
         && let Some(right) = operation.right()
     {
         wording.names.insert(operation.name().to_owned(), right.description().to_owned());
@@ -35,21 +39,28 @@ fn record_wording(portal: &Portal, record: &AuditRecord) -> Result<Wording, Fail
 }
 
 /// Returns the name of a device, as a link to its page.
-fn computer(record: &AuditRecord) -> Cell {
+fn computer_cell(record: &AuditRecord) -> Cell {
     let id = record.device.map(|id| id.to_string()).unwrap_or_default();
-    let name = match record.host_name.as_str() {
-        name if id.is_empty() => name.to_owned(),
-        _ if record.subject.is_erased() => ERASED.to_owned(),
-        "" => format!("Device {id:.8}"),
-        name => name.to_owned(),
+    let host_name = record.host_name.as_str();
+    let name = if id.is_empty() {
+        host_name.to_owned()
+    } else if record.subject.is_erased() {
+        ERASED.to_owned()
+    } else if host_name.is_empty() {
+        format!("Device {id:.8}")
+    } else {
+        host_name.to_owned()
     };
 
     Cell::device(&name, &id)
 }
 
-fn caller(wording: &Wording, record: &AuditRecord) -> Cell {
+fn caller_cell(wording: &Wording, record: &AuditRecord) -> Cell {
+    if record.caller.is_erased() {
+        return Cell::text(ERASED);
+    }
+
     match &record.actor {
-        _ if record.caller.is_erased() => Cell::text(ERASED),
         Some(Actor::Agent(id)) if record.device == Some(*id) => Cell::text("The device"),
         Some(person @ (Actor::Operator(_) | Actor::Oidc(_))) => {
             Cell::person(record.actor_name.as_str(), &person.to_string())
@@ -58,7 +69,7 @@ fn caller(wording: &Wording, record: &AuditRecord) -> Cell {
     }
 }
 
-fn shortened(text: &str) -> String {
+fn shorten(text: &str) -> String {
     match text.char_indices().nth(MAX_DETAIL_CHARS).and_then(|(end, _)| text.get(..end)) {
         Some(beginning) => format!("{beginning}…"),
         None => text.to_owned(),
@@ -68,20 +79,22 @@ fn shortened(text: &str) -> String {
 /// Returns the mark of a record whose time is in doubt, or the empty string.
 fn clock_mark(record: &AuditRecord) -> String {
     let is_in_doubt = record.details.has(Detail::ClockInDoubt);
-    if is_in_doubt { Detail::ClockInDoubt.phrase() } else { "" }.to_owned()
+    if is_in_doubt { Detail::ClockInDoubt.phrase().to_owned() } else { String::new() }
 }
 
 /// Converts the audit record of a key request to its row.
-pub(super) fn request(record: &v1::AuditRecord) -> Result<Row, Failure> {
+pub(super) fn request_row(record: &v1::AuditRecord) -> Result<Row, Failure> {
     let record = &parse_record(record)?;
     let wording = Wording { form: Form::Short, ..Wording::default() };
 
     let is_search = record.action == AuditAction::Find
         || record.details.get(Detail::Operation) == Some(Operation::FindKeys.name());
-    let kind = match (is_search, record.is_self_service()) {
-        (true, _) => "Search",
-        (false, false) => "Disclosure",
-        (false, true) => "Self-service",
+    let kind = if is_search {
+        "Search"
+    } else if record.is_self_service() {
+        "Self-service"
+    } else {
+        "Disclosure"
     };
     let (result, refusal) = match &record.outcome {
         AuditOutcome::Ok | AuditOutcome::Repeated => {
@@ -91,23 +104,28 @@ pub(super) fn request(record: &v1::AuditRecord) -> Result<Row, Failure> {
     };
 
     let user = record.user.as_ref().map(ToString::to_string).unwrap_or_default();
-    let reason = record.reason.as_ref().map(|given| wording::reason(given.code(), given.text()));
-    let reason = wording.joined([clock_mark(record), refusal, reason.unwrap_or_default()]);
+    let stated_reason = record
+        .reason
+        .as_ref()
+        .map(|reason| wording::reason(reason.code(), reason.text()))
+        .unwrap_or_default();
+    let reason = wording.joined([clock_mark(record), refusal, stated_reason]);
 
     Ok(Row::new([
         Cell::at(record.time.as_millis()),
-        caller(&wording, record),
+        caller_cell(&wording, record),
         Cell::text(kind),
         result,
-        computer(record),
+        computer_cell(record),
         Cell::text(if record.subject.is_erased() { ERASED } else { &user }),
-        Cell::prose(shortened(&reason)),
+        Cell::prose(shorten(&reason)),
         Cell::text(record.ticket.as_str()),
     ]))
 }
 
-/// Converts any audit record to its row. What a change has changed is never shortened.
-pub(super) fn record(portal: &Portal, record: &v1::AuditRecord) -> Result<Row, Failure> {
+/// Converts any audit record to its row. The general details may be shortened, but the description
+/// of a change is always shown in full.
+pub(super) fn record_row(portal: &Portal, record: &v1::AuditRecord) -> Result<Row, Failure> {
     let record = &parse_record(record)?;
     let wording = record_wording(portal, record)?;
 
@@ -122,17 +140,20 @@ pub(super) fn record(portal: &Portal, record: &v1::AuditRecord) -> Result<Row, F
 
     let Summary { about, change } = wording.summary(record);
     let address = record.address.map(|address| format!("address {address}")).unwrap_or_default();
-    let text = wording.joined([shortened(&about), change, address, clock_mark(record)]);
-    let version = record.details.number(Detail::PolicyVersion);
-    let link = version.map(|version| format!("/policies?version={version}"));
+    let text = wording.joined([shorten(&about), change, address, clock_mark(record)]);
+    let link = record
+        .details
+        .number(Detail::PolicyVersion)
+        .map(|version| format!("/policies?version={version}"))
+        .unwrap_or_default();
 
     Ok(Row::new([
         Cell::at(record.time.as_millis()),
-        caller(&wording, record),
+        caller_cell(&wording, record),
         Cell::text(wording::action(record.action.as_str())),
         result,
-        computer(record),
-        Cell::prose(text).to(link.unwrap_or_default()),
+        computer_cell(record),
+        Cell::prose(text).to(link),
         Cell::text(record.sequence.to_string()),
     ]))
 }

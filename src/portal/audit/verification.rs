@@ -16,7 +16,8 @@ use crate::access::person::PortalUser;
 use crate::layout::cell::{Cell, Link, Tone};
 use crate::response::HandlerResult;
 
-/// How long the portal verifies the hash chain, which is less than the time limit of a request.
+/// Maximum time for which the portal verifies the hash chain. It is below the time limit of a
+/// request, so that the page can still show a partial result.
 const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Recomputes the hash chain of the stored audit log, and shows the result.
@@ -27,7 +28,8 @@ pub(crate) async fn verify(State(portal): State<Arc<Portal>>, person: PortalUser
 
     let start = head.archived.unwrap_or_default();
     let end = head.head.unwrap_or_default();
-    // Without an archive the hash is empty, and the chain starts with zeros.
+    // If no records were archived, the start hash is empty. The chain then starts with the default
+    // hash of all zeros.
     let hash = start.hash.as_ref().try_into().unwrap_or_default();
     let mut chain = ChainVerifier::after(AuditPosition { sequence: start.sequence, hash });
 
@@ -36,44 +38,48 @@ pub(crate) async fn verify(State(portal): State<Arc<Portal>>, person: PortalUser
     let deadline = Instant::now() + VERIFICATION_TIMEOUT;
     let (tone, verdict) = loop {
         let part = parts.try_next().await?;
-        let checked = match &part {
-            Some(part) => part.records.iter().try_for_each(|record| chain.verify_next(record)),
-            None => chain.finish(&end).map(drop),
+        let is_intact = match &part {
+            Some(part) => {
+                part.records.iter().try_for_each(|record| chain.verify_next(record)).is_ok()
+            }
+            None => chain.finish(&end).is_ok(),
         };
-
-        match (checked, part, chain.erasures().awaited()) {
-            (Err(_), ..) => {
-                let verdict = format!(
-                    "The chain does NOT verify after record {}. Treat this as a security incident.",
-                    chain.head().sequence
-                );
-                break (Tone::Bad, verdict);
-            }
-            (Ok(()), None, None) => break (Tone::Good, "The chain verifies.".to_owned()),
-            (Ok(()), None, Some(erasure)) => {
-                let verdict = format!(
-                    "A record is marked as erased by record {erasure}, which did not exist when \
-                     the verification began. Verify again; if this repeats, treat it as a security \
-                     incident."
-                );
-                break (Tone::Warning, verdict);
-            }
-            _ if Instant::now() > deadline => {
-                let verdict = "The records so far verify, but the log is too long for a page. \
-                               Download the export, which checks every record.";
-                break (Tone::Warning, verdict.to_owned());
-            }
-            _ => tokio::task::yield_now().await,
+        if !is_intact {
+            let verdict = format!(
+                "The chain does NOT verify after record {}. Treat this as a security incident.",
+                chain.head().sequence
+            );
+            break (Tone::Bad, verdict);
         }
+
+        if part.is_none() {
+            let Some(erasure) = chain.erasures().awaited() else {
+                break (Tone::Good, "The chain verifies.".to_owned());
+            };
+            let verdict = format!(
+                "A record is marked as erased by record {erasure}, which did not exist when the \
+                         verification began. Verify again; if this repeats, treat it as a security \
+                         incident."
+            );
+            break (Tone::Warning, verdict);
+        }
+
+        if Instant::now() > deadline {
+            let verdict = "The records so far verify, but the log is too long for a page. \
+                                   Download the export, which checks every record.";
+            break (Tone::Warning, verdict.to_owned());
+        }
+
+        tokio::task::yield_now().await;
     };
 
     page.notice(tone, verdict);
-    let verified = chain.head();
+    let last_verified = chain.head();
     page.facts([
-        ("Verified records", Cell::number(verified.sequence.saturating_sub(start.sequence))),
+        ("Verified records", Cell::number(last_verified.sequence.saturating_sub(start.sequence))),
         ("Stored records", Cell::number(end.sequence.saturating_sub(start.sequence))),
         ("Records with erased personal data", Cell::number(chain.erasures().erased())),
-        ("Hash of the last verified record", Cell::code(hex::encode(verified.hash))),
+        ("Hash of the last verified record", Cell::code(hex::encode(last_verified.hash))),
     ]);
 
     page.heading(

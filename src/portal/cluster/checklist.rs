@@ -1,5 +1,5 @@
 //! The checklist on the home page, which shows administrators what a new cluster still lacks. A
-//! step is done on evidence that it works, and never because it is configured.
+//! step counts as done only when there is evidence that it works. Configuring it is not enough.
 
 use askama::Template;
 use holdfast_auth::Operation;
@@ -96,13 +96,16 @@ struct Step {
 impl Step {
     /// Returns the line of a step, or `None` if the step is done.
     fn new(text: &StepText, step: v1::SetupStep) -> Option<Self> {
-        let (hint, status) = match step.configured {
-            true => (text.evidence, Cell::badge("Started", Tone::Warning)),
-            false => (text.task, Cell::badge("To do", Tone::Neutral)),
-        };
+        if step.done {
+            return None;
+        }
 
-        let StepText { title, href, .. } = *text;
-        (!step.done).then_some(Self { title, href, hint, status, is_optional: false })
+        let (hint, status) = if step.configured {
+            (text.evidence, Cell::badge("Started", Tone::Warning))
+        } else {
+            (text.task, Cell::badge("To do", Tone::Neutral))
+        };
+        Some(Self { title: text.title, href: text.href, hint, status, is_optional: false })
     }
 
     /// Marks the step as optional if `is_optional` is true.
@@ -124,14 +127,17 @@ pub(crate) struct Checklist {
     token: String,
 }
 
-/// Returns whether each server that responds presents an unexpired certificate other than its own.
+/// Returns true if every reachable server presents an unexpired certificate that was installed for
+/// the portal, instead of the server's own.
 fn presents_certificate(status: &v1::GetStatusResponse, now_ms: u64) -> bool {
     let portals = status
         .certificates
         .iter()
-        .filter(|certificate| certificate.kind() == v1::CertificateKind::Portal);
+        .filter(|certificate| certificate.kind() == v1::CertificateKind::Portal)
+        .filter(|certificate| certificate.not_after_ms > now_ms)
+        .count();
     let servers = status.members.iter().filter(|member| member.reachable).count();
-    portals.filter(|certificate| certificate.not_after_ms > now_ms).count() >= servers.max(1)
+    portals >= servers.max(1)
 }
 
 impl Portal {
@@ -150,33 +156,40 @@ impl Portal {
 
         let progress = self.call(person, v1::GetSetupProgressRequest {}).await?;
         let has_stored_key = progress.has_stored_key;
-        // Behind a reverse proxy, browsers receive the certificate of the proxy.
+        // Behind a reverse proxy, the certificate step is done, because browsers receive the
+        // certificate of the proxy.
         let done = via_proxy || presents_certificate(status, frame.now_ms);
 
-        let step = |configured, done| Some(v1::SetupStep { configured, done });
-        let login = match progress.login.is_some_and(|login| login.configured) {
-            true => StepText { href: "/login?again=true", ..LOGIN },
-            false => LOGIN,
+        let login = if progress.login.is_some_and(|login| login.configured) {
+            StepText { href: "/login?again=true", ..LOGIN }
+        } else {
+            LOGIN
         };
-        let line = |text: &StepText, step: Option<v1::SetupStep>| {
+        let step_from_progress = |text: &StepText, step: Option<v1::SetupStep>| {
             Step::new(text, step.unwrap_or_default())
         };
 
         // Keys come from imports or from agents, and an installation needs only one of the two.
-        let import = line(&IMPORT, progress.import);
-        let device = line(&DEVICE, step(has_device, has_device && has_stored_key));
+        let import = step_from_progress(&IMPORT, progress.import);
+        let device = Step::new(
+            &DEVICE,
+            v1::SetupStep { configured: has_device, done: has_device && has_stored_key },
+        );
         let has_keys = import.is_none() || device.is_none();
 
         let steps = [
-            line(&CERTIFICATE, progress.certificate.map(|step| v1::SetupStep { done, ..step })),
-            line(&login, progress.login),
-            line(&AUDITOR, progress.auditor),
-            line(&HELP_DESK, progress.help_desk),
-            line(&MAIL, progress.mail),
-            line(&BACKUPS, progress.backups),
+            step_from_progress(
+                &CERTIFICATE,
+                progress.certificate.map(|step| v1::SetupStep { done, ..step }),
+            ),
+            step_from_progress(&login, progress.login),
+            step_from_progress(&AUDITOR, progress.auditor),
+            step_from_progress(&HELP_DESK, progress.help_desk),
+            step_from_progress(&MAIL, progress.mail),
+            step_from_progress(&BACKUPS, progress.backups),
             import.map(|step| step.optional_if(has_keys)),
             device.map(|step| step.optional_if(has_keys)),
-            line(&REHEARSAL, step(false, progress.rehearsed)),
+            Step::new(&REHEARSAL, v1::SetupStep { configured: false, done: progress.rehearsed }),
         ];
         let checklist = Checklist {
             total: steps.len(),
@@ -186,6 +199,10 @@ impl Portal {
         };
 
         let is_complete = checklist.steps.iter().all(|step| step.is_optional);
-        Ok((!progress.dismissed && !is_complete).then_some(checklist))
+        if progress.dismissed || is_complete {
+            return Ok(None);
+        }
+
+        Ok(Some(checklist))
     }
 }

@@ -36,7 +36,7 @@ const INTERNAL_FIELDS: [&str; 8] =
 /// URL path of the portal's health check.
 pub(crate) const HEALTH_PATH: &str = "/healthz";
 /// How long an unhealthy server's portal port refuses connections, so that a browser tries another
-/// server. Windows repeats a refused SYN for two seconds.
+/// server. It must exceed the two seconds for which Windows repeats a refused SYN.
 const PAUSE_DURATION: Duration = Duration::from_millis(2500);
 /// Interval between checks, while a portal request is pending, that this server is still caught up
 /// with the cluster.
@@ -50,22 +50,28 @@ pub(crate) async fn offer_retry(
     handler: Handler,
 ) -> Result<Response, Failure> {
     let (parts, body) = request.into_parts();
-    let body = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
-    let body = body.map_err(|error| {
-        Failure::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", error.body_text())
-    })?;
+    let body = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await.map_err(
+        |error| Failure::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", error.body_text()),
+    )?;
 
     let path = parts.uri.path();
     let for_users = portal.self_service_only || path == "/me" || path.starts_with("/me/");
-    // The form token is copied, never filled in, so a forged form stays invalid when it is retried.
-    // A password or another secret is never written into a page.
-    let fields = || {
-        let pairs = form_urlencoded::parse(&body).into_owned();
-        pairs.filter(|(name, _)| name != "password").map(settings::withhold).collect()
+    // Keep the submitted fields for the retry page. The CSRF token is copied from the form and
+    // never replaced by a valid one, so a forged form stays invalid when it is retried. Passwords
+    // and other secrets are left out, because they must never be written into a page.
+    let fields = if parts.method == Method::POST {
+        let fields = form_urlencoded::parse(&body)
+            .into_owned()
+            .filter(|(name, _)| name != "password")
+            .map(settings::withhold)
+            .collect();
+        Some(fields)
+    } else {
+        None
     };
     let retry = Retry {
         target: parts.uri.path_and_query().map_or(path, |target| target.as_str()).to_owned(),
-        fields: (parts.method == Method::POST).then(fields),
+        fields,
         language: words(&parts.headers),
         links_reports: !for_users,
     };
@@ -74,8 +80,9 @@ pub(crate) async fn offer_retry(
     // These pages work without a majority, so the watchdog must not abort them.
     let needs_majority = !path.starts_with("/reports")
         && !["/cluster", "/home", "/devices", rest::HEALTH_PATH].contains(&path);
-    // The callback makes its own check first. Once it has redeemed the provider's code, no other
-    // server can finish the login, so it waits for an election.
+    // The watchdog must not abort the login callback, which makes its own check first. Once the
+    // callback has redeemed the provider's code, no other server can finish the login, so it waits
+    // for an election instead.
     let is_watched = needs_majority && path != CALLBACK_PATH;
     let is_password_form = path == PASSWORD_PATH;
 
@@ -97,8 +104,10 @@ pub(crate) async fn offer_retry(
         } else if failure.reason == FOREIGN_FORM && is_own_page && is_password_form {
             *failure = Failure::abandoned_login("/", COOKIE_ADVICE);
         } else if failure.reason == FOREIGN_FORM && is_own_page {
-            // The page is older than the browser's cookies, as after a restart of the browser.
-            let fields = labelled(&retry.target, retry.fields.unwrap_or_default());
+            // The form is from this portal, but its CSRF token is older than the browser's cookies,
+            // for example after a restart of the browser. Show the values so that they can be
+            // entered again.
+            let fields = labelled_values(&retry.target, retry.fields.unwrap_or_default());
             failure.next = NextAction::Reenter(fields);
         }
     }
@@ -108,21 +117,29 @@ pub(crate) async fn offer_retry(
 
 /// Returns the values that the user has entered in a form for `target`, each with the label that
 /// the form showed.
-fn labelled(target: &str, fields: Vec<(String, String)>) -> Vec<(String, String)> {
-    let action = target.strip_prefix("/actions/").and_then(Action::named);
-    let label = |name: &str| {
-        if target.starts_with("/settings/") {
-            return settings::label(name).unwrap_or_default().to_owned();
-        }
+fn labelled_values(target: &str, fields: Vec<(String, String)>) -> Vec<(String, String)> {
+    fields
+        .into_iter()
+        .filter(|(name, _)| !INTERNAL_FIELDS.contains(&name.as_str()))
+        .map(|(name, value)| (field_label(target, &name), value))
+        // Leave out hidden fields, which have no label, and empty values.
+        .filter(|(label, value)| !label.is_empty() && !value.is_empty())
+        .collect()
+}
 
-        let field = action.and_then(|action| action.fields.iter().find(|field| field.name == name));
-        field.map_or_else(|| sentence(&name.replace('_', " ")), |field| field.label.to_owned())
-    };
+/// Returns the label of the field `name` in the form for `target`.
+fn field_label(target: &str, name: &str) -> String {
+    if target.starts_with("/settings/") {
+        return settings::label(name).unwrap_or_default().to_owned();
+    }
 
-    let entered = fields.into_iter().filter(|(name, _)| !INTERNAL_FIELDS.contains(&name.as_str()));
-    let entered = entered.map(|(name, value)| (label(&name), value));
-    // A hidden field has no label.
-    entered.filter(|(label, value)| !label.is_empty() && !value.is_empty()).collect()
+    if let Some(action) = target.strip_prefix("/actions/").and_then(Action::named)
+        && let Some(field) = action.fields.iter().find(|field| field.name == name)
+    {
+        return field.label.to_owned();
+    }
+
+    sentence(&name.replace('_', " "))
 }
 
 /// Waits until this server is cut off from the cluster or has stopped applying log entries, and
@@ -146,12 +163,15 @@ impl Portal {
 /// Handles the portal's health check: responds with 200 if this server can disclose keys, and 503
 /// otherwise.
 pub(crate) async fn health(State(portal): State<Arc<Portal>>) -> Response {
-    health_response(portal.backend.check_can_disclose().await.is_ok())
+    match portal.backend.check_can_disclose().await {
+        Ok(()) => healthy_response(),
+        Err(_) => unhealthy_response(),
+    }
 }
 
 /// Handles `POST /failover`, and responds like [`health`]. An unhealthy server also stops listening
-/// for [`PAUSE_DURATION`], so that the browser tries another server, unless the request came
-/// through a proxy, which chooses the server.
+/// for [`PAUSE_DURATION`], so that the browser tries another server. It keeps listening if the
+/// request came through a proxy, because then the proxy chooses the server.
 pub(crate) async fn leave(
     State(portal): State<Arc<Portal>>,
     Extension(ViaProxy(via_proxy)): Extension<ViaProxy>,
@@ -161,17 +181,19 @@ pub(crate) async fn leave(
         return health(State(portal)).await;
     }
 
-    // A browser keeps up to six connections. Each of them must be closed without another probe.
+    // A browser keeps up to six connections. During a pause, close each of them at once, without
+    // checking the server's health again.
     if portal.is_paused() {
-        return health_response(false);
+        return unhealthy_response();
     }
 
-    // The browser has already waited for one failed probe, so the second one is short.
+    // If the watchdog has just fired, the browser has already waited for one failed check. So give
+    // up on this check after one watchdog interval.
     let fired_at = *portal.watchdog_fired_at.lock();
-    let fired_recently = fired_at.is_some_and(|at| at.elapsed() < PAUSE_DURATION);
+    let fired_recently = fired_at.is_some_and(|instant| instant.elapsed() < PAUSE_DURATION);
     let error = tokio::select! {
-        checked = portal.backend.check_can_disclose() => match checked {
-            Ok(()) => return health_response(true),
+        result = portal.backend.check_can_disclose() => match result {
+            Ok(()) => return healthy_response(),
             Err(error) => error.message().to_owned(),
         },
         () = tokio::time::sleep(WATCHDOG_INTERVAL), if fired_recently => {
@@ -187,17 +209,18 @@ pub(crate) async fn leave(
     );
     portal.counters.failovers.fetch_add(1, Ordering::Relaxed);
     portal.paused_until.send_replace(Instant::now() + PAUSE_DURATION);
-    health_response(false)
+    unhealthy_response()
 }
 
-/// Builds the response to a health check: 200, or 503 with the connection closed. The check is
-/// unauthenticated, so the response does not include the cause.
-fn health_response(healthy: bool) -> Response {
-    let body = Json(serde_json::json!({ "can_disclose": healthy }));
-    if healthy {
-        return body.into_response();
-    }
+/// Builds the 200 response to a health check.
+fn healthy_response() -> Response {
+    Json(serde_json::json!({ "can_disclose": true })).into_response()
+}
 
+/// Builds the 503 response to a health check, which also closes the connection. The check is
+/// unauthenticated, so the response does not include the cause.
+fn unhealthy_response() -> Response {
+    let body = Json(serde_json::json!({ "can_disclose": false }));
     let close = [(CONNECTION, HeaderValue::from_static("close"))];
     (StatusCode::SERVICE_UNAVAILABLE, close, body).into_response()
 }

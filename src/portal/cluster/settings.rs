@@ -51,25 +51,26 @@ pub(crate) async fn overview(
     Ok(response::page(&Overview { frame: &state.frame, state, subjects: SUBJECTS }))
 }
 
-fn named(name: &str) -> Result<&'static Subject, Failure> {
-    let unknown =
-        || Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", "There are no such settings.");
-    SUBJECTS.iter().find(|subject| subject.name == name).ok_or_else(unknown)
+fn subject_named(name: &str) -> Result<&'static Subject, Failure> {
+    SUBJECTS.iter().find(|subject| subject.name == name).ok_or_else(|| {
+        Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", "There are no such settings.")
+    })
 }
 
-/// Shows the form of a subject. It takes no value from the URL, so that a link cannot hide a change
-/// in a folded field.
+/// Shows the form of a subject. The form is never prefilled from the URL, because a link could then
+/// hide a change in a folded field.
 pub(crate) async fn show(
     State(portal): State<Arc<Portal>>,
     person: PortalUser,
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> HandlerResult {
-    let subject = named(&name)?;
+    let subject = subject_named(&name)?;
     let state = &SettingsState::read(&portal, &person, Some(subject)).await?;
 
     let mut form = Params::default().with("version", &state.values.0.version);
-    // A login needs the portal's address, and a mistake in it would lock every browser out.
+    // A login needs the portal's address. Prefill it with the address that this browser uses,
+    // because a typing mistake in it would lock every browser out.
     if name == "login"
         && state.values.get("portal.url").is_empty()
         && let Some(host) = headers.get(HOST).and_then(|host| host.to_str().ok())
@@ -91,19 +92,24 @@ pub(crate) async fn submit(
     Submitted(mut form): Submitted<Params>,
 ) -> HandlerResult {
     portal.require(&person, Operation::SetSettings)?;
-    let subject = named(&name)?;
+    let subject = subject_named(&name)?;
     let mut state = SettingsState::read(&portal, &person, Some(subject)).await?;
 
-    let changes = state.values.changes(subject, &form);
+    let changes = state.values.compute_changes(subject, &form);
     let result = match &changes {
-        Ok(changes) => perform(&portal, &person, &form, changes.clone()).await,
+        Ok(changes) => perform_submission(&portal, &person, &form, changes.clone()).await,
         Err(error) => Err(error.clone().into()),
     };
-    let new_url = changes.iter().flatten().find(|change| change.key == "portal.url");
-    let new_url = new_url.map_or("", |change| change.value.as_str());
+    let new_url = changes
+        .iter()
+        .flatten()
+        .find(|change| change.key == "portal.url")
+        .map_or("", |change| change.value.as_str());
 
     let (status, feedback) = match result {
-        // A redirect would be refused at this address, and the session does not exist at the other.
+        // The change has moved the portal to another address, so show the result directly. A
+        // redirect to the old address would be refused, and the session cookie is not valid at the
+        // new one.
         Ok(Outcome::Done(_)) if is_other_host(new_url, &headers) => {
             state = SettingsState::read(&portal, &person, Some(subject)).await?;
             let has_login = ["oidc.issuer", "directory.controllers"]
@@ -121,18 +127,17 @@ pub(crate) async fn submit(
             return Ok(redirect_pending(&subject.path(), failure.replaces_change()));
         }
         Err(failure) if failure.has_reason(ErrorReason::SettingsChanged) => {
-            // The page shows what the form would overwrite, so a second submission is deliberate.
+            // Take the current version, so that submitting the form again succeeds. That overwrite
+            // is deliberate, because the page now shows what the form would overwrite.
             state = SettingsState::read(&portal, &person, Some(subject)).await?;
             form = form.with("version", &state.values.0.version);
-            let changes = state.values.changes(subject, &form)?;
+            let changes = state.values.compute_changes(subject, &form)?;
             let submitted = changes.iter().map(|v1::SettingChange { key, value }| {
                 let is_hidden = is_write_only(key) && !value.is_empty();
                 (key.as_str(), if is_hidden { "(replaced)" } else { value })
             });
-            (
-                failure.status,
-                Feedback::conflict(state.comparison("Your changes", "Your form", submitted)),
-            )
+            let conflicts = state.comparison("Your changes", "Your form", submitted);
+            (failure.status, Feedback::conflict(conflicts))
         }
         Err(failure) if is_about_input(&failure) => {
             if form.has("backup", "now") {
@@ -156,14 +161,14 @@ enum Outcome {
     Tested(Box<v1::TestSettingsResponse>),
 }
 
-async fn perform(
+async fn perform_submission(
     portal: &Portal,
     person: &PortalUser,
     form: &Params,
     changes: Vec<v1::SettingChange>,
 ) -> Result<Outcome, Failure> {
-    // One form is sent many times, so it has no request id. Its version makes a repetition
-    // harmless.
+    // The form has no request id of its own, because the same form is submitted many times. A new
+    // id for each submission is safe, because the form's version makes a repetition harmless.
     let request_id = holdfast_core::runtime::random_uuid().to_string();
 
     if form.has("backup", "now") {
@@ -185,7 +190,8 @@ async fn perform(
             login_callback: form.text(CALLBACK.name),
             login_account: form.text(ACCOUNT.name),
         };
-        return Ok(Outcome::Tested(Box::new(portal.call(person, request).await?)));
+        let test = portal.call(person, request).await?;
+        return Ok(Outcome::Tested(Box::new(test)));
     }
 
     let based_on = form.text("version");
@@ -194,10 +200,13 @@ async fn perform(
         return Ok(Outcome::Done("unchanged"));
     }
 
-    let saved = portal.call(person, request).await?;
-    Ok(Outcome::Done(match saved.changed {
-        _ if !saved.replaced_changes.is_empty() => "replaced",
-        true => "settings",
-        false => "unchanged",
-    }))
+    let response = portal.call(person, request).await?;
+    let confirmation = if !response.replaced_changes.is_empty() {
+        "replaced"
+    } else if response.changed {
+        "settings"
+    } else {
+        "unchanged"
+    };
+    Ok(Outcome::Done(confirmation))
 }

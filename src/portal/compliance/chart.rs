@@ -20,36 +20,50 @@ pub(crate) struct Chart {
     today: String,
     /// The percentage at the bottom of the chart: a multiple of 10 below all values.
     floor: u32,
-    /// The date and the percentage of the first day; `None` if today is the only one.
-    first: Option<(String, f64)>,
+    /// The first day; `None` if today is the only one.
+    first: Option<FirstDay>,
+}
+
+/// The day at the left edge of a chart.
+#[derive(Debug, PartialEq)]
+struct FirstDay {
+    date: String,
+    percent: f64,
 }
 
 impl Chart {
     /// Creates the chart from the percentages of earlier days, oldest first, and today's. Each is
     /// paired with a time in milliseconds since the Unix epoch.
     pub(crate) fn new(days: impl Iterator<Item = (u64, f64)>, now_ms: u64, today: f64) -> Self {
-        let age = |ms: u64| (now_ms / DAY_MS).saturating_sub(ms / DAY_MS);
-        let mut days: Vec<_> = days.filter(|(ms, _)| (1..=MAX_DAYS).contains(&age(*ms))).collect();
+        let age_in_days = |ms: u64| (now_ms / DAY_MS).saturating_sub(ms / DAY_MS);
+        let mut days: Vec<_> =
+            days.filter(|(ms, _)| (1..=MAX_DAYS).contains(&age_in_days(*ms))).collect();
         let first = days.first().copied();
         days.push((now_ms, today));
 
-        let is_below_all =
-            |floor: &u32| days.iter().all(|(_, percent)| f64::from(*floor) < *percent);
-        let floor = (0..10).rev().map(|tens| tens * 10).find(is_below_all).unwrap_or(0);
+        let floor = (0..10)
+            .rev()
+            .map(|tens| tens * 10)
+            .find(|floor: &u32| days.iter().all(|(_, percent)| f64::from(*floor) < *percent))
+            .unwrap_or(0);
 
-        let float = |days: u64| f64::from(u32::try_from(days).unwrap_or(u32::MAX));
-        let span = float(first.map_or(1, |(ms, _)| age(ms)));
-        let y = |percent: f64| 100.0 * (100.0 - percent) / f64::from(100 - floor);
-        let point = |(ms, percent): &(u64, f64)| {
-            format!("{:.1},{:.1}", 100.0 - 100.0 * float(age(*ms)) / span, y(*percent))
-        };
+        let days_as_f64 = |days: u64| f64::from(u32::try_from(days).unwrap_or(u32::MAX));
+        let span = days_as_f64(first.map_or(1, |(ms, _)| age_in_days(ms)));
+        let x_of_time = |ms: u64| 100.0 - 100.0 * days_as_f64(age_in_days(ms)) / span;
+
+        // In SVG, y grows downwards: 100 percent is at 0, and `floor` is at 100.
+        let y_of_percent = |percent: f64| 100.0 * (100.0 - percent) / f64::from(100 - floor);
+        let points: Vec<_> = days
+            .iter()
+            .map(|&(ms, percent)| format!("{:.1},{:.1}", x_of_time(ms), y_of_percent(percent)))
+            .collect();
 
         Self {
-            points: days.iter().map(point).collect::<Vec<_>>().join(" "),
+            points: points.join(" "),
             left: if first.is_some() { 0 } else { 100 },
-            today: format!("{:.1}", y(today)),
+            today: format!("{:.1}", y_of_percent(today)),
             floor,
-            first: first.map(|(ms, percent)| (date(ms), percent)),
+            first: first.map(|(ms, percent)| FirstDay { date: date(ms), percent }),
         }
     }
 }

@@ -40,7 +40,8 @@ pub(crate) async fn show(
 ) -> HandlerResult {
     let device: DeviceId = device_id.parse()?;
     let request = v1::GetDeviceEvidenceRequest { request_id: person.request_id(""), device_id };
-    let evidence = DeviceEvidence::from_message(device, portal.call(&person, request).await?)?;
+    let response = portal.call(&person, request).await?;
+    let evidence = DeviceEvidence::from_message(device, response)?;
     let file = evidence.to_file().map_err(|error| ClientError::BadResponse(error.to_string()))?;
 
     if params.get("format") == "txt" {

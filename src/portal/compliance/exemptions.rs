@@ -23,6 +23,9 @@ use crate::layout::table::{PAGE_ROWS, Row, Table};
 use crate::params::Params;
 use crate::response::{Failure, HandlerResult};
 
+/// The time that a cell shows as absent.
+const NO_TIME_MS: u64 = 0;
+
 named_enum! {
     /// The status of an exemption, or of the request for one.
     enum ExemptionStatus {
@@ -44,11 +47,15 @@ impl Status for ExemptionStatus {
 }
 
 fn status(exemption: &v1::Exemption, frame: &Frame) -> ExemptionStatus {
-    match exemption.state() {
-        v1::ExemptionState::Refused => ExemptionStatus::Denied,
-        _ if exemption.until_ms <= frame.now_ms => ExemptionStatus::Expired,
-        v1::ExemptionState::Approved => ExemptionStatus::Approved,
-        _ => ExemptionStatus::Waiting,
+    let state = exemption.state();
+    if state == v1::ExemptionState::Refused {
+        ExemptionStatus::Denied
+    } else if exemption.until_ms <= frame.now_ms {
+        ExemptionStatus::Expired
+    } else if state == v1::ExemptionState::Approved {
+        ExemptionStatus::Approved
+    } else {
+        ExemptionStatus::Waiting
     }
 }
 
@@ -56,7 +63,7 @@ fn is_decided(exemption: &v1::Exemption) -> bool {
     exemption.state() != v1::ExemptionState::Requested
 }
 
-fn drive(mount_point: &str, volume_id: &str) -> String {
+fn drive_name(mount_point: &str, volume_id: &str) -> String {
     if mount_point.is_empty() { format!("{volume_id:.8}") } else { mount_point.to_owned() }
 }
 
@@ -69,7 +76,7 @@ pub(crate) fn subject(exemption: &v1::Exemption) -> Cell {
     } else if !exemption.volume_id.is_empty() {
         cell.text = format!(
             "Drive {} of {}",
-            drive(&exemption.mount_point, &exemption.volume_id),
+            drive_name(&exemption.mount_point, &exemption.volume_id),
             cell.text
         );
     }
@@ -89,7 +96,7 @@ pub(crate) fn request(exemption: &v1::Exemption, frame: &Frame) -> [Cell; 2] {
 /// Returns the links to the forms that decide an exemption and then return to `back`.
 pub(crate) fn decisions(exemption: &v1::Exemption, frame: &Frame, back: &str) -> Vec<Link> {
     let user = exemption.user.as_ref().map(user_text).unwrap_or_default();
-    // The decision about a user applies on all devices.
+    // The decision about a user applies on all devices, so its form gets no device id.
     let device = if user.is_empty() { exemption.device_id.as_str() } else { "" };
     let values = [
         ("user", user.as_str()),
@@ -103,8 +110,9 @@ pub(crate) fn decisions(exemption: &v1::Exemption, frame: &Frame, back: &str) ->
         ExemptionStatus::Approved => &["Renew", "End"],
         ExemptionStatus::Expired | ExemptionStatus::Denied => &["Exempt"],
     };
-    let actions = labels.iter().zip([Action::EXEMPTION_APPROVE, Action::EXEMPTION_DENY]);
-    actions
+    labels
+        .iter()
+        .zip([Action::EXEMPTION_APPROVE, Action::EXEMPTION_DENY])
         .filter_map(|(label, action)| Some(Link::new(*label, frame.action(action, values)?.href)))
         .collect()
 }
@@ -112,11 +120,13 @@ pub(crate) fn decisions(exemption: &v1::Exemption, frame: &Frame, back: &str) ->
 fn row(exemption: &v1::Exemption, frame: &Frame) -> Row {
     let status = status(exemption, frame);
     let [requester, reason] = request(exemption, frame);
-    let [decider, decision] = match is_decided(exemption) {
-        true => [frame.person(&exemption.by), Cell::prose(&exemption.reason)],
-        false => Default::default(),
+    let [decider, decision] = if is_decided(exemption) {
+        [frame.person(&exemption.by), Cell::prose(&exemption.reason)]
+    } else {
+        Default::default()
     };
-    let ends = frame.ago(if status == ExemptionStatus::Denied { 0 } else { exemption.until_ms });
+    let end_ms = if status == ExemptionStatus::Denied { NO_TIME_MS } else { exemption.until_ms };
+    let ends = frame.ago(end_ms);
 
     let cells =
         [subject(exemption), Cell::status(status), ends, requester, reason, decider, decision];
@@ -160,11 +170,11 @@ impl Portal {
             state: v1::DeviceState::Lost.into(),
             ..Default::default()
         };
-        let lost = self.device_ids(person, request).await?;
+        let lost_ids = self.device_ids(person, request).await?;
 
         Ok(move |exemption: &v1::Exemption| {
             exemption.device_only
-                && exemption.device_id.parse().is_ok_and(|id| lost.binary_search(&id).is_ok())
+                && exemption.device_id.parse().is_ok_and(|id| lost_ids.binary_search(&id).is_ok())
         })
     }
 
@@ -176,20 +186,22 @@ impl Portal {
         request: v1::ListExemptionsRequest,
     ) -> Result<v1::ListExemptionsResponse, Failure> {
         let response = self.call(person, request).await?;
-        let requests =
-            response.exemptions.iter().filter_map(|exemption| exemption.request.as_ref());
-        self.add_names(frame, requests.map(|mark| (&mark.by, mark.at_ms)))?;
-        self.add_names(
-            frame,
-            response.exemptions.iter().map(|exemption| (&exemption.by, exemption.at_ms)),
-        )?;
+        let requesters = response
+            .exemptions
+            .iter()
+            .filter_map(|exemption| exemption.request.as_ref())
+            .map(|mark| (&mark.by, mark.at_ms));
+        self.add_names(frame, requesters)?;
+        let deciders = response.exemptions.iter().map(|exemption| (&exemption.by, exemption.at_ms));
+        self.add_names(frame, deciders)?;
 
         Ok(response)
     }
 
-    /// Adds the requests and the decision that a form would replace. Returns the field with which
-    /// the servers refuse the form after a later decision. It is renewed only once the user has
-    /// been told of such a conflict.
+    /// Adds to the page the requests and the decision that a form would replace. Returns the hidden
+    /// field `seen`, which records the state that the user has seen, so that the servers can refuse
+    /// the form if somebody has decided since. A form that is shown again keeps its earlier value,
+    /// unless `is_conflict` says that the user is now being told of the other decision.
     pub(crate) async fn describe_exemption(
         &self,
         person: &PortalUser,
@@ -212,8 +224,9 @@ impl Portal {
             let volume = volumes
                 .into_iter()
                 .filter_map(|volume| volume.compliance)
-                .find(|compliance| compliance.volume_id == volume_id);
-            let name = drive(&volume.unwrap_or_default().mount_point, volume_id);
+                .find(|compliance| compliance.volume_id == volume_id)
+                .unwrap_or_default();
+            let name = drive_name(&volume.mount_point, volume_id);
             page.text(format!("The decision applies only to the drive {name}."));
         }
 
@@ -222,7 +235,8 @@ impl Portal {
                 "A device whose exemption has been granted or denied is left unchanged. To \
                  replace such a decision, use the device's page.",
             );
-            // The form shows no decision, so it counts as older than all of them.
+            // This form shows no decisions. So use the lowest sequence number, which makes every
+            // existing decision count as unseen.
             return Ok(Input::new(Field::hidden("seen"), "1"));
         }
 
@@ -234,17 +248,20 @@ impl Portal {
             ..Default::default()
         };
         let response = self.exemptions(person, &mut page.frame, request).await?;
-        for exemption in response
-            .exemptions
-            .iter()
-            .filter(|exemption| has_subject && exemption.volume_id == volume_id)
-        {
-            show_facts(page, exemption);
+        for exemption in &response.exemptions {
+            if has_subject && exemption.volume_id == volume_id {
+                show_facts(page, exemption);
+            }
         }
 
-        let earlier = Some(values.number::<u64>("seen")?).filter(|seen| *seen != 0 && !is_conflict);
-        let seen = earlier.map_or(response.sequence, |seen| seen.min(response.sequence));
-        Ok(Input::new(Field::hidden("seen"), seen.to_string()))
+        let earlier_sequence = values.number::<u64>("seen")?;
+        let is_first_display = earlier_sequence == 0;
+        let seen_sequence = if is_first_display || is_conflict {
+            response.sequence
+        } else {
+            earlier_sequence.min(response.sequence)
+        };
+        Ok(Input::new(Field::hidden("seen"), seen_sequence.to_string()))
     }
 }
 
@@ -281,6 +298,6 @@ pub(crate) async fn list(
     let rows = exemptions
         .iter()
         .map(|exemption| Row { is_lost: is_lost(exemption), ..row(exemption, &page.frame) });
-    let table = Table::new("List of exemptions", columns, rows);
-    page.list(table.or_else("Nothing is exempt."), &params)
+    let table = Table::new("List of exemptions", columns, rows).or_else("Nothing is exempt.");
+    page.list(table, &params)
 }

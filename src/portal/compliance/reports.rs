@@ -87,13 +87,15 @@ const TITLES: [ReportTitle; 10] = [
         about: "The number of devices with each status on each day.",
     },
 ];
-/// MBAM's tables, which are only downloaded, because Home and the list of devices show their data.
+/// The reports in MBAM's format. They are offered only as downloads, because the home page and the
+/// list of devices already show the same data.
 const DOWNLOADS: [(Report, &str); 3] = [
     (Report::EnterpriseCompliance, "Enterprise Compliance"),
     (Report::EnterpriseComplianceDetails, "Enterprise Compliance Details"),
     (Report::ComputerCompliance, "Computer Compliance"),
 ];
-/// The columns that only programs need. The CSV file and the JSON have them.
+/// The columns that pages omit, because only programs need them. The CSV and JSON output include
+/// them.
 const HIDDEN_COLUMNS: [Column; 4] =
     [Column::DeviceId, Column::ReplacedById, Column::LogIndex, Column::Epoch];
 /// The columns that the list of devices shows, with their labels.
@@ -118,9 +120,13 @@ pub(crate) fn cell_in(
     line: &v1::ReportLine,
     column: Column,
 ) -> Result<&v1::ReportCell, Failure> {
-    let index = report.columns().iter().position(|other| *other == column);
-    let cell = index.and_then(|index| line.cells.get(index)).filter(|cell| cell.value.is_some());
-    cell.ok_or_else(|| Failure::incomplete(column))
+    report
+        .columns()
+        .iter()
+        .position(|other| *other == column)
+        .and_then(|index| line.cells.get(index))
+        .filter(|cell| cell.value.is_some())
+        .ok_or_else(|| Failure::incomplete(column))
 }
 
 /// Returns true if a line of a report is about a device that is marked as lost.
@@ -142,7 +148,7 @@ fn tone(cell: &v1::ReportCell) -> Tone {
 }
 
 /// Converts a cell of a report for display.
-fn cell(column: Column, cell: &v1::ReportCell, now_ms: u64) -> Cell {
+fn format_cell(column: Column, cell: &v1::ReportCell, now_ms: u64) -> Cell {
     match (column, &cell.value) {
         (Column::Day, Some(Value::TimeMs(ms))) => Cell::text(date(*ms)),
         (_, Some(Value::TimeMs(ms))) => Cell::ago(*ms, now_ms),
@@ -150,7 +156,8 @@ fn cell(column: Column, cell: &v1::ReportCell, now_ms: u64) -> Cell {
         (Column::ComplianceStatus | Column::KeyStatus, Some(Value::Text(text))) => {
             Cell::badge(sentence(text), tone(cell))
         }
-        // Eight digits identify a key in a search. The CSV file has the whole ids.
+        // The first eight digits of an id are enough to search for a key. The CSV file has the
+        // whole ids.
         (Column::RecoveryKeyId | Column::RecoveryKeyIds, Some(Value::Text(ids))) => {
             let prefixes: Vec<_> = ids.split(' ').filter_map(|id| id.get(..8)).collect();
             Cell::code(prefixes.join(" ").to_uppercase())
@@ -164,45 +171,51 @@ fn cell(column: Column, cell: &v1::ReportCell, now_ms: u64) -> Cell {
 }
 
 /// Builds the table of a report's lines from these columns, each with its label.
-fn table(
+fn build_table(
     report: Report,
     lines: &[v1::ReportLine],
     columns: &[(Column, &str)],
     now_ms: u64,
 ) -> Result<Table, Failure> {
-    let row = |line: &v1::ReportLine| {
-        let device = match report.is_per_device() {
-            true => cell_text(cell_in(report, line, Column::DeviceId)?),
-            false => String::new(),
-        };
-
-        let cells = columns.iter().map(|(column, _)| {
-            let value = cell_in(report, line, *column)?;
-            Ok(match column {
-                Column::ReplacedBy => {
-                    let id = cell_text(cell_in(report, line, Column::ReplacedById)?);
-                    Cell::device(&cell_text(value), &id)
-                }
-                Column::ComputerName => Cell::device(&cell_text(value), &device),
-                _ => cell(*column, value, now_ms),
-            })
-        });
-
-        Ok(Row {
-            cells: cells.collect::<Result<_, Failure>>()?,
-            actions: Vec::new(),
-            device,
-            is_lost: is_lost(line),
-        })
-    };
-
-    let rows = lines.iter().map(row).collect::<Result<Vec<_>, Failure>>()?;
+    let rows = lines
+        .iter()
+        .map(|line| build_row(report, line, columns, now_ms))
+        .collect::<Result<Vec<_>, Failure>>()?;
     Ok(Table::new("Report", columns.iter().map(|(_, label)| *label), rows))
 }
 
+/// Builds the row of one line of a report.
+fn build_row(
+    report: Report,
+    line: &v1::ReportLine,
+    columns: &[(Column, &str)],
+    now_ms: u64,
+) -> Result<Row, Failure> {
+    let device = if report.is_per_device() {
+        cell_text(cell_in(report, line, Column::DeviceId)?)
+    } else {
+        String::new()
+    };
+
+    let mut cells = Vec::new();
+    for (column, _) in columns {
+        let value = cell_in(report, line, *column)?;
+        cells.push(match column {
+            Column::ReplacedBy => {
+                let id = cell_text(cell_in(report, line, Column::ReplacedById)?);
+                Cell::device(&cell_text(value), &id)
+            }
+            Column::ComputerName => Cell::device(&cell_text(value), &device),
+            _ => format_cell(*column, value, now_ms),
+        });
+    }
+
+    Ok(Row { cells, actions: Vec::new(), device, is_lost: is_lost(line) })
+}
+
 impl Portal {
-    /// Ends `page` with a report, or returns the report as CSV. `columns` selects some of
-    /// its columns.
+    /// Appends the report `name` to `page`, or returns the report as CSV if `params` asks for that.
+    /// If `columns` is given, the page shows only those columns.
     async fn report_page(
         &self,
         person: &PortalUser,
@@ -229,7 +242,8 @@ impl Portal {
             Ok(report) => report,
             Err(failure) if failure.status == http::StatusCode::BAD_REQUEST => {
                 let mut filter = filter::form(&path, params, v1::FilterValues::default());
-                page.notice(Tone::Bad, filter.blame(&failure));
+                let message = filter.mark_invalid_field(&failure);
+                page.notice(Tone::Bad, message);
                 page.form(filter);
                 return Ok((failure.status, page).into_response());
             }
@@ -243,31 +257,37 @@ impl Portal {
             );
         }
 
-        // The API has rejected any other name.
+        // The name is known at this point, because the API rejects a request for an unknown report.
         let kind = Report::named(name).ok_or_else(|| Failure::incomplete("a known name"))?;
         if kind == Report::OverTime {
             report.lines.reverse();
         } else {
-            page.form(filter::form(&path, params, report.filter_values.take().unwrap_or_default()));
+            let filter_values = report.filter_values.take().unwrap_or_default();
+            page.form(filter::form(&path, params, filter_values));
         }
 
-        let visible = kind.columns().iter().filter(|column| !HIDDEN_COLUMNS.contains(column));
-        let visible: Vec<_> = visible.map(|column| (*column, column.as_str())).collect();
-        let mut table = table(kind, &report.lines, columns.unwrap_or(&visible), page.frame.now_ms)?;
+        let visible_columns: Vec<_> = kind
+            .columns()
+            .iter()
+            .filter(|column| !HIDDEN_COLUMNS.contains(column))
+            .map(|column| (*column, column.as_str()))
+            .collect();
+        let shown_columns = columns.unwrap_or(&visible_columns);
+        let mut table = build_table(kind, &report.lines, shown_columns, page.frame.now_ms)?;
         table.class = if columns.is_some() { "devices" } else { "wide" };
 
         if kind == Report::OverTime {
-            table.cut(&path, params)?;
+            table.cut_to_page(&path, params)?;
             page.table(table);
         } else {
-            for (column, label) in columns.unwrap_or(&visible) {
-                let order = ORDERS.iter().find(|(sorted, _)| sorted == column);
-                // The API has no order for the statuses under a draft.
-                let order = order.filter(|_| {
-                    *column != Column::ComplianceStatus || params.get("draft").is_empty()
-                });
-                if let Some((_, key)) = order {
-                    table.sortable(label, key, &path, params);
+            for (column, label) in shown_columns {
+                // The API cannot sort by the status that devices would have under a draft policy.
+                if *column == Column::ComplianceStatus && !params.get("draft").is_empty() {
+                    continue;
+                }
+                if let Some((_, key)) = ORDERS.iter().find(|(sort_column, _)| sort_column == column)
+                {
+                    table.make_sortable(label, key, &path, params);
                 }
             }
             add_devices(&mut page, table, &report, params)?;
@@ -286,9 +306,11 @@ fn add_devices(
 ) -> Result<(), FieldError> {
     let total = report.total_devices;
     let skip = params.number("skip")?;
-    table.paged(total, skip, &page.frame.path, params);
+    table.add_paging(total, skip, &page.frame.path, params);
 
     let rows = table.rows.len() as u64;
+
+    // The number of devices that this page covers.
     let devices = total.saturating_sub(skip).min(PAGE_ROWS.into());
     if report.total_is_upper_bound {
         page.text(
@@ -297,7 +319,7 @@ fn add_devices(
         );
         table.position = format!("Examined devices {}", table.position);
     } else if rows != devices {
-        // A device has one row for each of its drives or keys.
+        // A device has one row for each of its drives or keys, so state both numbers.
         let range = if devices == total {
             counted(total, "device")
         } else {
@@ -311,9 +333,10 @@ fn add_devices(
     table.bulk =
         offered_actions(params).iter().filter_map(|action| page.frame.action(action, [])).collect();
     if devices < total {
-        table.select_all = match report.total_is_upper_bound {
-            true => "Select all matching devices".to_owned(),
-            false => format!("Select all {}", counted(total, "device")),
+        table.select_all = if report.total_is_upper_bound {
+            "Select all matching devices".to_owned()
+        } else {
+            format!("Select all {}", counted(total, "device"))
         };
     }
 
@@ -329,9 +352,9 @@ pub(crate) async fn devices(
     Query(params): Query<Params>,
 ) -> HandlerResult {
     let mut page = Page::new(portal.frame(&person)?, "Devices", "");
-    page.buttons(
-        page.frame.action(Action::TOKEN, []).map(|link| Link::new("Add devices", link.href)),
-    );
+    if let Some(link) = page.frame.action(Action::TOKEN, []) {
+        page.buttons([Link::new("Add devices", link.href)]);
+    }
     if !params.get("draft").is_empty() {
         page.notice(
             Tone::Warning,
@@ -352,18 +375,21 @@ pub(crate) async fn show(
     Path(name): Path<String>,
     Query(params): Query<Params>,
 ) -> HandlerResult {
-    let known = TITLES.iter().find(|entry| entry.report.name() == name);
+    let report_title = TITLES.iter().find(|entry| entry.report.name() == name);
     let is_page = params.get("format") != "csv";
-    if is_page && known.is_none() && Report::named(&name).is_some() {
+
+    // A known report that has no page of its own leads to the list of devices.
+    if is_page && report_title.is_none() && Report::named(&name).is_some() {
         return Ok(Redirect::to(&params.url(DEVICES)).into_response());
     }
 
-    let (title, about) = known.map_or(("Report", ""), |entry| (entry.title, entry.about));
+    let (title, about) = report_title.map_or(("Report", ""), |entry| (entry.title, entry.about));
     let mut page = Page::new(portal.frame(&person)?, title, about);
     if name == Report::ReplacedDevices.name() {
         let list = params.url(&page.frame.path);
-        let retire = page.frame.action(Action::RETIRE, [("all", "yes"), ("back", &list)]);
-        page.buttons(retire.map(|link| Link::new("Retire all", link.href)));
+        if let Some(link) = page.frame.action(Action::RETIRE, [("all", "yes"), ("back", &list)]) {
+            page.buttons([Link::new("Retire all", link.href)]);
+        }
     }
 
     portal.report_page(&person, page, &name, None, &params).await
@@ -378,20 +404,21 @@ pub(crate) async fn overview(
     let mut page =
         Page::new(portal.frame(&person)?, "Reports", "Every report can be downloaded as CSV.");
 
-    let row = |ReportTitle { report, title, about }| {
-        let filter = if report == Report::SilentDevices { "?silent=30" } else { "" };
-        Row::new([
-            Cell::text(title).to(format!("/reports/{}{filter}", report.name())),
-            Cell::text(about),
-        ])
-    };
-    page.table(Table::new("List of reports", ["Report", "Contents"], TITLES.map(row)));
+    page.table(Table::new("List of reports", ["Report", "Contents"], TITLES.map(overview_row)));
 
-    let download = |(report, title): (Report, &str)| {
-        Link::new(title, format!("/reports/{}?format=csv", report.name()))
-    };
-    page.heading("CSV files with MBAM's columns", DOWNLOADS.map(download));
+    let downloads = DOWNLOADS
+        .map(|(report, title)| Link::new(title, format!("/reports/{}?format=csv", report.name())));
+    page.heading("CSV files with MBAM's columns", downloads);
     Ok(page.into_response())
+}
+
+/// Returns the row of a report in the list of reports.
+fn overview_row(entry: ReportTitle) -> Row {
+    let filter = if entry.report == Report::SilentDevices { "?silent=30" } else { "" };
+    Row::new([
+        Cell::text(entry.title).to(format!("/reports/{}{filter}", entry.report.name())),
+        Cell::text(entry.about),
+    ])
 }
 
 #[cfg(test)]
@@ -402,7 +429,7 @@ mod tests {
     fn missing_figure_is_an_error_and_not_a_zero() {
         let figure = v1::ReportCell { value: Some(Value::Number(7)), status: None };
         let lines = [v1::ReportLine { cells: vec![figure] }];
-        let shown = |column| table(Report::EnterpriseCompliance, &lines, &[(column, "")], 0);
+        let shown = |column| build_table(Report::EnterpriseCompliance, &lines, &[(column, "")], 0);
 
         assert_eq!(shown(Column::ManagedComputers).unwrap().rows[0].cells[0].text, "7");
         assert!(shown(Column::Compliant).unwrap_err().status.is_server_error());

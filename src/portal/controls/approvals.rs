@@ -6,7 +6,7 @@ use askama::Template;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse as _, Redirect};
 use holdfast_auth::Operation;
-use holdfast_client::views::{ApprovalState, ApprovalView, key_of_path};
+use holdfast_client::views::{ApprovalState, ApprovalView, KeyInPath, parse_key_path};
 use holdfast_core::domain::ApprovalId;
 use holdfast_proto::v1;
 use http::StatusCode;
@@ -41,7 +41,7 @@ pub(crate) async fn request(
     Path(id): Path<String>,
     Submitted(form): Submitted<DiscloseForm>,
 ) -> HandlerResult {
-    let (id, version) = key_of_path(&id);
+    let KeyInPath { protector_id: id, version } = parse_key_path(&id);
     let request = v1::RequestApprovalRequest {
         request_id: person.request_id(&form.request_id),
         protector_id: id.to_owned(),
@@ -71,21 +71,22 @@ pub(crate) async fn show(
         page_size: 1,
         page_token: portal.backend.approvals_from(approval_id),
     };
-    let listed = portal.call(&person, request).await?.approvals;
-    let stored = listed.into_iter().find(|approval| approval.approval_id == approval_id.get());
-
-    let unknown = || {
+    let approvals = portal.call(&person, request).await?.approvals;
+    let Some(record) =
+        approvals.into_iter().find(|approval| approval.approval_id == approval_id.get())
+    else {
         let message =
             format!("There is no request for approval {approval_id}, or none that you may see.");
-        Failure::new(StatusCode::NOT_FOUND, "UNKNOWN_APPROVAL", message)
+        return Err(Failure::new(StatusCode::NOT_FOUND, "UNKNOWN_APPROVAL", message));
     };
-    let stored = stored.ok_or_else(unknown)?;
 
-    let is_own = stored.requester == person.caller.actor().to_string();
+    let is_own = record.requester == person.caller.actor().to_string();
     let mut frame = portal.frame(&person)?;
+
+    // The navigation treats this page as part of the inbox.
     "/inbox".clone_into(&mut frame.path);
-    portal.add_names(&mut frame, [(&stored.decided_by, stored.decided_at_ms)])?;
-    let approval = ApprovalView::new(stored, frame.now_ms);
+    portal.add_names(&mut frame, [(&record.decided_by, record.decided_at_ms)])?;
+    let approval = ApprovalView::new(record, frame.now_ms);
     portal.add_names(&mut frame, approval.device_lost.iter().map(|mark| (&mark.by, mark.at_ms)))?;
 
     let form = DiscloseForm::from_approval(&approval);
@@ -102,7 +103,8 @@ pub(crate) struct DecisionForm {
     decision: String,
     #[serde(default)]
     reason: String,
-    /// Whether the user has made the request, and so continues to its key.
+    /// Whether the deciding user is also the requester. If so, the user returns to the approval's
+    /// page, where the key can be disclosed.
     #[serde(default)]
     own: bool,
 }
@@ -127,7 +129,8 @@ pub(crate) async fn decide(
         request_id: person.request_id(&decision.request_id),
         approval_id: number.get(),
         approve,
-        // The page offers its buttons only while the request waits.
+        // The page offers its buttons only while the request is undecided, so a page that is out of
+        // date must not change an earlier decision.
         only_if_waiting: true,
         reason: decision.reason,
     };

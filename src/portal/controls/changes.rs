@@ -10,14 +10,19 @@ use crate::layout::table::{Row, Table};
 
 /// Returns the renderer for pages, with the labels of the settings that have these keys.
 pub(crate) fn page_wording<'a>(keys: impl IntoIterator<Item = &'a String>) -> Wording {
-    let labels = keys.into_iter().filter_map(|key| Some((key.clone(), full_label(key)?)));
-    Wording { form: Form::Short, names: labels.collect() }
+    let names = keys.into_iter().filter_map(|key| Some((key.clone(), full_label(key)?))).collect();
+    Wording { form: Form::Short, names }
 }
 
-/// Returns everything that the approver has to read besides the title.
+/// Returns the warnings and the details of a change, which the approver has to read in addition to
+/// its title.
 pub(crate) fn lines(change: &v1::PendingChange) -> Vec<String> {
-    let warnings = change.warnings.iter().map(|warning| format!("Warning: {warning}"));
-    warnings.chain(details(change)).collect()
+    change
+        .warnings
+        .iter()
+        .map(|warning| format!("Warning: {warning}"))
+        .chain(details(change))
+        .collect()
 }
 
 /// Returns the notes and the settings of a change.
@@ -30,19 +35,21 @@ fn details(change: &v1::PendingChange) -> Vec<String> {
     change.notes.iter().cloned().chain(settings).collect()
 }
 
-/// Returns the label of the time at which a change ends without a decision.
+/// Returns the label for the deadline of a change: without a decision, a proposal expires then and
+/// a scheduled change takes effect.
 pub(crate) const fn deadline_label(change: &v1::PendingChange) -> &'static str {
     if change.needs_approval { "Expires" } else { "Takes effect unless discarded" }
 }
 
 /// Adds a pending change to the page on which it is approved or discarded.
 pub(crate) fn describe(page: &mut Page, change: &v1::PendingChange) {
-    // A device chooses its name, so the approver can open the record that is meant.
-    let devices = ["Show the device", "Show the other device"].into_iter().zip(&change.device_ids);
-    page.heading(
-        &sentence(&change.title),
-        devices.map(|(label, id)| Link::new(label, format!("/devices/{id}"))),
-    );
+    // A device chooses its own name, so the name may mislead. The links let the approver open the
+    // exact records that the change affects.
+    let device_links = ["Show the device", "Show the other device"]
+        .into_iter()
+        .zip(&change.device_ids)
+        .map(|(label, id)| Link::new(label, format!("/devices/{id}")));
+    page.heading(&sentence(&change.title), device_links);
 
     for warning in &change.warnings {
         page.notice(Tone::Warning, warning.as_str());

@@ -42,12 +42,18 @@ struct Item {
     is_own: bool,
 }
 
+/// The requests under one heading.
+struct Section {
+    /// The heading in English.
+    heading: &'static str,
+    items: Vec<Item>,
+}
+
 #[derive(Template)]
 #[template(path = "inbox.html")]
 struct InboxPage {
     frame: Frame,
-    /// The English headings of the sections, each with its requests.
-    sections: [(&'static str, Vec<Item>); 3],
+    sections: [Section; 3],
     /// The links to the requests that do not fit on the page.
     more: Vec<Link>,
     /// The warning about people who decide requests and get no mail.
@@ -58,23 +64,27 @@ fn key_item(approval: &ApprovalView, frame: &Frame) -> Item {
     let number = approval.approval_id;
     let path = format!("/approvals/{}", approval.approval_id);
     let is_decidable = frame.decidable.keys.contains(&number);
-    let lost =
-        approval.device_lost.as_ref().map(|_| Cell::badge(frame.t("Marked as lost"), Tone::Bad));
-    let approved =
-        (approval.state == ApprovalState::Approved).then(|| frame.status(approval.state));
     let reason = format!("{} {}", frame.t(reason_title(&approval.reason)), approval.reason_text);
+
+    let mut badges = Vec::new();
+    if approval.device_lost.is_some() {
+        badges.push(Cell::badge(frame.t("Marked as lost"), Tone::Bad));
+    }
+    if approval.state == ApprovalState::Approved {
+        badges.push(frame.status(approval.state));
+    }
 
     Item {
         kind: "Recovery key",
         title: Cell::text(format!("{} #{number}", approval.host_name)).to(&path),
-        badges: lost.into_iter().chain(approved).collect(),
+        badges,
         facts: vec![
             ("Requested by", Cell::person(&approval.requester_name, &approval.requester)),
             ("End user", Cell::text(&approval.user)),
             ("Reason", Cell::text(reason)),
             ("Expires", frame.ago(approval.expires_at_ms)),
         ],
-        actions: Vec::from_iter(is_decidable.then(|| Link::new("Decide", path))),
+        actions: if is_decidable { vec![Link::new("Decide", path)] } else { Vec::new() },
         is_decidable,
         ..Item::default()
     }
@@ -87,11 +97,17 @@ fn change_item(change: &v1::PendingChange, frame: &Frame) -> Item {
 
     let mut lines = changes::lines(change);
     if lines.len() > MAX_ITEM_LINES && frame.may(Operation::ApproveChange) {
-        // A part of a change must not be mistaken for all of it.
+        // Show no details instead of only some, so that the approver cannot mistake a part of the
+        // change for all of it.
         lines = vec![format!("The next page lists all {} details before you decide.", lines.len())];
     }
 
-    let approve = frame.action(Action::CHANGE_APPROVE, values).filter(|_| is_decidable);
+    let mut actions = Vec::new();
+    if is_decidable {
+        actions.extend(frame.action(Action::CHANGE_APPROVE, values));
+    }
+    actions.extend(frame.action(Action::CHANGE_CANCEL, values));
+
     Item {
         kind: if change.needs_approval { "Proposal" } else { "Scheduled deletion" },
         is_own: change.own,
@@ -101,7 +117,7 @@ fn change_item(change: &v1::PendingChange, frame: &Frame) -> Item {
             ("Proposed by", Cell::person(&change.proposer_name, &change.proposed_by)),
             (changes::deadline_label(change), frame.ago(change.effective_at_ms)),
         ],
-        actions: approve.into_iter().chain(frame.action(Action::CHANGE_CANCEL, values)).collect(),
+        actions,
         is_decidable,
         ..Item::default()
     }
@@ -112,7 +128,7 @@ fn exemption_item(exemption: &v1::Exemption, is_lost: bool, frame: &Frame) -> It
     Item {
         kind: "Exemption",
         title: exemptions::subject(exemption),
-        badges: is_lost.then(|| Cell::badge(frame.t("Lost"), Tone::Bad)).into_iter().collect(),
+        badges: if is_lost { vec![Cell::badge(frame.t("Lost"), Tone::Bad)] } else { Vec::new() },
         facts: vec![
             ("Requested by", requester),
             ("Reason", reason),
@@ -130,43 +146,42 @@ pub(crate) async fn show(
     person: PortalUser,
     Query(params): Query<Params>,
 ) -> HandlerResult {
-    // This read is linearizable, so the frame's count is current too.
+    // This linearizable read comes first, so that the frame's count of open requests is current
+    // too.
     let approvals = portal.open_approvals(&person).await?;
     let mut frame = portal.frame(&person)?;
 
     let mut more = Vec::new();
     let mut items: Vec<_> = approvals.iter().map(|approval| key_item(approval, &frame)).collect();
     if frame.may(Operation::ListChanges) {
-        items.extend(
-            portal.pending_changes(&person).await?.iter().map(|change| change_item(change, &frame)),
-        );
+        let changes = portal.pending_changes(&person).await?;
+        items.extend(changes.iter().map(|change| change_item(change, &frame)));
     }
 
     if frame.may(Operation::ListExemptions) {
-        // Half a page, so that the requests of devices cannot displace all others.
+        // Exemption requests get at most half a page, so that a flood of them from devices cannot
+        // displace all other requests.
         let request = v1::ListExemptionsRequest {
             waiting: true,
             page_size: PAGE_ROWS / 2,
             ..Default::default()
         };
-        let waiting = portal.exemptions(&person, &mut frame, request).await?;
-        if !waiting.exemptions.is_empty() {
+        let response = portal.exemptions(&person, &mut frame, request).await?;
+        if !response.exemptions.is_empty() {
             let is_lost = portal.lost_exemption_test(&person).await?;
-            items.extend(
-                waiting
-                    .exemptions
-                    .iter()
-                    .map(|exemption| exemption_item(exemption, is_lost(exemption), &frame)),
-            );
+            for exemption in &response.exemptions {
+                items.push(exemption_item(exemption, is_lost(exemption), &frame));
+            }
         }
-        if !waiting.next_page_token.is_empty() {
+        if !response.next_page_token.is_empty() {
             more.push(Link::new(frame.t("All requests for exemptions"), "/exemptions?q=waiting"));
         }
     }
 
+    // Sort in the order of the sections: decidable requests, the user's own changes, the rest.
     items.sort_by_key(|item| (!item.is_decidable, !item.is_own));
-    let skip =
-        Some(params.number::<usize>("skip")?).filter(|skip| *skip < items.len()).unwrap_or(0);
+    let requested_skip = params.number::<usize>("skip")?;
+    let skip = if requested_skip < items.len() { requested_skip } else { 0 };
     let end = skip + PAGE_ROWS as usize;
     if end < items.len() {
         more.push(Link::new(frame.t("Next"), format!("{PATH}?skip={end}")));
@@ -175,8 +190,11 @@ pub(crate) async fn show(
     let (decidable, rest): (_, Vec<_>) =
         items.into_iter().take(end).skip(skip).partition(|item| item.is_decidable);
     let (own, others) = rest.into_iter().partition(|item| item.is_own);
-    let sections =
-        [("For you to decide", decidable), ("Your changes", own), ("Other open requests", others)];
+    let sections = [
+        Section { heading: "For you to decide", items: decidable },
+        Section { heading: "Your changes", items: own },
+        Section { heading: "Other open requests", items: others },
+    ];
 
     let mail_notice = portal.mail_notice(&person, &frame).await?;
     Ok(page(&InboxPage { frame, sections, more, mail_notice }))
@@ -184,7 +202,7 @@ pub(crate) async fn show(
 
 impl InboxPage {
     fn is_empty(&self) -> bool {
-        self.sections.iter().all(|(_, items)| items.is_empty())
+        self.sections.iter().all(|section| section.items.is_empty())
     }
 
     fn lists_recipients(&self) -> bool {

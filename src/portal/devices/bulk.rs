@@ -45,7 +45,7 @@ const RETIRED_ACTIONS: &[&Action] =
     &[Action::GROUP_ADD, Action::GROUP_REMOVE, Action::DELETE, Action::DELETION_CANCEL];
 /// Time after which a step starts no further call. It is far below the timeout of a request.
 const STEP_DURATION: Duration = Duration::from_secs(3);
-/// Number of calls that run at once, and so share their writes to the disk.
+/// Number of calls that run concurrently, so that they can share disk writes.
 const CONCURRENT_CALLS: usize = 16;
 
 /// Returns the actions that a list with this filter offers.
@@ -57,7 +57,7 @@ pub(crate) fn offered_actions(params: &Params) -> &'static [&'static Action] {
 enum Stage {
     /// The user confirms the number of devices.
     Confirm,
-    /// The user confirms again, because other devices match than were confirmed.
+    /// The user confirms again, because the matching devices differ from the confirmed ones.
     MatchesChanged,
     /// The next step starts automatically.
     Running,
@@ -79,16 +79,21 @@ pub(crate) struct BulkAction<'a> {
 }
 
 impl<'a> BulkAction<'a> {
-    /// Returns `None` unless the request is about all devices of the list in its value `back`.
+    /// Returns `None` unless the request asks for a bulk action on all devices of a list. The value
+    /// `back` holds the URL of that list, including its filter.
     pub(crate) fn new(
         portal: &'a Portal,
         person: &'a PortalUser,
         name: &str,
         values: &'a Params,
     ) -> Result<Option<Self>, Failure> {
+        if values.get("all") != "yes" {
+            return Ok(None);
+        }
+
         let action =
             BULK_ACTIONS.iter().chain(RETIRED_ACTIONS).copied().find(|action| action.name == name);
-        let Some(action) = action.filter(|_| values.get("all") == "yes") else { return Ok(None) };
+        let Some(action) = action else { return Ok(None) };
         portal.require(person, action.operation)?;
 
         let (path, query) = values.get("back").split_once('?').unwrap_or((values.get("back"), ""));
@@ -99,7 +104,8 @@ impl<'a> BulkAction<'a> {
         let report =
             report.ok_or_else(|| FieldError::new("back", "select the devices in a list"))?;
 
-        // The matches decide what is changed, so they are never read from a stale state.
+        // The filter decides which devices are changed, so `stale` is dropped to read only current
+        // state. The parameters for paging, sorting and the format are dropped too.
         let filter =
             Params::from_query(query).without(&["skip", "stale", "format", "sort", "reverse"]);
         let values = values.without(&["device"]);
@@ -113,28 +119,31 @@ impl<'a> BulkAction<'a> {
         }
         self.values = self.values.without(&["request_id"]);
 
+        let devices = self.matching_devices(None).await?;
         let mut progress = Progress::default();
-        progress.set_remaining(&self.matches(None).await?, self.now_ms());
-        self.page(&progress, Stage::Confirm).await
+        progress.set_remaining(&devices, self.now_ms());
+        self.render_page(&progress, Stage::Confirm).await
     }
 
     /// Takes the action on the next devices, and shows the progress.
     pub(crate) async fn step(self) -> HandlerResult {
         let mut progress = Progress::parse(self.values.get(Progress::FIELD))?;
-        let mut devices = self.matches(progress.after).await?;
+        let mut devices = self.matching_devices(progress.after).await?;
 
-        let stage = match progress.covers(&devices, self.now_ms()) {
-            true => self.perform(&devices, &mut progress).await,
-            false => Stage::MatchesChanged,
+        let stage = if progress.covers(&devices, self.now_ms()) {
+            self.perform(&devices, &mut progress).await
+        } else {
+            Stage::MatchesChanged
         };
 
+        // Drop the devices that were just handled. Every id compares as greater than `None`.
         devices.retain(|id| Some(id.as_u128()) > progress.after);
         progress.set_remaining(&devices, self.now_ms());
-        self.page(&progress, stage).await
+        self.render_page(&progress, stage).await
     }
 
     /// Returns the matching devices whose ids are above `after`, in ascending order.
-    async fn matches(&self, after: Option<u128>) -> Result<Vec<Uuid>, Failure> {
+    async fn matching_devices(&self, after: Option<u128>) -> Result<Vec<Uuid>, Failure> {
         let request = filter::request(self.report.name(), &self.filter)?;
         let mut ids = self.portal.device_ids(self.person, request).await?;
         ids.retain(|id| Some(id.as_u128()) > after);
@@ -150,25 +159,29 @@ impl<'a> BulkAction<'a> {
         self.portal.backend.now().as_millis()
     }
 
-    /// Calls the API for one device after another until the step's time is over.
+    /// Calls the API for the devices, batch by batch, until the step's time is over.
     async fn perform(&self, devices: &[Uuid], progress: &mut Progress) -> Stage {
         let deadline = Instant::now() + STEP_DURATION;
         let form_id = self.person.request_id(self.values.get("request_id"));
         for batch in devices.chunks(CONCURRENT_CALLS) {
-            let calls: Vec<_> = batch.iter().map(|id| self.call(&form_id, *id)).collect();
-            for (id, result) in batch.iter().zip(join_all(calls).await) {
-                let count = |counter: &mut u32| *counter = counter.saturating_add(1);
+            let calls: Vec<_> =
+                batch.iter().map(|id| self.perform_on_device(&form_id, *id)).collect();
+            let results = join_all(calls).await;
+            for (id, result) in batch.iter().zip(results) {
+                let increment = |counter: &mut u32| *counter = counter.saturating_add(1);
                 match result {
-                    Ok(Outcome::Changed(false)) => count(&mut progress.unchanged),
-                    Ok(_) => count(&mut progress.changed),
+                    Ok(Outcome::Changed(false)) => increment(&mut progress.unchanged),
+                    Ok(_) => increment(&mut progress.changed),
                     Err(failure) if failure.has_reason(ErrorReason::ChangePending) => {
-                        count(&mut progress.pending)
+                        increment(&mut progress.pending)
                     }
-                    Err(failure) if needs_no_change(&failure) => count(&mut progress.unchanged),
+                    Err(failure) if needs_no_change(&failure) => increment(&mut progress.unchanged),
                     Err(failure) if is_about_one_device(&failure) => {
                         progress.add_refusal(*id, failure.text())
                     }
-                    // The rest of the batch is repeated under the same request ids.
+                    // The progress is not advanced past this device, so the next step repeats the
+                    // rest of the batch. It uses the same request ids, so no device is changed
+                    // twice.
                     Err(failure) => return Stage::Stopped(failure),
                 }
                 progress.after = Some(id.as_u128());
@@ -182,7 +195,7 @@ impl<'a> BulkAction<'a> {
         Stage::Running
     }
 
-    async fn call(&self, form_id: &str, device: Uuid) -> Result<Outcome, Failure> {
+    async fn perform_on_device(&self, form_id: &str, device: Uuid) -> Result<Outcome, Failure> {
         let portal = self.portal;
         let person = self.person;
         let device = &device.to_string();
@@ -191,27 +204,18 @@ impl<'a> BulkAction<'a> {
             .await
     }
 
-    async fn page(&self, progress: &Progress, stage: Stage) -> HandlerResult {
+    async fn render_page(&self, progress: &Progress, stage: Stage) -> HandlerResult {
         let Self { portal, person, action, .. } = *self;
         let mut page = Page::new(portal.frame(person)?, action.title, action.effect);
         DEVICES.clone_into(&mut page.frame.path);
 
         let devices = counted(progress.remaining as u64, "device");
-        let mut form = self.form(&mut page, progress, matches!(stage, Stage::Running)).await?;
+        let is_running = matches!(stage, Stage::Running);
+        let mut form = self.build_form(&mut page, progress, is_running).await?;
 
         let mut status = StatusCode::OK;
         match stage {
-            _ if progress.remaining == 0 => {
-                page.buttons([Link::new("Back to the list", self.filter.url(self.path))]);
-                match (progress.after, progress.refused, progress.pending) {
-                    (None, ..) => page.notice(Tone::Neutral, "No device matches any longer."),
-                    (_, 0, 0) => page.notice(Tone::Good, "The action is complete."),
-                    _ => page.notice(
-                        Tone::Warning,
-                        "The action has ended, but is not in force for every device.",
-                    ),
-                }
-            }
+            _ if progress.remaining == 0 => self.add_conclusion(&mut page, progress),
             Stage::Confirm => page.notice(Tone::Warning, format!("This applies to {devices}.")),
             Stage::Running => page.notice(
                 Tone::Neutral,
@@ -226,7 +230,7 @@ impl<'a> BulkAction<'a> {
             }
             Stage::Stopped(failure) => {
                 status = failure.status;
-                let cause = sentence(&form.blame(&failure));
+                let cause = sentence(&form.mark_invalid_field(&failure));
                 page.notice(
                     Tone::Bad,
                     format!("The action has stopped with {devices} left. {cause}"),
@@ -240,8 +244,8 @@ impl<'a> BulkAction<'a> {
             }
         }
 
-        self.describe(&mut page, progress);
-        self.name_refused(&mut page, progress).await?;
+        self.add_summary(&mut page, progress);
+        self.add_refusals(&mut page, progress).await?;
         if progress.remaining > 0 {
             page.form(form);
         }
@@ -249,8 +253,24 @@ impl<'a> BulkAction<'a> {
         Ok((status, page).into_response())
     }
 
+    /// Adds how the action has ended, and the link back to the list.
+    fn add_conclusion(&self, page: &mut Page, progress: &Progress) {
+        page.buttons([Link::new("Back to the list", self.filter.url(self.path))]);
+
+        if progress.after.is_none() {
+            page.notice(Tone::Neutral, "No device matches any longer.");
+        } else if progress.refused == 0 && progress.pending == 0 {
+            page.notice(Tone::Good, "The action is complete.");
+        } else {
+            page.notice(
+                Tone::Warning,
+                "The action has ended, but is not in force for every device.",
+            );
+        }
+    }
+
     /// Creates the form of the next step. Its values cannot be changed once a device was handled.
-    async fn form(
+    async fn build_form(
         &self,
         page: &mut Page,
         progress: &Progress,
@@ -266,7 +286,9 @@ impl<'a> BulkAction<'a> {
         form.keep_request_id(&values);
 
         if action.operation == Operation::DecideExemption {
-            form.inputs.push(portal.describe_exemption(person, page, &values, false).await?);
+            let is_conflict = false;
+            let seen_input = portal.describe_exemption(person, page, &values, is_conflict).await?;
+            form.inputs.push(seen_input);
         }
         form.inputs.push(Input::new(Field::hidden(Progress::FIELD), progress.encode()?));
         form.dangerous = action.dangerous;
@@ -275,16 +297,18 @@ impl<'a> BulkAction<'a> {
             Some(Link::new(if automatic { "Stop" } else { "Back" }, self.filter.url(self.path)));
 
         if progress.after.is_some() || progress.remaining == 0 {
-            let hidden: Vec<_> =
+            let hidden_fields: Vec<_> =
                 action.fields.iter().map(|field| Field::hidden(field.name)).collect();
-            return Ok(form.with(&hidden, &values));
+            return Ok(form.with(&hidden_fields, &values));
         }
 
-        portal.with_groups(person, page, form.with(action.fields, &values), action, &values).await
+        portal
+            .offer_groups_in(person, page, form.with(action.fields, &values), action, &values)
+            .await
     }
 
     /// Adds the filter, and the number of devices with each result.
-    fn describe(&self, page: &mut Page, progress: &Progress) {
+    fn add_summary(&self, page: &mut Page, progress: &Progress) {
         let filter = filter::form(self.path, &self.filter, v1::FilterValues::default());
         let mut list: Vec<_> =
             filter.entered().map(|(label, value)| format!("{label}: {value}")).collect();
@@ -302,20 +326,18 @@ impl<'a> BulkAction<'a> {
             ("Waiting for a second administrator", progress.pending),
             ("Refused", progress.refused),
         ];
-        let results = results
-            .into_iter()
-            .filter(|(_, number)| *number > 0)
-            .map(|(label, number)| (label, Cell::text(counted(number.into(), "device"))));
+        let mut facts = vec![("Selection", Cell::text(list).to(self.filter.url(self.path)))];
+        for (label, number) in results {
+            if number > 0 {
+                facts.push((label, Cell::text(counted(number.into(), "device"))));
+            }
+        }
 
-        page.facts(
-            [("Selection", Cell::text(list).to(self.filter.url(self.path)))]
-                .into_iter()
-                .chain(results),
-        );
+        page.facts(facts);
     }
 
     /// Adds the first devices for which the action was refused.
-    async fn name_refused(&self, page: &mut Page, progress: &Progress) -> Result<(), Failure> {
+    async fn add_refusals(&self, page: &mut Page, progress: &Progress) -> Result<(), Failure> {
         let mut rows = Vec::new();
         for (id, reason) in &progress.refusals {
             let request = v1::GetDeviceRequest { device_id: id.clone(), stale: true };
@@ -351,8 +373,9 @@ fn is_about_one_device(failure: &Failure) -> bool {
         || failure.has_reason(ErrorReason::TooManyGroups)
 }
 
-/// Refuses to start more exemptions than the `free` number that fit. A full table would drop its
-/// denials to make room, and the action would end half done.
+/// Fails if `devices` new exemptions do not fit into the `free` places of the exemption table.
+/// Otherwise the table would fill up and drop its denials to make room, and the action would end
+/// half done.
 fn check_room(devices: usize, free: u64) -> Result<(), Failure> {
     if devices as u64 <= free {
         return Ok(());

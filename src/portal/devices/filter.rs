@@ -49,14 +49,16 @@ pub(crate) fn request(report: &str, params: &Params) -> Result<v1::RunReportRequ
     let csv = params.get("format") == "csv";
     let is_summary = Report::named(report).is_some_and(|report| !report.is_per_device());
 
-    // One parameter selects a status or a state, because only active devices have a status.
-    let state = params.named("status", "DEVICE_STATE", v1::DeviceState::from_str_name);
+    // The parameter `status` names either a device state or a compliance status. One parameter is
+    // enough, because only active devices have a compliance status.
+    let state = params.parse_enum("status", "DEVICE_STATE", v1::DeviceState::from_str_name);
     // A browser sends the line ends of a form as CR LF.
-    let policy = Some(params.get("draft").replace("\r\n", "\n")).filter(|text| !text.is_empty());
+    let draft = params.get("draft").replace("\r\n", "\n");
+    let policy = if draft.is_empty() { None } else { Some(draft) };
     let compliance_status = match state {
-        Ok(_) => 0,
+        Ok(_) => v1::ComplianceStatus::Unspecified.into(),
         Err(_) => {
-            params.named("status", "COMPLIANCE_STATUS", v1::ComplianceStatus::from_str_name)?
+            params.parse_enum("status", "COMPLIANCE_STATUS", v1::ComplianceStatus::from_str_name)?
         }
     };
 
@@ -76,7 +78,7 @@ pub(crate) fn request(report: &str, params: &Params) -> Result<v1::RunReportRequ
         stranded_only: params.get("stranded") == "yes",
         silent_days: params.number("silent")?,
         retired_days: params.optional_number("retired")?,
-        order: params.named("sort", "REPORT_ORDER", v1::ReportOrder::from_str_name)?,
+        order: params.parse_enum("sort", "REPORT_ORDER", v1::ReportOrder::from_str_name)?,
         descending: params.get("reverse") == "yes",
         skip: params.number("skip")?,
         page_size: if csv || is_summary { 0 } else { PAGE_ROWS },
@@ -97,14 +99,24 @@ pub(crate) fn form(path: &str, params: &Params, values: v1::FilterValues) -> For
         .map(|code| (code.to_string(), sentence(&ReasonCodes::from_iter([code]).to_string())));
     let mut form = Form::filter(path, &FILTERS, params).offer("error", reasons);
 
-    // The first word of a name, such as Windows, selects all its editions.
-    let families = values.operating_systems.iter().filter_map(|name| name.split(' ').next());
-    let systems = families.map(str::to_owned).chain(values.operating_systems.clone()).collect();
+    // Also offer the first word of each name, such as "Windows", which selects all editions of that
+    // system.
+    let systems = values
+        .operating_systems
+        .iter()
+        .filter_map(|name| name.split(' ').next())
+        .map(str::to_owned)
+        .chain(values.operating_systems.clone())
+        .collect();
     for (name, mut options) in
         [("group", values.groups), ("os", systems), ("agent", values.agent_versions)]
     {
-        // A link can name a value that no device has, which must not be shown as "Any".
-        options.extend(Some(params.text(name)).filter(|chosen| !chosen.is_empty()));
+        // A link can filter by a value that no device has. Add that value to the options, because
+        // the form would otherwise show "Any".
+        let chosen_value = params.text(name);
+        if !chosen_value.is_empty() {
+            options.push(chosen_value);
+        }
         options.sort_unstable();
         options.dedup();
         form = form.offer(name, options.into_iter().map(|value| (value.clone(), value)));

@@ -10,7 +10,7 @@ use crate::Portal;
 use crate::access::person::PortalUser;
 use crate::catalogue::{Action, DEVICES};
 use crate::layout::Page;
-use crate::layout::cell::{Cell, Link};
+use crate::layout::cell::Cell;
 use crate::layout::form::{Field, Form};
 use crate::layout::frame::Frame;
 use crate::layout::table::{Row, Table};
@@ -20,12 +20,13 @@ use crate::response::{Failure, HandlerResult};
 impl Portal {
     /// Returns the names of the groups that the user may see, in ascending order.
     pub(crate) async fn group_names(&self, person: &PortalUser) -> Result<Vec<String>, Failure> {
-        Ok(self.groups(person).await?.into_iter().map(|group| group.name).collect())
+        let groups = self.groups(person).await?;
+        Ok(groups.into_iter().map(|group| group.name).collect())
     }
 
     /// Offers the groups in the form of an action. If the action puts devices into a group, the
     /// page gets a link that creates one and then returns to the form.
-    pub(crate) async fn with_groups(
+    pub(crate) async fn offer_groups_in(
         &self,
         person: &PortalUser,
         page: &mut Page,
@@ -42,14 +43,16 @@ impl Portal {
             page.buttons(page.frame.action(Action::GROUP_CREATE, [("back", &back)]));
         }
 
-        Ok(form.offer_groups(&self.group_names(person).await?))
+        let names = self.group_names(person).await?;
+        Ok(form.offer_groups(&names))
     }
 }
 
-fn row(group: &v1::Group, frame: &Frame) -> Row {
+fn group_row(group: &v1::Group, frame: &Frame) -> Row {
     let name = [("group", group.name.as_str())];
     let devices = Params::from(name);
-    let link = |link: Option<Link>| link.map(|link| link.href).unwrap_or_default();
+    let quotas_path = frame.action(Action::QUOTAS, []).map(|link| link.href).unwrap_or_default();
+    let delete_link = if group.in_use { None } else { frame.action(Action::GROUP_DELETE, name) };
 
     Row::new([
         Cell::text(&group.name).to(devices.url(DEVICES)),
@@ -57,10 +60,9 @@ fn row(group: &v1::Group, frame: &Frame) -> Row {
         Cell::number(group.compliant_devices).to(devices.with("status", "compliant").url(DEVICES)),
         Cell::text(if group.has_policy { "Additional rules" } else { "As for all devices" })
             .to("/policies"),
-        Cell::text(if group.dual_control { "Yes" } else { "No" })
-            .to(link(frame.action(Action::QUOTAS, []))),
+        Cell::text(if group.dual_control { "Yes" } else { "No" }).to(quotas_path),
     ])
-    .action(frame.action(Action::GROUP_DELETE, name).filter(|_| !group.in_use))
+    .action(delete_link)
     .action(frame.action(Action::TOKEN, name))
 }
 
@@ -78,7 +80,7 @@ pub(crate) async fn list(
     page.buttons(page.frame.action(Action::GROUP_CREATE, []));
 
     let columns = ["Group", "Devices", "Compliant", "Policy", "Dual control"];
-    let table =
-        Table::new("List of groups", columns, groups.iter().map(|group| row(group, &page.frame)));
-    page.list(table.or_else("There are no groups yet."), &params)
+    let rows = groups.iter().map(|group| group_row(group, &page.frame));
+    let table = Table::new("List of groups", columns, rows).or_else("There are no groups yet.");
+    page.list(table, &params)
 }

@@ -38,7 +38,8 @@ impl Branding {
     /// # Errors
     /// Fails if the colour is malformed or white text is not legible on it.
     pub fn colored(self, color: &str) -> Result<Self, FieldError> {
-        let color = legible(color).map_err(|problem| FieldError::new("portal.color", problem))?;
+        let color =
+            check_legible(color).map_err(|problem| FieldError::new("portal.color", problem))?;
         let accent = format!(
             ":root {{ --accent: light-dark({color}, color-mix(in srgb, {color} 45%, #fff)); }}\n"
         );
@@ -47,10 +48,12 @@ impl Branding {
 
     /// Sets the logo from the content of an SVG or PNG file.
     pub fn with_logo(self, logo: Vec<u8>) -> Result<Self, FieldError> {
-        let invalid = |problem: String| FieldError::new("portal.logo", problem);
+        let invalid_logo_error = |problem: String| FieldError::new("portal.logo", problem);
         let size = logo.len();
         if size > MAX_LOGO_BYTES {
-            return Err(invalid(format!("has {size} bytes, and {MAX_LOGO_BYTES} are allowed")));
+            return Err(invalid_logo_error(format!(
+                "has {size} bytes, and {MAX_LOGO_BYTES} are allowed"
+            )));
         }
 
         let kind = if logo.starts_with(PNG_SIGNATURE) {
@@ -58,7 +61,7 @@ impl Branding {
         } else if logo.windows(4).any(|bytes| bytes == b"<svg") {
             SVG
         } else {
-            return Err(invalid("must be an SVG or PNG file".to_owned()));
+            return Err(invalid_logo_error("must be an SVG or PNG file".to_owned()));
         };
 
         Ok(Self { logo: logo.into(), kind, ..self })
@@ -66,16 +69,16 @@ impl Branding {
 }
 
 /// Returns the colour if white text is legible on it.
-fn legible(color: &str) -> Result<&str, String> {
+fn check_legible(color: &str) -> Result<&str, String> {
+    // Without a leading `#`, the digits are empty and fail to decode.
     let hex = color.strip_prefix('#').unwrap_or_default();
     let mut bytes = [0; 3];
     hex::decode_to_slice(hex, &mut bytes)
         .map_err(|_| format!("must be #rrggbb, such as #0b57a4, and is {color:?}"))?;
 
-    let linear = bytes.map(|byte| {
-        let part = f64::from(byte) / 255.0;
-        if part <= 0.04045 { part / 12.92 } else { ((part + 0.055) / 1.055).powf(2.4) }
-    });
+    // The relative luminance and the contrast ratio as WCAG defines them. The ratio is (lighter +
+    // 0.05) / (darker + 0.05), and white has the luminance 1.
+    let linear = bytes.map(linear_intensity);
     let luminance: f64 =
         linear.iter().zip([0.2126, 0.7152, 0.0722]).map(|(part, weight)| part * weight).sum();
     let contrast = 1.05 / (luminance + 0.05);
@@ -88,6 +91,12 @@ fn legible(color: &str) -> Result<&str, String> {
     }
 
     Ok(color)
+}
+
+/// Converts one sRGB channel to its linear intensity, from 0 to 1.
+fn linear_intensity(channel: u8) -> f64 {
+    let part = f64::from(channel) / 255.0;
+    if part <= 0.04045 { part / 12.92 } else { ((part + 0.055) / 1.055).powf(2.4) }
 }
 
 #[cfg(test)]

@@ -121,15 +121,15 @@ impl Cell {
         Self { class: "prose", ..Self::text(text) }
     }
 
-    /// Creates a person's display name. People may be able to choose it, so the identity that the
-    /// servers recorded is shown below it.
+    /// Creates a cell with a person's display name. People may be able to choose their own display
+    /// name, so the identity that the servers recorded is shown below the name.
     pub(crate) fn person(display_name: &str, actor: &str) -> Self {
         if display_name.is_empty() {
             return Self::text(person_name(actor));
         }
 
-        let id = wording::id_beside(display_name, actor);
-        Self::text(display_name).with_note(id.unwrap_or_default())
+        let id = wording::id_beside(display_name, actor).unwrap_or_default();
+        Self::text(display_name).with_note(id)
     }
 
     pub(crate) fn number(number: u64) -> Self {
@@ -212,6 +212,8 @@ pub(crate) fn date(ms: u64) -> String {
 
 /// Describes a time relative to the present. The portal's script translates the result.
 fn relative(ms: u64, now_ms: u64) -> String {
+    // Adding half a unit before a division rounds to the nearest unit. Hours are used up to two
+    // days (2,880 minutes), and days up to two years (1,051,200 minutes).
     let minutes = ms.abs_diff(now_ms).saturating_add(30_000) / 60_000;
     let (count, unit) = match minutes {
         0 => return "just now".to_owned(),

@@ -7,7 +7,8 @@ use super::cell::Link;
 use crate::params::Params;
 use crate::response::Failure;
 
-/// The API's names of fields that the forms ask for under another name or in another unit.
+/// Pairs of a field's name in the API and its name in a form, for the fields that a form asks for
+/// under another name or in another unit.
 const API_FIELD_NAMES: [(&str, &str); 9] = [
     ("ttl_ms", "days"),
     ("duration_ms", "hours"),
@@ -110,8 +111,11 @@ pub(crate) struct Input {
 
 impl Input {
     pub(crate) fn new(field: Field, value: impl Into<String>) -> Self {
-        let owned = |(value, label): &(&str, &str)| ((*value).to_owned(), (*label).to_owned());
-        let options = field.options.iter().map(owned).collect();
+        let options = field
+            .options
+            .iter()
+            .map(|&(value, label)| (value.to_owned(), label.to_owned()))
+            .collect();
         Self { field, value: value.into(), options, invalid: false }
     }
 
@@ -127,6 +131,21 @@ impl Input {
 
     fn is(&self, control: Control) -> bool {
         self.field.control == control
+    }
+
+    /// Returns the label of the chosen option, or else the value itself.
+    fn displayed_value(&self) -> &str {
+        match self.options.iter().find(|(value, _)| *value == self.value) {
+            Some((_, label)) => label,
+            None => &self.value,
+        }
+    }
+
+    /// Returns whether this is a visible field that the API knows by this name.
+    fn is_shown_for(&self, api_name: &str) -> bool {
+        let name = self.field.name;
+        let has_name = name == api_name || API_FIELD_NAMES.contains(&(api_name, name));
+        has_name && !self.is(Control::Hidden)
     }
 
     fn has_value(&self, value: &str) -> bool {
@@ -155,7 +174,7 @@ pub(crate) struct Form {
 }
 
 impl Form {
-    /// Creates a form with a new request id, which makes a double click one request.
+    /// Creates a form with a new request id, so that submitting it twice has only one effect.
     pub(crate) fn post(action: &str, token: &str, submit: &str) -> Self {
         let id = holdfast_core::runtime::random_uuid().to_string();
         Self {
@@ -180,22 +199,25 @@ impl Form {
 
     /// Adds fields with their values from `params`.
     pub(crate) fn with(mut self, fields: &[Field], params: &Params) -> Self {
-        let value = |field: &Field| {
-            if field.control == Control::Groups {
+        for field in fields {
+            let value = if field.control == Control::Groups {
                 params.list(field.name).join(",")
             } else {
                 params.text(field.name)
-            }
-        };
+            };
+            self.inputs.push(Input::new(*field, value));
+        }
 
-        self.inputs.extend(fields.iter().map(|field| Input::new(*field, value(field))));
         self
     }
 
     /// Gives the form the request id of an earlier submission, if `params` has one.
     pub(crate) fn keep_request_id(&mut self, params: &Params) {
-        let input = self.inputs.iter_mut().find(|input| input.field.name == "request_id");
-        if let Some(input) = input.filter(|_| !params.get("request_id").is_empty()) {
+        if params.get("request_id").is_empty() {
+            return;
+        }
+
+        if let Some(input) = self.inputs.iter_mut().find(|input| input.field.name == "request_id") {
             input.value = params.text("request_id");
         }
     }
@@ -217,17 +239,13 @@ impl Form {
 
     /// Returns the label and the displayed value of each visible field that has a value.
     pub(crate) fn entered(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let set = self
-            .inputs
+        self.inputs
             .iter()
-            .filter(|input| !input.value.is_empty() && !input.is(Control::Hidden));
-        set.map(|input| {
-            let option = input.options.iter().find(|(value, _)| *value == input.value);
-            (input.field.label, option.map_or(&input.value, |(_, label)| label).as_str())
-        })
+            .filter(|input| !input.value.is_empty() && !input.is(Control::Hidden))
+            .map(|input| (input.field.label, input.displayed_value()))
     }
 
-    /// Sets the options of a choice that are not known in advance.
+    /// Adds options that are known only at run time to the choice with this name.
     pub(crate) fn offer(
         mut self,
         name: &str,
@@ -254,17 +272,13 @@ impl Form {
 
     /// Marks the field that a failure is about, if any, and returns the failure's message with the
     /// field's label in place of its name.
-    pub(crate) fn blame(&mut self, failure: &Failure) -> String {
+    pub(crate) fn mark_invalid_field(&mut self, failure: &Failure) -> String {
         let Some(error) = failure.invalid_field() else { return failure.text().to_owned() };
 
-        // The API names a nested field by its path.
+        // The API names a nested field by its dotted path, and the form uses only the last part.
+        // The fallback is unreachable, because `rsplit` always yields at least one part.
         let name = error.field.rsplit('.').next().unwrap_or(&error.field);
-        let is_blamed = |input: &&mut Input| {
-            let input_name = input.field.name;
-            (input_name == name || API_FIELD_NAMES.contains(&(name, input_name)))
-                && !input.is(Control::Hidden)
-        };
-        let Some(input) = self.inputs.iter_mut().find(is_blamed) else {
+        let Some(input) = self.inputs.iter_mut().find(|input| input.is_shown_for(name)) else {
             return format!("{name}: {}", error.problem);
         };
 
@@ -284,7 +298,7 @@ mod tests {
     fn field_is_marked_by_the_details_of_an_error_and_not_by_its_wording() {
         let blame = |failure: Failure| {
             let mut form = Form::filter("/", &[Field::text("days", "Days")], &Params::default());
-            (form.blame(&failure), form.inputs.iter().any(|input| input.invalid))
+            (form.mark_invalid_field(&failure), form.inputs.iter().any(|input| input.invalid))
         };
 
         let mut reworded = Failure::from(FieldError::new("token.ttl_ms", "is too long"));

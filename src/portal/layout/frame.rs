@@ -128,21 +128,34 @@ impl Frame {
 
     /// Returns the sections of the menu that have an entry for the user, in their language.
     pub(crate) fn menu(&self) -> Vec<(String, Vec<Link>)> {
-        let section = |MenuSection { heading, entries }| {
-            let permitted = entries.iter().filter(|entry| self.rights.contains(&entry.right));
-            let links: Vec<_> =
-                permitted.map(|entry| Link::new(self.t(entry.label), entry.path)).collect();
-            (!links.is_empty()).then(|| (self.t(heading), links))
-        };
-        MENU.into_iter().filter_map(section).collect()
+        let mut sections = Vec::new();
+        for section in MENU {
+            let links: Vec<_> = section
+                .entries
+                .iter()
+                .filter(|entry| self.rights.contains(&entry.right))
+                .map(|entry| Link::new(self.t(entry.label), entry.path))
+                .collect();
+            if !links.is_empty() {
+                sections.push((self.t(section.heading), links));
+            }
+        }
+
+        sections
     }
 
     /// Returns whether the page belongs to this entry of the menu.
     pub(crate) fn is_at(&self, entry: &Link) -> bool {
-        let paths = MENU.iter().flat_map(|section| section.entries).map(|entry| entry.path);
+        // The page of a key belongs to "Find a key". If several entries match, such as `/audit` and
+        // `/audit/log`, the longest path wins.
         let current = if self.path.starts_with("/keys/") { "/" } else { self.path.as_str() };
-        let is_above = |path: &&str| current == *path || current.starts_with(&format!("{path}/"));
-        paths.filter(is_above).max_by_key(|path| path.len()) == Some(entry.href.as_str())
+        let closest_path = MENU
+            .iter()
+            .flat_map(|section| section.entries)
+            .map(|entry| entry.path)
+            .filter(|path| current == *path || current.starts_with(&format!("{path}/")))
+            .max_by_key(|path| path.len());
+        closest_path == Some(entry.href.as_str())
     }
 
     /// Returns the tag of the user's language.
@@ -203,38 +216,36 @@ impl Frame {
 impl Portal {
     pub(crate) fn frame(&self, person: &PortalUser) -> Result<Frame, Failure> {
         let roles = self.backend.roles(&person.caller)?;
-        let may = |right: Right| right.roles().iter().any(|role| roles.contains(role));
+        let has_right = |right: Right| right.roles().iter().any(|role| roles.contains(role));
 
-        let until = self.backend.mass_recovery_until()?;
-        // Lifted quotas would tell an attacker when to call the help desk.
-        let until = until.filter(|_| !roles.is_empty());
+        let mass_recovery_until_ms = match self.backend.mass_recovery_until()? {
+            // Hide the mass recovery from users without a role, because knowing that the quotas are
+            // lifted would tell an attacker when to call the help desk.
+            Some(until) if !roles.is_empty() => until.as_millis(),
+            _ => 0,
+        };
 
         let certificate = if person.has_browser_certificate && !roles.is_empty() {
             self.backend.observe_certificate(&person.caller)
         } else {
             None
         };
-        let due = certificate.filter(|expiry| expiry.is_due(self.backend.now()));
+        let certificate_due_ms = certificate
+            .filter(|expiry| expiry.is_due(self.backend.now()))
+            .map_or(0, |expiry| expiry.not_after.as_millis());
 
         Ok(Frame {
-            certificate_due_ms: due.map_or(0, |expiry| expiry.not_after.as_millis()),
-            who: match person.caller.actor() {
-                _ if !person.caller.claims().display_name.is_empty() => {
-                    person.caller.claims().display_name.to_string()
-                }
-                Actor::Oidc(person) => person.subject().to_owned(),
-                Actor::Operator(name) => name.to_string(),
-                actor => actor.to_string(),
-            },
+            certificate_due_ms,
+            who: user_name(person),
             token: person.csrf_token.clone(),
-            finds_keys: may(Right::FindKeys),
+            finds_keys: has_right(Right::FindKeys),
             decidable: self.backend.decidable(&person.caller)?,
-            approves: may(Right::ApproveDisclosures),
-            reads_devices: may(Right::ReadDevices),
-            reads_audit: may(Right::ReadAudit),
+            approves: has_right(Right::ApproveDisclosures),
+            reads_devices: has_right(Right::ReadDevices),
+            reads_audit: has_right(Right::ReadAudit),
             names_user: !roles.contains(&Role::AdvancedHelpDesk),
-            mass_recovery_until_ms: until.map_or(0, |until| until.as_millis()),
-            rights: Right::ALL.into_iter().filter(|right| may(*right)).collect(),
+            mass_recovery_until_ms,
+            rights: Right::ALL.into_iter().filter(|right| has_right(*right)).collect(),
             path: person.uri.path().to_owned(),
             language: Some(person.language),
             now_ms: self.backend.now().as_millis(),
@@ -243,20 +254,22 @@ impl Portal {
         })
     }
 
-    /// Looks up the display names of people, each given with a time at which they acted. Records
-    /// identify a person by a subject or a SID, which tells a reader nothing.
+    /// Looks up the display names of people and stores them in `frame`. Each person is given with a
+    /// time at which they acted. The lookup is needed because records identify a person by a
+    /// subject or a SID, which tells a reader nothing.
     pub(crate) fn add_names<'a>(
         &self,
         frame: &mut Frame,
         people: impl IntoIterator<Item = (&'a String, u64)>,
     ) -> Result<(), Failure> {
         for (identity, at_ms) in people {
-            // The identity is empty if nobody has acted yet.
+            // If nobody has acted yet, the identity is empty, fails to parse and is skipped.
             if !frame.names.contains_key(identity)
                 && let Ok(actor) = identity.parse::<Actor>()
             {
                 let mut name = self.backend.display_name(&actor, Timestamp::from_millis(at_ms))?;
-                // The audit record of that time may be archived, or be another person's.
+                // The display name comes from the audit record of that time. That record may be
+                // archived or belong to another person, so fall back to the name from the login.
                 if name.is_empty() {
                     name = self.backend.login_name(&actor)?;
                 }
@@ -265,5 +278,18 @@ impl Portal {
         }
 
         Ok(())
+    }
+}
+
+/// Returns the name under which a page shows the logged-in user.
+fn user_name(person: &PortalUser) -> String {
+    if !person.caller.claims().display_name.is_empty() {
+        return person.caller.claims().display_name.to_string();
+    }
+
+    match person.caller.actor() {
+        Actor::Oidc(person) => person.subject().to_owned(),
+        Actor::Operator(name) => name.to_string(),
+        actor => actor.to_string(),
     }
 }

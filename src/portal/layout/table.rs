@@ -88,10 +88,13 @@ impl Table {
         columns: impl IntoIterator<Item: Into<String>>,
         rows: impl IntoIterator<Item = Row>,
     ) -> Self {
-        let column = |label: String| Column { label, ..Column::default() };
+        let columns = columns
+            .into_iter()
+            .map(|label| Column { label: label.into(), ..Column::default() })
+            .collect();
         Self {
             label: label.to_owned(),
-            columns: columns.into_iter().map(Into::into).map(column).collect(),
+            columns,
             rows: rows.into_iter().collect(),
             empty: "Nothing matches.".to_owned(),
             ..Self::default()
@@ -107,7 +110,8 @@ impl Table {
         self.rows.iter().any(|row| !row.actions.is_empty())
     }
 
-    /// Returns true if a cell could push the other columns out of view. Devices choose their names.
+    /// Returns true if a cell is so long that it could push the other columns out of view. This can
+    /// happen in any list of devices, because devices choose their own names.
     fn is_long(&self, cell: &Cell) -> bool {
         let is_long = |text: &str| text.chars().count() >= LONG_TEXT_CHARS;
         if self.class.contains("wide") {
@@ -124,7 +128,7 @@ impl Table {
 
     /// Lets the user sort by the column with this label. `key` is its value of the parameter
     /// `sort`.
-    pub(crate) fn sortable(&mut self, label: &str, key: &str, path: &str, params: &Params) {
+    pub(crate) fn make_sortable(&mut self, label: &str, key: &str, path: &str, params: &Params) {
         let Some(column) = self.columns.iter_mut().find(|column| column.label == label) else {
             return;
         };
@@ -142,7 +146,7 @@ impl Table {
     }
 
     /// Adds the total, and the links to the neighbouring pages and to the CSV file.
-    pub(crate) fn paged(&mut self, total: u64, skip: u64, path: &str, params: &Params) {
+    pub(crate) fn add_paging(&mut self, total: u64, skip: u64, path: &str, params: &Params) {
         let size = u64::from(PAGE_ROWS);
         let end = skip.saturating_add(size).min(total);
         if skip < end {
@@ -151,7 +155,8 @@ impl Table {
 
         let url_at = |skip: u64| params.with("skip", skip).url(path);
         if skip > 0 {
-            // A bookmarked page can lie beyond the end of a list that has become shorter.
+            // A bookmarked page can lie beyond the end of a list that has become shorter, so go
+            // back from the end of the list in that case.
             self.links.push(Link::new("Previous", url_at(skip.min(total).saturating_sub(size))));
         }
         if end < total {
@@ -165,21 +170,23 @@ impl Table {
 
     /// Filters and sorts a table that holds a complete list, as the parameters `q`, `sort` and
     /// `reverse` ask.
-    pub(crate) fn arrange(&mut self, path: &str, params: &Params) {
-        let wanted = params.get("q").to_lowercase();
-        if !wanted.is_empty() {
-            let matches = |cell: &Cell| cell.text.to_lowercase().contains(&wanted);
-            self.rows.retain(|row| row.cells.iter().any(matches));
+    pub(crate) fn filter_and_sort(&mut self, path: &str, params: &Params) {
+        let needle = params.get("q").to_lowercase();
+        if !needle.is_empty() {
+            self.rows.retain(|row| {
+                row.cells.iter().any(|cell| cell.text.to_lowercase().contains(&needle))
+            });
             "Nothing matches.".clone_into(&mut self.empty);
         }
 
         let labels: Vec<_> = self.columns.iter().map(|column| column.label.clone()).collect();
         for (index, label) in labels.iter().enumerate() {
             let key = label.to_lowercase().replace(' ', "-");
-            self.sortable(label, &key, path, params);
+            self.make_sortable(label, &key, path, params);
             if params.get("sort") == key {
-                let order = |cell: &Cell| (cell.rank, cell.text.to_lowercase());
-                self.rows.sort_by_cached_key(|row| row.cells.get(index).map(order));
+                self.rows.sort_by_cached_key(|row| {
+                    row.cells.get(index).map(|cell| (cell.rank, cell.text.to_lowercase()))
+                });
             }
         }
 
@@ -189,12 +196,12 @@ impl Table {
     }
 
     /// Reduces a table that holds a complete list to the page that the parameter `skip` selects.
-    pub(crate) fn cut(&mut self, path: &str, params: &Params) -> Result<(), FieldError> {
+    pub(crate) fn cut_to_page(&mut self, path: &str, params: &Params) -> Result<(), FieldError> {
         let total = self.rows.len();
         let skip = params.number::<usize>("skip")?;
         self.rows.drain(..skip.min(total));
         self.rows.truncate(PAGE_ROWS as usize);
-        self.paged(total as u64, skip as u64, path, params);
+        self.add_paging(total as u64, skip as u64, path, params);
         Ok(())
     }
 
@@ -228,8 +235,8 @@ mod tests {
         let mut table = Table::new("Numbers", ["Kind", "Value"], rows);
         let params = [("q", "EVEN"), ("sort", "value"), ("reverse", "yes"), ("skip", "50")].into();
 
-        table.arrange("/n", &params);
-        table.cut("/n", &params).unwrap();
+        table.filter_and_sort("/n", &params);
+        table.cut_to_page("/n", &params).unwrap();
 
         assert_eq!((table.position.as_str(), table.rows.len()), ("51–100 of 150", 50));
         assert_eq!(table.rows[0].cells[1].text, "198");

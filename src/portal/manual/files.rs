@@ -67,8 +67,11 @@ impl Manual {
         let media_type = match path.rsplit('.').next() {
             Some("md") => {
                 let text = self.read_text(path)?;
-                let heading = markdown::headings(&text).into_iter().next();
-                let title = heading.map(|heading| heading.text).unwrap_or_default();
+                let title = markdown::headings(&text)
+                    .into_iter()
+                    .next()
+                    .map(|heading| heading.text)
+                    .unwrap_or_default();
                 return Ok(Content::Page { title, html: markdown::render(&text) });
             }
             Some("png") => "image/png",
@@ -80,13 +83,14 @@ impl Manual {
         Ok(Content::File { media_type, bytes: self.read(path)? })
     }
 
-    /// Returns the relative URL of a heading. Among equal headings, the title of a page is
-    /// preferred, and then the first in the order of the contents.
+    /// Returns the relative URL of a heading. If several pages have this heading, a page that has
+    /// it as its title wins. Otherwise the first of those pages in the table of contents wins.
     pub(super) fn find_heading(&self, text: &str) -> Result<String, ManualError> {
         let anchor = markdown::anchor(text);
         let mut first_section = None;
 
-        for path in markdown::links(&self.read_text(CONTENTS)?) {
+        let contents = self.read_text(CONTENTS)?;
+        for path in markdown::links(&contents) {
             let headings = markdown::headings(&self.read_text(&path)?);
             match headings.iter().position(|heading| heading.anchor == anchor) {
                 Some(0) => return Ok(path),
@@ -103,7 +107,8 @@ impl Manual {
     }
 
     fn read_text(&self, path: &str) -> Result<String, ManualError> {
-        Ok(String::from_utf8_lossy(&self.read(path)?).into_owned())
+        let bytes = self.read(path)?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     fn read(&self, path: &str) -> Result<Vec<u8>, ManualError> {
@@ -112,6 +117,9 @@ impl Manual {
         }
 
         let mut bytes = Vec::new();
+
+        // Read one byte more than the maximum, so that an exhausted limit shows that the file is
+        // too large.
         let mut file = File::open(self.directory.join(path))?.take(MAX_FILE_BYTES + 1);
         file.read_to_end(&mut bytes)?;
         if file.limit() == 0 {
@@ -123,8 +131,8 @@ impl Manual {
     }
 }
 
-/// Returns whether a segment of a path stays in its directory. An absolute path begins with an
-/// empty segment.
+/// Returns whether a segment of a path is a plain name, which cannot lead out of the directory.
+/// This rejects `..`. It also rejects absolute paths, because their first segment is empty.
 fn is_plain_name(segment: &str) -> bool {
     segment.starts_with(|first: char| first.is_ascii_alphanumeric())
         && segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))

@@ -34,10 +34,10 @@ pub(super) fn headings(markdown: &str) -> Vec<Heading> {
             Event::Text(part) | Event::Code(part) => text.push_str(&part),
             Event::End(TagEnd::Heading(_)) => {
                 let base = anchor(&text);
-                let earlier = occurrences.entry(base.clone()).or_default();
-                let unique = if *earlier == 0 { base } else { format!("{base}-{earlier}") };
-                *earlier += 1;
-                headings.push(Heading { text: std::mem::take(&mut text), anchor: unique });
+                let count = occurrences.entry(base.clone()).or_default();
+                let unique_anchor = if *count == 0 { base } else { format!("{base}-{count}") };
+                *count += 1;
+                headings.push(Heading { text: std::mem::take(&mut text), anchor: unique_anchor });
             }
             _ => {}
         }
@@ -48,11 +48,12 @@ pub(super) fn headings(markdown: &str) -> Vec<Heading> {
 
 /// Returns the destinations of a page's links.
 pub(super) fn links(markdown: &str) -> Vec<String> {
-    let destinations = parse(markdown).filter_map(|event| match event {
-        Event::Start(Tag::Link { dest_url, .. }) => Some(dest_url.into_string()),
-        _ => None,
-    });
-    destinations.collect()
+    parse(markdown)
+        .filter_map(|event| match event {
+            Event::Start(Tag::Link { dest_url, .. }) => Some(dest_url.into_string()),
+            _ => None,
+        })
+        .collect()
 }
 
 /// Renders a page. Comments are left out, and other raw HTML is shown as text.

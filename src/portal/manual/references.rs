@@ -1,9 +1,9 @@
 //! Links for the references to the manual in a text.
 //!
-//! Code does not otherwise parse the program's own text. This convention is the exception, because
-//! the same messages go to terminals, logs and mail, where only the heading is of use, and because
-//! `tests/architecture` checks the headings. Nothing is decided by a match: a text that imitates a
-//! reference gets only a link into the manual.
+//! As a rule, code does not parse the program's own messages. This module is the exception for two
+//! reasons. The same messages also go to terminals, logs and mail, where a link would be useless.
+//! And `tests/architecture` checks that the quoted headings exist. No decision depends on a match:
+//! a text that imitates a reference only gets a link into the manual.
 
 use askama::Template;
 
@@ -31,9 +31,11 @@ pub(crate) fn link(text: impl AsRef<str>) -> LinkedText {
     let mut rest = String::new();
 
     for part in text.as_ref().split_inclusive(SUFFIX) {
-        let quoted = part.strip_suffix(SUFFIX).and_then(|start| start.strip_suffix(['"', '”']));
-        let Some((before, heading)) = quoted.and_then(|start| start.rsplit_once(['"', '“']))
-        else {
+        let reference = part
+            .strip_suffix(SUFFIX)
+            .and_then(|start| start.strip_suffix(['"', '”']))
+            .and_then(|start| start.rsplit_once(['"', '“']));
+        let Some((before, heading)) = reference else {
             rest.push_str(part);
             continue;
         };

@@ -7,7 +7,9 @@ use askama::Template;
 use axum::extract::{Path, State};
 use axum::response::IntoResponse as _;
 use holdfast_client::ErrorReason;
-use holdfast_client::views::{ApprovalView, DisclosedKeyView, KeyView, ProtectorKind, key_of_path};
+use holdfast_client::views::{
+    ApprovalView, DisclosedKeyView, KeyInPath, KeyView, ProtectorKind, parse_key_path,
+};
 use holdfast_client::wire;
 use holdfast_core::domain::{FieldError, User, UserDomains};
 use holdfast_proto::v1;
@@ -75,21 +77,22 @@ impl DiscloseForm {
 
     /// Returns a warning if the key is for someone who is not a known user of the device. People
     /// borrow computers, so the warning is shown once and does not block the disclosure.
-    fn warning(&self, frame: &Frame, domains: &UserDomains) -> Option<String> {
+    fn unknown_user_warning(&self, frame: &Frame, domains: &UserDomains) -> Option<String> {
         let user = self.user.trim().parse::<User>().ok()?;
-        let known: Vec<_> = self.known.lines().collect();
-        let is_known = |line: &&str| {
-            line.parse::<User>().is_ok_and(|other| domains.may_be_same_person(&other, &user))
-        };
-        if known.is_empty() || known.iter().any(is_known) || self.stranger == self.user {
+        let device_users: Vec<_> = self.known.lines().collect();
+        let is_known = device_users
+            .iter()
+            .filter_map(|line| line.parse::<User>().ok())
+            .any(|other| domains.may_be_same_person(&other, &user));
+        if device_users.is_empty() || is_known || self.stranger == self.user {
             return None;
         }
 
         let user = self.user.trim();
-        let known = known.join(", ");
-        let unknown = frame.fill("{} is not known at this computer", user);
-        let advice = frame.fill("its users are {}. People borrow computers: if you have verified the caller, you can show the key anyway.", known);
-        Some(format!("{unknown}; {advice}"))
+        let names = device_users.join(", ");
+        let finding = frame.fill("{} is not known at this computer", user);
+        let advice = frame.fill("its users are {}. People borrow computers: if you have verified the caller, you can show the key anyway.", names);
+        Some(format!("{finding}; {advice}"))
     }
 
     pub(crate) fn user(&self) -> Result<Option<v1::User>, FieldError> {
@@ -98,30 +101,41 @@ impl DiscloseForm {
         }
 
         let user: User = self.user.trim().parse()?;
-        // Callers give their name without the domain, so complete it from the device's users shown
-        // on the page.
-        let is_same_name = |known: &User| {
-            user.domain().is_empty() && known.name().eq_ignore_ascii_case(user.name())
-        };
-        let mut known = self.known.lines().filter_map(|line| line.parse::<User>().ok());
-        Ok(Some(wire::user(&known.find(is_same_name).unwrap_or(user))))
+        if !user.domain().is_empty() {
+            return Ok(Some(wire::user(&user)));
+        }
+
+        // Callers usually give their name without the domain. If one of the device's users on the
+        // page has that name, use that user's full name.
+        let device_user = self
+            .known
+            .lines()
+            .filter_map(|line| line.parse::<User>().ok())
+            .find(|other| other.name().eq_ignore_ascii_case(user.name()));
+        Ok(Some(wire::user(&device_user.unwrap_or(user))))
     }
 
     /// Returns the reason for the disclosure, with a note on how the help desk verified the caller
     /// appended, so that the audit record includes it.
     pub(crate) fn reason(&self) -> v1::Reason {
-        let verified = match self.verified.trim() {
+        let verification = match self.verified.trim() {
             "" => String::new(),
-            how => format!("caller verified: {how}"),
+            method => format!("caller verified: {method}"),
         };
 
-        let parts = [self.reason_text.trim(), &verified];
-        let parts: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+        let parts: Vec<_> = [self.reason_text.trim(), &verification]
+            .into_iter()
+            .filter(|part| !part.is_empty())
+            .collect();
         v1::Reason { code: self.reason.clone(), text: parts.join("; ") }
     }
 
-    fn request(&self, id: &str, with_package: bool) -> Result<v1::DiscloseKeyRequest, FieldError> {
-        let (id, version) = key_of_path(id);
+    fn build_request(
+        &self,
+        id: &str,
+        with_package: bool,
+    ) -> Result<v1::DiscloseKeyRequest, FieldError> {
+        let KeyInPath { protector_id: id, version } = parse_key_path(id);
         Ok(v1::DiscloseKeyRequest {
             request_id: self.request_id.clone(),
             protector_id: id.to_owned(),
@@ -186,14 +200,17 @@ pub(crate) async fn key(
     Submitted(form): Submitted<DiscloseForm>,
 ) -> HandlerResult {
     let domains = portal.backend.user_domains()?;
-    if let Some(warning) = form.warning(&portal.frame(&person)?, &domains) {
+    if let Some(warning) = form.unknown_user_warning(&portal.frame(&person)?, &domains) {
         let key = portal.find_key(&person, &id).await?;
+
+        // Remember the name in the form, so that the next submission passes without the warning.
         let stranger = form.user.clone();
         return portal.key_page(&person, key, DiscloseForm { stranger, ..form }, warning).await;
     }
 
-    let disclosed = match disclose(&portal, &person, &id, &form, false).await {
-        Ok(disclosed) => disclosed,
+    let with_package = false;
+    let disclosure = match disclose(&portal, &person, &id, &form, with_package).await {
+        Ok(disclosure) => disclosure,
         Err(failure)
             if failure.has_reason(ErrorReason::ApprovalRequired)
                 || failure.has_reason(ErrorReason::QuotaExceeded) =>
@@ -218,34 +235,35 @@ pub(crate) async fn key(
         Err(failure) => return Err(failure),
     };
 
-    let v1::DiscloseKeyResponse { recovery_key, key, audit, malformed, .. } = disclosed;
+    let v1::DiscloseKeyResponse { recovery_key, key, audit, malformed, .. } = disclosure;
     let requested = v1::DisclosedKey { recovery_key, key, audit, malformed };
     let requested = DisclosedKeyView::from(&requested);
     Ok(response::page(&DisclosedPage {
         frame: portal.frame(&person)?,
-        keys: requested.with_others(disclosed.other_keys.iter().map(Into::into)),
+        keys: requested.with_others(disclosure.other_keys.iter().map(Into::into)),
         requested,
-        repeated: disclosed.repeated,
-        omitted_volumes: disclosed.omitted_volumes,
+        repeated: disclosure.repeated,
+        omitted_volumes: disclosure.omitted_volumes,
         form,
     }))
 }
 
-/// Returns the key package as a download. With the request id of the page that showed the key, it
-/// counts as the same disclosure.
+/// Returns the key package as a download. If the form has the request id of the page that showed
+/// the key, the download counts as part of that disclosure.
 pub(crate) async fn package(
     State(portal): State<Arc<Portal>>,
     person: PortalUser,
     Path(id): Path<String>,
     Submitted(form): Submitted<DiscloseForm>,
 ) -> HandlerResult {
-    let disclosed = disclose(&portal, &person, &id, &form, true).await?;
-    if disclosed.key_package.is_empty() {
+    let with_package = true;
+    let disclosure = disclose(&portal, &person, &id, &form, with_package).await?;
+    if disclosure.key_package.is_empty() {
         let message = "No key package was escrowed with this key.";
         return Err(Failure::new(StatusCode::NOT_FOUND, "NO_KEY_PACKAGE", message));
     }
 
-    let id = disclosed.key.unwrap_or_default().protector_id;
+    let id = disclosure.key.unwrap_or_default().protector_id;
     let name = format!("attachment; filename=\"{id}.kpg\"");
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static("application/octet-stream")),
@@ -254,7 +272,7 @@ pub(crate) async fn package(
             HeaderValue::from_str(&name).unwrap_or(HeaderValue::from_static("attachment")),
         ),
     ];
-    Ok((headers, disclosed.key_package).into_response())
+    Ok((headers, disclosure.key_package).into_response())
 }
 
 async fn disclose(
@@ -265,7 +283,7 @@ async fn disclose(
     with_package: bool,
 ) -> Result<v1::DiscloseKeyResponse, Failure> {
     let request_id = person.request_id(&form.request_id);
-    let request = v1::DiscloseKeyRequest { request_id, ..form.request(id, with_package)? };
+    let request = v1::DiscloseKeyRequest { request_id, ..form.build_request(id, with_package)? };
     Ok(portal.call(person, request).await?)
 }
 
@@ -304,7 +322,8 @@ mod tests {
 
         for user in ["CORP\\Bob", "bob@corp", "bob@corp.example.org", " bob "] {
             assert_eq!(
-                form(user, known, "").warning(&Frame::default(), &UserDomains::default()),
+                form(user, known, "")
+                    .unknown_user_warning(&Frame::default(), &UserDomains::default()),
                 None,
                 "{user}"
             );
@@ -312,16 +331,17 @@ mod tests {
 
         for user in ["CORP\\eve", "OTHER\\bob", "eve"] {
             let warning = form(user, known, "CORP\\mallory")
-                .warning(&Frame::default(), &UserDomains::default())
+                .unknown_user_warning(&Frame::default(), &UserDomains::default())
                 .unwrap();
             assert!(warning.contains(user) && warning.contains("CORP\\alice, CORP\\bob"));
             assert_eq!(
-                form(user, known, user).warning(&Frame::default(), &UserDomains::default()),
+                form(user, known, user)
+                    .unknown_user_warning(&Frame::default(), &UserDomains::default()),
                 None,
                 "{user}"
             );
             assert_eq!(
-                form(user, "", "").warning(&Frame::default(), &UserDomains::default()),
+                form(user, "", "").unknown_user_warning(&Frame::default(), &UserDomains::default()),
                 None,
                 "nobody is known there"
             );

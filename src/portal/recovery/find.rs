@@ -8,7 +8,7 @@ use askama::Template;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse as _, Redirect};
 use holdfast_client::views::{
-    DeletedKeyView, DeviceView, KeyView, MissingKeyView, cell_text, key_of_path,
+    DeletedKeyView, DeviceView, KeyInPath, KeyView, MissingKeyView, cell_text, parse_key_path,
 };
 use holdfast_core::domain::{REASONS, ReasonCode, SearchTerm, limits};
 use holdfast_core::report::SearchWords;
@@ -28,7 +28,7 @@ use crate::response::{self, Failure, HandlerResult};
 
 /// The report in which the portal searches for devices by parts of names, or by user.
 const REPORT: Report = Report::Devices;
-/// Maximum number of devices that one such search returns.
+/// Maximum number of devices that one search in [`REPORT`] returns.
 const MAX_DEVICES: u32 = 20;
 
 #[derive(Deserialize)]
@@ -61,7 +61,7 @@ struct FoundDevice {
 impl FoundDevice {
     /// Creates a device from its line of [`REPORT`].
     fn from_line(line: &v1::ReportLine, matched_by: &'static str) -> Result<Self, Failure> {
-        let text = |column| cell_in(REPORT, line, column).map(cell_text);
+        let column_text = |column| cell_in(REPORT, line, column).map(cell_text);
         let Some(Value::TimeMs(last_contact_ms)) =
             cell_in(REPORT, line, Column::LastContact)?.value
         else {
@@ -69,10 +69,10 @@ impl FoundDevice {
         };
 
         Ok(Self {
-            device_id: text(Column::DeviceId)?,
-            host_name: text(Column::ComputerName)?,
-            users: text(Column::DeviceUsers)?,
-            serial_number: text(Column::SerialNumber)?,
+            device_id: column_text(Column::DeviceId)?,
+            host_name: column_text(Column::ComputerName)?,
+            users: column_text(Column::DeviceUsers)?,
+            serial_number: column_text(Column::SerialNumber)?,
             lost: is_lost(line),
             is_exact: false,
             is_retired: false,
@@ -101,6 +101,22 @@ impl From<v1::Device> for FoundDevice {
     }
 }
 
+/// The total and the URL of the list of all matching devices. The search page shows only the first
+/// few of them.
+struct AllMatches {
+    total: u64,
+    href: String,
+}
+
+/// One way to search for devices that do not match exactly.
+struct SimilarSearch {
+    request: v1::RunReportRequest,
+    /// The parameter that does the same search in the list of devices.
+    filter: &'static str,
+    /// The attribute by which the devices match.
+    matched_by: &'static str,
+}
+
 #[derive(Template)]
 #[template(path = "search.html")]
 struct SearchPage {
@@ -115,9 +131,9 @@ struct SearchPage {
     /// Keys with the searched id that were deleted deliberately.
     deleted: Vec<DeletedKeyView>,
     devices: Vec<FoundDevice>,
-    /// The total and the URL of the list of all matches, if it has more than the page shows.
-    more: Option<(u64, String)>,
-    /// Whether a key's own id matches, and not only its device.
+    /// The list of all matches, if it has more than the page shows.
+    more: Option<AllMatches>,
+    /// Whether the search term matches the id of a key, as opposed to only the key's device.
     has_keys_by_id: bool,
     /// The devices that match exactly, and whose keys are among `keys`.
     exact: Vec<v1::DeviceMatch>,
@@ -126,12 +142,16 @@ struct SearchPage {
 impl SearchPage {
     /// Returns the devices that match exactly, newest first, each with its keys.
     fn owners(&self) -> Vec<(&FoundDevice, Vec<KeyView>)> {
-        let exact = self.devices.iter().filter(|device| self.is_owner(&device.device_id));
-        let keys_of = |device: &FoundDevice| {
-            let keys = self.keys.iter().filter(|key| self.owner_of(key) == device.device_id);
-            keys.cloned().collect()
-        };
-        exact.map(|device| (device, keys_of(device))).collect()
+        self.devices
+            .iter()
+            .filter(|device| self.is_owner(&device.device_id))
+            .map(|device| (device, self.keys_of(device)))
+            .collect()
+    }
+
+    /// Returns the keys that are shown under a device.
+    fn keys_of(&self, device: &FoundDevice) -> Vec<KeyView> {
+        self.keys.iter().filter(|key| self.owner_of(key) == device.device_id).cloned().collect()
     }
 
     fn is_owner(&self, id: &str) -> bool {
@@ -139,8 +159,9 @@ impl SearchPage {
             && self.devices.iter().any(|device| device.device_id == id)
     }
 
-    /// Returns the id of the device under which a key is shown. If only one device matches, that
-    /// includes the keys of the records that were merged with it.
+    /// Returns the id of the device under which a key is shown. If exactly one device matches and
+    /// no key matches by its id, all keys are shown under that device, including the keys of
+    /// records that were merged with it.
     fn owner_of<'a>(&'a self, key: &'a KeyView) -> &'a str {
         match self.exact.as_slice() {
             [only] if !self.has_keys_by_id => &only.device_id,
@@ -195,34 +216,43 @@ impl Portal {
         Ok(self.call(person, request).await?)
     }
 
-    /// Adds the first devices that have `text` as a user, and then those whose names contain its
-    /// words. Returns the total and the URL of the list of all matches, if it has more devices.
+    /// Adds to `devices` the first devices that have `text` as a user, and then the first devices
+    /// whose names contain the words of `text`. If a search has more matches than were added,
+    /// returns their total and the URL of the full list.
     async fn add_similar_devices(
         &self,
         person: &PortalUser,
         text: &str,
         devices: &mut Vec<FoundDevice>,
-    ) -> Result<Option<(u64, String)>, Failure> {
-        let report = || v1::RunReportRequest {
+    ) -> Result<Option<AllMatches>, Failure> {
+        let base_request = || v1::RunReportRequest {
             report: REPORT.name().to_owned(),
             page_size: MAX_DEVICES,
             ..Default::default()
         };
-        let by_parts = v1::RunReportRequest { search: text.to_owned(), ..report() };
-        let by_user = v1::RunReportRequest { user: text.to_owned(), ..report() };
-        let by_parts = SearchWords::new(text).is_ok().then_some((by_parts, "search", "part"));
+        let by_user = v1::RunReportRequest { user: text.to_owned(), ..base_request() };
+        let mut searches =
+            vec![SimilarSearch { request: by_user, filter: "user", matched_by: "user" }];
+        if SearchWords::new(text).is_ok() {
+            let by_parts = v1::RunReportRequest { search: text.to_owned(), ..base_request() };
+            searches.push(SimilarSearch {
+                request: by_parts,
+                filter: "search",
+                matched_by: "part",
+            });
+        }
 
         let mut more = None;
-        for (request, filter, matched_by) in [(by_user, "user", "user")].into_iter().chain(by_parts)
-        {
-            let report = self.report(person, request).await?;
+        for search in searches {
+            let report = self.report(person, search.request).await?;
             if report.total_devices > report.lines.len() as u64 {
-                more = Some((report.total_devices, Params::from([(filter, text)]).url("/devices")));
+                let href = Params::from([(search.filter, text)]).url("/devices");
+                more = Some(AllMatches { total: report.total_devices, href });
             }
 
             for line in &report.lines {
-                let device = FoundDevice::from_line(line, matched_by)?;
-                if devices.iter().all(|known| known.device_id != device.device_id) {
+                let device = FoundDevice::from_line(line, search.matched_by)?;
+                if devices.iter().all(|other| other.device_id != device.device_id) {
                     devices.push(device);
                 }
             }
@@ -262,78 +292,91 @@ impl Portal {
         person: &PortalUser,
         id: &str,
     ) -> Result<v1::KeySummary, Failure> {
-        let (id, version) = key_of_path(id);
-        let found = self.find_keys(person, KeyQuery::KeyId(id.to_owned())).await?;
+        let KeyInPath { protector_id: id, version } = parse_key_path(id);
+        let response = self.find_keys(person, KeyQuery::KeyId(id.to_owned())).await?;
 
-        let missing = found.missing.into_iter().next().map(MissingKeyView::from);
-        let deleted = found.deleted.into_iter().next().map(DeletedKeyView::from);
-        let unknown = || {
-            if let Some(key) = &deleted {
-                let message = format!(
-                    "The key was deleted deliberately with its retired device (audit record {}).",
-                    key.audit_sequence
-                );
-                return Failure::new(http::StatusCode::NOT_FOUND, "KEY_DELETED", message);
-            }
-            let unreported = || "No key has this id: check its digits.".to_owned();
-            let message = missing.as_ref().map_or_else(unreported, MissingKeyView::in_words);
-            Failure::new(http::StatusCode::NOT_FOUND, "UNKNOWN_KEY", message)
+        let accepts_any_version = version == 0;
+        let key =
+            response.keys.into_iter().find(|key| accepts_any_version || key.version == version);
+        if let Some(key) = key {
+            return Ok(key);
+        }
+
+        if let Some(key) = response.deleted.into_iter().next().map(DeletedKeyView::from) {
+            let message = format!(
+                "The key was deleted deliberately with its retired device (audit record {}).",
+                key.audit_sequence
+            );
+            return Err(Failure::new(http::StatusCode::NOT_FOUND, "KEY_DELETED", message));
+        }
+
+        let message = match response.missing.into_iter().next() {
+            Some(key) => MissingKeyView::from(key).in_words(),
+            None => "No key has this id: check its digits.".to_owned(),
         };
-
-        let has_version = |key: &v1::KeySummary| version == 0 || key.version == version;
-        found.keys.into_iter().find(has_version).ok_or_else(unknown)
+        Err(Failure::new(http::StatusCode::NOT_FOUND, "UNKNOWN_KEY", message))
     }
 }
 
 pub(crate) async fn search(
     State(portal): State<Arc<Portal>>,
     person: PortalUser,
-    Query(Search { q }): Query<Search>,
+    Query(query): Query<Search>,
 ) -> HandlerResult {
-    let wanted = q.trim().to_owned();
+    let wanted = query.q.trim().to_owned();
     let frame = portal.frame(&person)?;
     if wanted.is_empty() && !frame.finds_keys {
         return Ok(Redirect::to(frame.home()).into_response());
     }
 
-    let mut found = v1::FindKeysResponse::default();
+    let mut response = v1::FindKeysResponse::default();
     let mut devices = Vec::new();
     let mut more = None;
     let mut has_keys_by_id = false;
     if !wanted.is_empty() {
         let term = SearchTerm::new("q", &wanted)?;
-        // A user who may not find keys gets the API's audited refusal for a key id.
+        // If the term looks like a key id, call the API even for a user who may not find keys, so
+        // that the API refuses the search and audits the refusal.
         if frame.finds_keys || term.key_id_prefix().is_some() || term.key_id().is_some() {
-            found = portal.find_keys(&person, KeyQuery::Term(term.to_string())).await?;
+            response = portal.find_keys(&person, KeyQuery::Term(term.to_string())).await?;
         }
 
-        // One id may belong to two devices: the one that escrowed the key, and one named by an
-        // import.
-        let identity = |key: &v1::KeySummary| (key.protector_id.clone(), key.device_id.clone());
-        let keys: BTreeSet<_> = found.keys.iter().map(identity).collect();
-        // A device can match too, because the volume of an imported key has the key's id.
-        let digits = term.key_id_prefix().map(|prefix| prefix.to_string());
-        let digits = term.key_id().map(|id| id.to_string()).or(digits);
+        // Count a key id once per device, because one id may belong to two devices: the device that
+        // escrowed the key, and a device that an import named.
+        let keys: BTreeSet<_> = response
+            .keys
+            .iter()
+            .map(|key| (key.protector_id.clone(), key.device_id.clone()))
+            .collect();
+        // A key id can also match a device, because the volume of an imported key has the same id
+        // as the key. So the search still counts as one by key id if all found keys have that id.
+        let digits = match term.key_id() {
+            Some(id) => Some(id.to_string()),
+            None => term.key_id_prefix().map(|prefix| prefix.to_string()),
+        };
         let has_id = |key: &v1::KeySummary| {
             digits.as_ref().is_some_and(|digits| key.protector_id.starts_with(digits))
         };
         let is_by_key_id =
-            !keys.is_empty() && (found.devices.is_empty() || found.keys.iter().all(has_id));
+            !keys.is_empty() && (response.devices.is_empty() || response.keys.iter().all(has_id));
 
         if is_by_key_id
             && keys.len() == 1
-            && let Some(key) = found.keys.first()
+            && let Some(key) = response.keys.first()
         {
             return portal
                 .key_page(&person, key.clone(), DiscloseForm::default(), String::new())
                 .await;
         }
 
-        has_keys_by_id = found.keys.iter().any(has_id);
-        // A user who may not see devices gets the API's refusal, and not an empty result.
+        has_keys_by_id = response.keys.iter().any(has_id);
+        // Search for devices without checking the user's permission first, so that a user who may
+        // not see devices gets the API's refusal instead of an empty result.
         if !is_by_key_id {
             let matches = portal.resolve_device(&person, &term).await?.matches;
-            found.truncated |= matches.len() >= limits::MAX_REPLY_DEVICES;
+            if matches.len() >= limits::MAX_REPLY_DEVICES {
+                response.truncated = true;
+            }
             devices = matches.into_iter().map(FoundDevice::from).collect();
             more = portal.add_similar_devices(&person, &wanted, &mut devices).await?;
         }
@@ -341,7 +384,7 @@ pub(crate) async fn search(
 
     let v1::FindKeysResponse {
         keys, truncated, sound_alike, missing, deleted, devices: exact, ..
-    } = found;
+    } = response;
     let truncated = truncated || more.is_some();
     let deleted = deleted.into_iter().map(DeletedKeyView::from).collect();
     let missing = missing.into_iter().map(MissingKeyView::from).collect();

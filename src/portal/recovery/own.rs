@@ -13,7 +13,7 @@ use tonic::Code;
 use crate::Portal;
 use crate::access::person::{PortalUser, Submitted};
 use crate::response::{self, Failure, HandlerResult};
-use crate::words::{Translation, words};
+use crate::words::{Language, Translation, words};
 
 /// One of the user's devices, with its keys.
 #[derive(Debug)]
@@ -30,15 +30,25 @@ impl OwnDevice {
         self.keys.iter().any(KeyView::prompt_shows_id)
     }
 
-    /// Returns the keys that the page offers. Without an ID to compare, a user cannot choose among
-    /// the keys of a volume, so its older keys are omitted if it has a current one, and one button
-    /// covers all keys that the boot needs.
+    /// Returns the keys that the page offers. If the boot prompt shows no key ID, the user cannot
+    /// tell the keys of a volume apart. So the older keys of a volume are omitted if it has a
+    /// current key. A key is also omitted if the button of another key already discloses it, so
+    /// that one button covers all keys that the boot needs.
     fn offered(&self) -> impl Iterator<Item = &KeyView> {
-        self.keys.iter().filter(|key| {
-            let mut of_volume = self.keys.iter().filter(|other| other.volume_id == key.volume_id);
-            (key.prompt_shows_id() || !key.is_covered_by(&self.keys))
-                && (key.is_offered_without_id() || !of_volume.any(KeyView::is_offered_without_id))
-        })
+        self.keys.iter().filter(|key| self.offers(key))
+    }
+
+    /// Returns whether a key is among [`Self::offered`].
+    fn offers(&self, key: &KeyView) -> bool {
+        if !key.prompt_shows_id() && key.is_covered_by(&self.keys) {
+            return false;
+        }
+
+        key.is_offered_without_id()
+            || !self
+                .keys
+                .iter()
+                .any(|other| other.volume_id == key.volume_id && other.is_offered_without_id())
     }
 }
 
@@ -76,8 +86,8 @@ impl TypingPage<'_> {
     fn instructions(&self) -> Vec<&str> {
         let words = self.about.words;
         let mut instructions = Vec::new();
-        for disclosed in &self.keys {
-            let texts = match disclosed.key.protector_kind {
+        for disclosed_key in &self.keys {
+            let texts = match disclosed_key.key.protector_kind {
                 ProtectorKind::BitLockerRecoveryPassword => vec![&words.typing_bitlocker],
                 ProtectorKind::SnapdRecoveryKey | ProtectorKind::FleetPassphrase => {
                     vec![&words.typing_snapd, &words.keyboard]
@@ -118,11 +128,15 @@ fn user_message(status: tonic::Status, words: &Translation) -> Result<String, Fa
 }
 
 impl Portal {
-    fn about<'a>(&'a self, person: &'a PortalUser, headers: &HeaderMap) -> SelfServiceLayout<'a> {
-        let (language, words) = words(headers);
+    fn self_service_layout<'a>(
+        &'a self,
+        person: &'a PortalUser,
+        headers: &HeaderMap,
+    ) -> SelfServiceLayout<'a> {
+        let Language { tag, words } = words(headers);
         let notice = &self.notice;
         let help_desk = &self.help_desk;
-        SelfServiceLayout { language, words, token: &person.csrf_token, notice, help_desk }
+        SelfServiceLayout { language: tag, words, token: &person.csrf_token, notice, help_desk }
     }
 
     async fn own_page(
@@ -135,16 +149,18 @@ impl Portal {
         let response = match self.call(person, request).await {
             Ok(response) => response,
             Err(status) => {
-                fault = user_message(status, &words(headers).1)?;
+                fault = user_message(status, &words(headers).words)?;
                 v1::ListOwnKeysResponse::default()
             }
         };
 
         let mut devices: Vec<OwnDevice> = Vec::new();
+
+        // Consecutive keys of the same device form one entry.
         for key in KeyView::in_boot_order(response.keys) {
-            match devices.last_mut().filter(|last| last.device_id == key.device_id) {
-                Some(last) => last.keys.push(key),
-                None => devices.push(OwnDevice {
+            match devices.last_mut() {
+                Some(device) if device.device_id == key.device_id => device.keys.push(key),
+                _ => devices.push(OwnDevice {
                     device_id: key.device_id.clone(),
                     host_name: key.host_name.clone(),
                     keys: vec![key],
@@ -154,7 +170,7 @@ impl Portal {
 
         let request_id = holdfast_core::runtime::random_uuid().to_string();
         Ok(response::page(&OwnPage {
-            about: self.about(person, headers),
+            about: self.self_service_layout(person, headers),
             devices,
             request_id,
             fault,
@@ -182,21 +198,21 @@ pub(crate) async fn disclose(
     let reason = Some(v1::Reason { code: reason, text: reason_text });
     let request = v1::DiscloseOwnKeyRequest { request_id, protector_id, reason };
 
-    let disclosed = match portal.call(&person, request).await {
-        Ok(disclosed) => disclosed,
+    let disclosure = match portal.call(&person, request).await {
+        Ok(disclosure) => disclosure,
         Err(status) => {
-            let fault = user_message(status, &words(&headers).1)?;
+            let fault = user_message(status, &words(&headers).words)?;
             return portal.own_page(&person, &headers, fault).await;
         }
     };
 
-    let v1::DiscloseOwnKeyResponse { recovery_key, key, audit, malformed, .. } = disclosed;
+    let v1::DiscloseOwnKeyResponse { recovery_key, key, audit, malformed, .. } = disclosure;
     let requested = v1::DisclosedKey { recovery_key, key, audit, malformed };
     let requested = DisclosedKeyView::from(&requested);
     Ok(response::page(&TypingPage {
-        about: portal.about(&person, &headers),
-        keys: requested.with_others(disclosed.other_keys.iter().map(Into::into)),
+        about: portal.self_service_layout(&person, &headers),
+        keys: requested.with_others(disclosure.other_keys.iter().map(Into::into)),
         key: requested.key,
-        omitted_volumes: disclosed.omitted_volumes,
+        omitted_volumes: disclosure.omitted_volumes,
     }))
 }

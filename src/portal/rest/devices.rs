@@ -84,7 +84,7 @@ impl From<v1::Device> for Device {
             compliance: device.compliance.as_str(),
             reasons: device.reasons,
             details: device.details,
-            last_contact_at: Time::of(device.last_contact_ms),
+            last_contact_at: Time::from_millis(device.last_contact_ms),
         }
     }
 }

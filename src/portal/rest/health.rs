@@ -52,12 +52,16 @@ pub(super) async fn get_health(
     let can_disclose = portal.backend.check_can_disclose().await.is_ok();
     let healthy = can_disclose && status.exit() == Exit::Ok;
 
-    let faults = status.faults.into_iter().map(|fault| Fault {
-        kind: fault.kind,
-        severity: fault.severity.as_str(),
-        node_ids: fault.node_ids,
-        summary: fault.summary,
-        remedy: fault.remedy,
-    });
-    Ok(Json(Health { healthy, can_disclose, faults: faults.collect() }))
+    let faults = status
+        .faults
+        .into_iter()
+        .map(|fault| Fault {
+            kind: fault.kind,
+            severity: fault.severity.as_str(),
+            node_ids: fault.node_ids,
+            summary: fault.summary,
+            remedy: fault.remedy,
+        })
+        .collect();
+    Ok(Json(Health { healthy, can_disclose, faults }))
 }

@@ -33,20 +33,21 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
         refuse_cross_site(request.headers())?;
 
-        let body = Json::<Map<String, Value>>::from_request(request, state).await;
-        let Json(fields) = body.map_err(|error| {
-            let failure = Failure::from(FieldError::new("body", error.body_text()));
-            match error.status() {
-                status @ StatusCode::UNSUPPORTED_MEDIA_TYPE => Failure { status, ..failure },
-                _ => failure,
-            }
-        })?;
+        let Json(fields) =
+            Json::<Map<String, Value>>::from_request(request, state).await.map_err(|error| {
+                let failure = Failure::from(FieldError::new("body", error.body_text()));
+                match error.status() {
+                    status @ StatusCode::UNSUPPORTED_MEDIA_TYPE => Failure { status, ..failure },
+                    _ => failure,
+                }
+            })?;
 
         parse("body", Value::Object(fields)).map(Self)
     }
 }
 
-/// Deserialises a value. An error that no single field has caused is attributed to `whole`.
+/// Deserialises a value. An error names the invalid field or, if no single field caused it, the
+/// name `whole`.
 fn parse<'a, T: DeserializeOwned>(
     whole: &str,
     deserializer: impl Deserializer<'a>,

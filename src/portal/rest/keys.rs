@@ -65,8 +65,8 @@ impl From<KeyView> for Key {
             volume_id: key.volume_id,
             mount_point: key.mount_point,
             boot_order: key.boot_order,
-            escrowed_at: Time::of(key.escrowed_at_ms),
-            disclosed_at: Time::of(key.disclosed_at_ms),
+            escrowed_at: Time::from_millis(key.escrowed_at_ms),
+            disclosed_at: Time::from_millis(key.disclosed_at_ms),
         }
     }
 }
@@ -106,17 +106,17 @@ pub(super) async fn find_keys(
     Parameters(search): Parameters<Search>,
 ) -> Result<Json<FoundKeys>, Failure> {
     let query = v1::find_keys_request::Query::Term(search.term);
-    let found = portal.find_keys(&person, query).await?;
+    let response = portal.find_keys(&person, query).await?;
 
-    let missing = found.missing.into_iter().map(|key| MissingKeyView::from(key).in_words());
-    let deleted = found.deleted.iter().map(|key| {
+    let missing = response.missing.into_iter().map(|key| MissingKeyView::from(key).in_words());
+    let deleted = response.deleted.iter().map(|key| {
         format!("The key {} was deleted (audit record {}).", key.protector_id, key.audit_sequence)
     });
 
     Ok(Json(FoundKeys {
-        keys: KeyView::in_boot_order(found.keys).into_iter().map(Key::from).collect(),
-        truncated: found.truncated,
-        sound_alike: found.sound_alike,
+        keys: KeyView::in_boot_order(response.keys).into_iter().map(Key::from).collect(),
+        truncated: response.truncated,
+        sound_alike: response.sound_alike,
         notes: missing.chain(deleted).collect(),
     }))
 }
@@ -210,32 +210,36 @@ pub(super) async fn disclose_key(
     Path(protector_id): Path<String>,
     JsonBody(body): JsonBody<DisclosureRequest>,
 ) -> Result<Json<Disclosure>, Failure> {
-    // The gRPC API takes an empty code for `OTHER`, which the description does not offer.
-    if REASONS.iter().all(|known| known.code != body.reason) {
-        let problem = format!("must be one of {}", REASONS.map(|known| known.code).join(", "));
+    // The gRPC API treats an empty code as `OTHER`. The OpenAPI description does not allow an empty
+    // code, so the code is checked here.
+    if REASONS.iter().all(|reason| reason.code != body.reason) {
+        let problem = format!("must be one of {}", REASONS.map(|reason| reason.code).join(", "));
         return Err(FieldError::new("reason", problem).into());
     }
 
-    let user = body.user.filter(|user| !user.is_empty()).map(|user| user.parse::<User>());
+    let user = match body.user {
+        Some(name) if !name.is_empty() => Some(name.parse::<User>()?),
+        _ => None,
+    };
     let request_id = body.request_id.map(|id| id.to_string()).unwrap_or_default();
     let request = v1::DiscloseKeyRequest {
         request_id: person.request_id(&request_id),
         protector_id,
         version: body.version.unwrap_or_default(),
         reason: Some(v1::Reason { code: body.reason, text: body.reason_text.unwrap_or_default() }),
-        user: user.transpose()?.as_ref().map(wire::user),
+        user: user.as_ref().map(wire::user),
         ticket: body.ticket.unwrap_or_default(),
         ..Default::default()
     };
-    let disclosed = portal.call(&person, request).await?;
+    let response = portal.call(&person, request).await?;
 
-    let v1::DiscloseKeyResponse { recovery_key, key, audit, malformed, .. } = disclosed;
-    let v1::LogPosition { term, index } = disclosed.position.unwrap_or_default();
+    let v1::DiscloseKeyResponse { recovery_key, key, audit, malformed, .. } = response;
+    let v1::LogPosition { term, index } = response.position.unwrap_or_default();
     Ok(Json(Disclosure {
         requested: v1::DisclosedKey { recovery_key, key, audit, malformed }.into(),
-        other_keys: disclosed.other_keys.into_iter().map(Into::into).collect(),
-        omitted_volumes: disclosed.omitted_volumes,
-        repeated: disclosed.repeated,
+        other_keys: response.other_keys.into_iter().map(Into::into).collect(),
+        omitted_volumes: response.omitted_volumes,
+        repeated: response.repeated,
         position: LogPosition { term, index },
     }))
 }

@@ -15,8 +15,9 @@ use crate::access::person::{PortalUser, Submitted};
 use crate::layout::frame::Frame;
 use crate::response::{Failure, HandlerResult, page};
 
-/// The parameters of the address that `holdfast login` prints. Anybody can write such an address,
-/// so they decide only the port on the browser's own computer that receives the code.
+/// The parameters of the address that `holdfast login` prints. Anybody can write that address, so
+/// the parameters cannot choose the host that receives the code, only a port on the browser's own
+/// computer.
 #[derive(Deserialize)]
 pub(crate) struct CommandRequest {
     /// The SHA-256 of the command's verifier, in hexadecimal.
@@ -36,8 +37,8 @@ struct ConfirmPage {
 }
 
 impl CommandRequest {
-    /// Returns the challenge, provided that the person has logged in. Pages take no access token,
-    /// so a token cannot obtain another one.
+    /// Checks that the person has logged in through the browser, and returns the decoded challenge.
+    /// Pages do not accept access tokens, so one token cannot be used to obtain another.
     fn check(&self, person: &PortalUser) -> Result<[u8; 32], Failure> {
         if !matches!(person.caller.actor(), Actor::Oidc(_)) {
             let message = "holdfast login needs a login in the browser. With a certificate, give \
@@ -56,9 +57,11 @@ impl CommandRequest {
         Ok(challenge)
     }
 
-    fn callback(&self, fields: &[(&str, &str)]) -> String {
-        let mut query = form_urlencoded::Serializer::new(String::new());
-        let query = query.append_pair("state", &self.state).extend_pairs(fields).finish();
+    fn callback_url(&self, fields: &[(&str, &str)]) -> String {
+        let query = form_urlencoded::Serializer::new(String::new())
+            .append_pair("state", &self.state)
+            .extend_pairs(fields)
+            .finish();
         format!("http://127.0.0.1:{}/callback?{query}", self.port)
     }
 }
@@ -70,7 +73,7 @@ pub(crate) async fn ask(
     Query(request): Query<CommandRequest>,
 ) -> HandlerResult {
     request.check(&person)?;
-    let cancel = request.callback(&[("error", "access_denied")]);
+    let cancel = request.callback_url(&[("error", "access_denied")]);
     Ok(page(&ConfirmPage { frame: portal.frame(&person)?, request, cancel }))
 }
 
@@ -86,11 +89,12 @@ pub(crate) async fn confirm(
         portal.backend.now().as_millis().saturating_add(limits::MAX_ACCESS_TOKEN_AGE_S * 1000);
     let code = portal.backend.start_command_line_session(&person.caller, &challenge).await?;
 
-    let url = request.callback(&[
+    let url = request.callback_url(&[
         ("code", code.as_str()),
         ("actor", person.caller.actor().to_string().as_str()),
         ("expires_ms", expires_ms.to_string().as_str()),
     ]);
-    let page = StepPage::new("en", "One moment", "").with_link("Return to the command line", &url);
-    Ok(page.forward())
+    Ok(StepPage::new("en", "One moment", "")
+        .with_link("Return to the command line", &url)
+        .forward())
 }

@@ -1,8 +1,9 @@
 //! The portal's side of `holdfast user login-link`.
 //!
 //! The link's secret is in the fragment of the URL, so a GET request neither reveals nor uses it.
-//! The page's script copies the secret into a form, which the person submits. The page names the
-//! user, so that nobody is logged in as another person by following that person's link.
+//! The page's script copies the secret into a form, which the person submits. The page shows the
+//! user's name, so that nobody who follows another person's link is logged in as that person
+//! unknowingly.
 
 use std::sync::Arc;
 
@@ -24,7 +25,8 @@ use crate::response::{Failure, HandlerResult, NextAction, page};
 /// The reason code of a link that cannot be used.
 const LINK_INVALID: &str = "LOGIN_LINK_INVALID";
 
-/// The query of a login link. Anybody can write it, so the form's handler verifies the user.
+/// The query of a login link. Anybody can write this query, so the form's handler verifies that the
+/// link belongs to this user.
 #[derive(Deserialize)]
 pub(crate) struct LinkQuery {
     user: String,
@@ -45,7 +47,7 @@ struct LinkPage {
     token: String,
 }
 
-fn operator(user: &str) -> Result<OperatorName, FieldError> {
+fn parse_operator(user: &str) -> Result<OperatorName, FieldError> {
     let problem = "is not valid: open the whole login link";
     user.parse().map_err(|_| FieldError::new("user", problem))
 }
@@ -53,25 +55,27 @@ fn operator(user: &str) -> Result<OperatorName, FieldError> {
 /// Asks the person to confirm the login.
 pub(crate) async fn ask(
     Extension(CsrfToken(token)): Extension<CsrfToken>,
-    Query(LinkQuery { user }): Query<LinkQuery>,
+    Query(query): Query<LinkQuery>,
 ) -> HandlerResult {
-    Ok(page(&LinkPage { user: operator(&user)?, token }))
+    Ok(page(&LinkPage { user: parse_operator(&query.user)?, token }))
 }
 
 /// Exchanges the link for a session.
 pub(crate) async fn confirm(
     State(portal): State<Arc<Portal>>,
     Extension(peer): Extension<PeerCertificates>,
-    Submitted(LinkForm { user, link }): Submitted<LinkForm>,
+    Submitted(form): Submitted<LinkForm>,
 ) -> HandlerResult {
-    let link = Zeroizing::new(link);
-    let user = Actor::Operator(operator(&user)?);
+    let link = Zeroizing::new(form.link);
+    let user = Actor::Operator(parse_operator(&form.user)?);
+
+    // The fallback is unreachable, because `rsplit` always yields at least one part.
     let fragment = link.rsplit('#').next().unwrap_or_default().trim();
 
-    let key = portal.backend.use_login_link(&user, fragment, peer.remote()).await;
-    let Some(key) = key? else {
+    let Some(key) = portal.backend.use_login_link(&user, fragment, peer.remote()).await? else {
         let address = peer.remote().ip().to_canonical();
-        portal.backend.count_refused_login(None, address, false, LINK_INVALID);
+        let is_self_service = false;
+        portal.backend.count_refused_login(None, address, is_self_service, LINK_INVALID);
 
         let message =
             "This link has expired, has been used or is incomplete. Create a new login link.";

@@ -1,5 +1,5 @@
-//! Login with the name and password of an Active Directory account, and the refresh of such
-//! sessions.
+//! Login with the name and password of an Active Directory account, and the refresh of the
+//! resulting sessions.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,26 +30,29 @@ use crate::words::words;
 /// Maximum number of logins that one port sends to the domain controllers at a time. Further logins
 /// wait.
 const MAX_CONCURRENT_LOGINS: usize = 16;
-// Logins in progress count as failures of their address, which must leave room for real failures.
+// A login in progress counts as a failure of its address until it succeeds. So the limit on
+// failures must be higher than the number of concurrent logins, to leave room for real failures.
 const _: () = assert!(MAX_CONCURRENT_LOGINS < limits::MAX_LOGIN_FAILURES_PER_ADDRESS as usize);
-/// Timeout for that wait. While the controllers hang, logins arrive faster than they fail.
+/// Maximum time for which a login waits in the queue. Without it, the queue would keep growing
+/// while the controllers hang, because logins then arrive faster than they fail.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Age of a session's roles from which a request reads the account again, in milliseconds.
+/// A request reads the account again if the session's roles are at least this old, in milliseconds.
 const REFRESH_INTERVAL_MS: u64 = 60_000;
 
 /// The Active Directory domain that people log in with.
 pub struct PasswordLogin {
     directory: Arc<Directory>,
     logins: Semaphore,
-    /// The self-service port has its own queue, so that the internet cannot fill the other one.
+    /// The self-service port has its own queue, so that logins from the internet cannot block the
+    /// logins at the other port.
     self_service_logins: Semaphore,
 }
 
 /// The reason why a login was refused, as far as the person may learn it.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fault {
-    /// Everything that would otherwise reveal which accounts exist: an unknown name, a wrong
-    /// password, a disabled account, and the limit on attempts.
+    /// An unknown name, a wrong password, a disabled account, or too many attempts. They share one
+    /// fault, because telling them apart would reveal which accounts exist.
     Refused,
     /// The client's address has had too many failed logins.
     AddressLimited,
@@ -104,12 +107,25 @@ impl Fault {
     }
 }
 
-/// A refused login: what the person is told, and the reason in the audit log.
-type Refusal = (Fault, &'static str);
+/// A refused login.
+#[derive(Clone, Copy)]
+struct Refusal {
+    /// What the person is told.
+    fault: Fault,
+    /// The reason in the audit log.
+    reason: &'static str,
+}
+
+impl Refusal {
+    /// Creates a refusal whose reason the person must not learn.
+    const fn concealed(reason: &'static str) -> Self {
+        Self { fault: Fault::Refused, reason }
+    }
+}
 
 impl From<Fault> for Refusal {
     fn from(fault: Fault) -> Self {
-        (fault, fault.reason())
+        Self { fault, reason: fault.reason() }
     }
 }
 
@@ -120,10 +136,9 @@ fn refuse(
     remote: SocketAddr,
     refusal: Refusal,
 ) -> Fault {
-    let (fault, reason) = refusal;
     let address = remote.ip().to_canonical();
-    portal.backend.count_refused_login(account, address, portal.self_service_only, reason);
-    fault
+    portal.backend.count_refused_login(account, address, portal.self_service_only, refusal.reason);
+    refusal.fault
 }
 
 /// The fields of the password form.
@@ -158,7 +173,7 @@ impl PasswordPage<'_> {
 }
 
 /// Renders the password form, with the name that was typed and the fault of the last attempt.
-pub(super) fn form(
+pub(super) fn render_form(
     portal: &Portal,
     headers: &HeaderMap,
     CsrfToken(token): &CsrfToken,
@@ -166,11 +181,11 @@ pub(super) fn form(
     name: &str,
     fault: Option<Fault>,
 ) -> Response {
-    let (language, words) = words(headers);
+    let language = words(headers);
     let mut response = page(&PasswordPage {
-        language,
+        language: language.tag,
         notice: &portal.notice,
-        help_label: &words.help,
+        help_label: &language.words.help,
         help_desk: &portal.help_desk,
         token,
         to,
@@ -200,24 +215,25 @@ pub(crate) async fn submit(
         return Err(Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", message));
     };
     let Some(password) = password else {
-        return Ok(form(&portal, &headers, &token, to, &name, None));
+        return Ok(render_form(&portal, &headers, &token, to, &name, None));
     };
 
     match login.log_in(&portal, &name, &password, peer.remote()).await? {
         Ok(caller) => {
             let key = portal.backend.keep_session(&caller, portal.session_key(&headers)).await?;
             let cookie = Cookie::Session.set(&key.expose_text());
-            Ok(with_cookies(Redirect::to(landing_page(&portal, &key, to).await?), [cookie]))
+            let to = landing_page(&portal, &key, to).await?;
+            Ok(with_cookies(Redirect::to(to), [cookie]))
         }
-        Err(fault) => Ok(form(&portal, &headers, &token, to, &name, Some(fault))),
+        Err(fault) => Ok(render_form(&portal, &headers, &token, to, &name, Some(fault))),
     }
 }
 
 impl PasswordLogin {
     /// Creates the login for a domain.
     pub fn new(directory: Arc<Directory>) -> Self {
-        let queue = || Semaphore::new(MAX_CONCURRENT_LOGINS);
-        Self { directory, logins: queue(), self_service_logins: queue() }
+        let new_queue = || Semaphore::new(MAX_CONCURRENT_LOGINS);
+        Self { directory, logins: new_queue(), self_service_logins: new_queue() }
     }
 
     /// Checks the domain controllers periodically, and records the result in `fault`. Never
@@ -242,20 +258,23 @@ impl PasswordLogin {
         let Ok(_permit) = tokio::time::timeout(QUEUE_TIMEOUT, queue.acquire()).await else {
             return Ok(Err(refuse(portal, None, remote, Fault::Unavailable.into())));
         };
+
+        // Count the login as a failure of its address in advance, so that concurrent attempts
+        // cannot exceed the limit. The count is refunded below unless the login is refused.
         let Some(refund) = portal.backend.reserve_login_failure(remote, portal.self_service_only)
         else {
             return Ok(Err(refuse(portal, None, remote, Fault::AddressLimited.into())));
         };
 
-        let checked = self.check(portal, name, password, remote).await;
-        if !matches!(checked, Ok(Err(Fault::Refused))) {
+        let outcome = self.check_credentials(portal, name, password, remote).await;
+        if !matches!(outcome, Ok(Err(Fault::Refused))) {
             refund();
         }
-        checked
+        outcome
     }
 
     /// Looks up an account, and checks its password.
-    async fn check(
+    async fn check_credentials(
         &self,
         portal: &Portal,
         name: &str,
@@ -268,21 +287,22 @@ impl PasswordLogin {
         let mut found =
             match self.directory.find(AccountQuery::Name(name), portal.backend.now()).await {
                 Ok(Some(found)) => found,
-                Ok(None) => return Ok(refuse(None, (Fault::Refused, "UNKNOWN_ACCOUNT"))),
-                // The directory has logged the fault of each controller.
+                Ok(None) => return Ok(refuse(None, Refusal::concealed("UNKNOWN_ACCOUNT"))),
+                // The error is not logged here, because the directory has already logged the fault
+                // of each controller.
                 Err(_) => return Ok(refuse(None, Fault::Unavailable.into())),
             };
 
         let caller = found.account.caller.clone().with_address(remote);
         let caller = portal.backend.resolve_groups(caller)?;
-        Ok(match authenticate(portal, &mut found, password).await? {
-            Ok(()) if caller.has_access() => Ok(portal.caller_at_port(caller, remote)),
+        match authenticate(portal, &mut found, password).await? {
+            Ok(()) if caller.has_access() => Ok(Ok(portal.caller_at_port(caller, remote))),
             Ok(()) => {
                 portal.backend.record_login(&caller).await?;
-                refuse(Some(&caller), (Fault::NoRole, Fault::NoRole.reason()))
+                Ok(refuse(Some(&caller), Fault::NoRole.into()))
             }
-            Err(refusal) => refuse(Some(&caller), refusal),
-        })
+            Err(refusal) => Ok(refuse(Some(&caller), refusal)),
+        }
     }
 
     /// Returns the user of a session with their current roles, or ends the session if the account
@@ -291,20 +311,24 @@ impl PasswordLogin {
         &self,
         portal: &Portal,
         key: &SessionKey,
-        stored: Caller,
+        stored_caller: Caller,
         age_ms: u64,
         remote: SocketAddr,
     ) -> Result<Option<Caller>, Failure> {
         let backend = &portal.backend;
-        let stored = stored.with_address(remote);
-        let Actor::Oidc(person) = stored.actor() else { return Ok(None) };
+        let stored_caller = stored_caller.with_address(remote);
+        let Actor::Oidc(person) = stored_caller.actor() else { return Ok(None) };
         if age_ms < REFRESH_INTERVAL_MS || self.directory.is_unavailable() {
-            return Ok(Some(stored));
+            return Ok(Some(stored_caller));
         }
 
-        let found = self.directory.find(AccountQuery::Sid(person.subject()), backend.now()).await;
-        // The directory has logged the fault, and the session limits how long its roles are used.
-        let Ok(found) = found else { return Ok(Some(stored)) };
+        let Ok(found) =
+            self.directory.find(AccountQuery::Sid(person.subject()), backend.now()).await
+        else {
+            // Keep using the stored roles while the directory is unreachable. The session itself
+            // limits how long they are used, and the directory has already logged the fault.
+            return Ok(Some(stored_caller));
+        };
 
         let account = found.map(|found| found.account).filter(|account| account.is_enabled);
         let caller = match account {
@@ -317,9 +341,10 @@ impl PasswordLogin {
         };
 
         let caller = portal.caller_at_port(caller, remote);
-        // A session without a role is never renewed. Some pages work without a majority, so a
-        // renewal that cannot be stored is repeated by the next request.
-        if stored.has_role() && backend.check_caught_up().await.is_ok() {
+        // Store the refreshed roles, unless the session has no role, in which case it is never
+        // renewed. A failure to store them does not fail the request, because some pages work
+        // without a majority. The next request then tries again.
+        if stored_caller.has_role() && backend.check_caught_up().await.is_ok() {
             match backend.renew_session(&caller, key).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(None),
@@ -333,32 +358,33 @@ impl PasswordLogin {
     }
 }
 
-/// Checks the password of an account, unless that could lock it.
+/// Checks the password of an account. The password is not sent to the directory if another failed
+/// attempt could lock the account.
 async fn authenticate(
     portal: &Portal,
     found: &mut FoundAccount,
     password: &str,
 ) -> Result<Result<(), Refusal>, Status> {
     let backend = &portal.backend;
-    let refused_with = |fault: Fault| Err(fault.into());
-
     if !found.account.is_enabled {
-        return Ok(Err((Fault::Refused, "ACCOUNT_DISABLED")));
-    }
-    if !backend.count_login_attempt(&found.account, portal.self_service_only).await? {
-        return Ok(Err((Fault::Refused, "TOO_MANY_ATTEMPTS")));
+        return Ok(Err(Refusal::concealed("ACCOUNT_DISABLED")));
     }
 
-    Ok(match found.check_password(password).await {
+    let may_try = backend.count_login_attempt(&found.account, portal.self_service_only).await?;
+    if !may_try {
+        return Ok(Err(Refusal::concealed("TOO_MANY_ATTEMPTS")));
+    }
+
+    match found.check_password(password).await {
         Ok(PasswordCheck::Accepted) => {
             backend.clear_login_attempts(&found.account.caller).await?;
-            Ok(())
+            Ok(Ok(()))
         }
-        Ok(PasswordCheck::MustChange) => refused_with(Fault::PasswordExpired),
-        Ok(PasswordCheck::Refused) => Err((Fault::Refused, "WRONG_PASSWORD")),
+        Ok(PasswordCheck::MustChange) => Ok(Err(Fault::PasswordExpired.into())),
+        Ok(PasswordCheck::Refused) => Ok(Err(Refusal::concealed("WRONG_PASSWORD"))),
         Err(error) => {
             tracing::warn!(%error, event = "portal.login_failed", "a login at the portal failed");
-            refused_with(Fault::Unavailable)
+            Ok(Err(Fault::Unavailable.into()))
         }
-    })
+    }
 }

@@ -1,4 +1,4 @@
-//! What the ways to log in share: the return path, cookies, and the page between two steps.
+//! Helpers that all login methods share: the return path, cookies, and the page between two steps.
 
 use askama::Template;
 use axum::response::Response;
@@ -50,18 +50,21 @@ impl<'a> StepPage<'a> {
     /// because browsers do not follow a form's redirect to another host (`form-action`).
     pub(super) fn forward(&self) -> Response {
         let mut response = self.show();
-        let target =
-            self.link.and_then(|link| HeaderValue::try_from(format!("0;url={}", link.url)).ok());
-        response.headers_mut().extend(target.map(|target| (REFRESH, target)));
+        if let Some(link) = self.link
+            && let Ok(target) = HeaderValue::try_from(format!("0;url={}", link.url))
+        {
+            response.headers_mut().insert(REFRESH, target);
+        }
         response
     }
 }
 
-/// Returns `to` if it is a local path, and `/` otherwise, to prevent an open redirect. Browsers
-/// treat a backslash as a slash and strip tabs (WHATWG URL, "special" schemes).
+/// Returns `to` if it is a local path, and `/` otherwise, to prevent an open redirect. Backslashes
+/// and tabs are rejected because they could turn the path into `//host`: browsers treat a backslash
+/// as a slash and strip tabs (WHATWG URL, "special" schemes).
 pub(super) fn local_path(to: &str) -> &str {
-    let is_plain = |byte: u8| byte.is_ascii_graphic() && byte != b'\\';
-    let is_local = to.starts_with('/') && !to.starts_with("//") && to.bytes().all(is_plain);
+    let is_plain = to.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
+    let is_local = to.starts_with('/') && !to.starts_with("//") && is_plain;
     if is_local && to.len() <= MAX_RETURN_PATH_BYTES { to } else { "/" }
 }
 

@@ -1,4 +1,5 @@
-//! The actions on people. A form takes a name, and turns it into a choice unless it selects one.
+//! The actions on people. Their forms accept a name. If the name does not select exactly one
+//! identity, the form offers the matches as a choice.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,7 @@ use holdfast_client::views::role;
 use holdfast_core::domain::{Actor, FieldError, Grantee};
 use holdfast_proto::v1;
 
-use super::names::{Candidate, at_field, is_identity};
+use super::names::{Candidate, attach_to_field, is_identity};
 use crate::layout::cell::sentence;
 use crate::layout::form::Form;
 use crate::perform::{Call, Outcome};
@@ -19,24 +20,32 @@ fn is_ambiguous(candidates: &[Candidate]) -> bool {
 
 impl Call<'_> {
     pub(crate) async fn grant_role(&self) -> Result<bool, Failure> {
-        let matches = self.matches("grantee", true).await?;
-        let grantee = self.only_match("grantee", matches)?.identity;
+        let is_for_grant = true;
+        let matches = self.find_matches("grantee", is_for_grant).await?;
+        let grantee = self.require_one_match("grantee", matches)?.identity;
         let role = self.role()?;
         let request_id = self.request_id.clone();
         let groups = self.form.list("groups");
 
         let request = v1::GrantRoleRequest { request_id, grantee, role, groups };
-        let response = self.portal.call(self.person, request).await;
-        Ok(response.map_err(|status| at_field("grantee", status.into()))?.changed)
+        let response = self
+            .portal
+            .call(self.person, request)
+            .await
+            .map_err(|status| attach_to_field("grantee", status.into()))?;
+        Ok(response.changed)
     }
 
     pub(crate) async fn revoke_role(&self) -> Result<Outcome, Failure> {
-        let grantee = self.chosen("grantee").await?.identity;
+        let grantee = self.find_one("grantee").await?.identity;
         let role = self.role()?;
 
         let request = v1::RevokeRoleRequest { request_id: self.request_id.clone(), grantee, role };
-        let response = self.portal.call(self.person, request).await;
-        let response = response.map_err(|status| at_field("grantee", status.into()))?;
+        let response = self
+            .portal
+            .call(self.person, request)
+            .await
+            .map_err(|status| attach_to_field("grantee", status.into()))?;
 
         if !response.changed && response.replaced_changes.is_empty() {
             let problem = "is not granted under this name; a role that comes from a group ends \
@@ -44,37 +53,44 @@ impl Call<'_> {
             return Err(FieldError::new("role", problem).into());
         }
 
-        Ok(if response.replaced_changes.is_empty() { true.into() } else { Outcome::Replaced })
+        let changed = true;
+        Ok(if response.replaced_changes.is_empty() { changed.into() } else { Outcome::Replaced })
     }
 
     pub(crate) async fn link_credentials(&self) -> Result<bool, Failure> {
-        let holder = self.chosen("person").await?;
+        let holder = self.find_one("person").await?;
         let credentials = match (self.form.get("relation"), self.form.get("other")) {
             ("alone", "") => vec![holder.identity],
             ("alone", _) => {
                 let problem = "must be empty if the holder has no other login or certificate";
                 return Err(FieldError::new("other", problem).into());
             }
-            _ => [holder.person, self.chosen("other").await?.person].concat(),
+            _ => {
+                let other = self.find_one("other").await?;
+                [holder.person, other.person].concat()
+            }
         };
 
         let request =
             v1::LinkCredentialsRequest { request_id: self.request_id.clone(), credentials };
-        Ok(self.portal.call(self.person, request).await?.changed)
+        let response = self.portal.call(self.person, request).await?;
+        Ok(response.changed)
     }
 
     pub(crate) async fn deny_certificate(&self) -> Result<bool, Failure> {
-        let subject = self.chosen("subject").await?.identity;
+        let subject = self.find_one("subject").await?.identity;
         let reason = self.form.text("reason");
         let request =
             v1::DenyCertificateRequest { request_id: self.request_id.clone(), subject, reason };
-        Ok(self.portal.call(self.person, request).await?.changed)
+        let response = self.portal.call(self.person, request).await?;
+        Ok(response.changed)
     }
 
     pub(crate) async fn allow_certificate(&self) -> Result<bool, Failure> {
-        let subject = self.chosen("subject").await?.identity;
+        let subject = self.find_one("subject").await?.identity;
         let request = v1::AllowCertificateRequest { request_id: self.request_id.clone(), subject };
-        Ok(self.portal.call(self.person, request).await?.changed)
+        let response = self.portal.call(self.person, request).await?;
+        Ok(response.changed)
     }
 
     /// Replaces each identity and each ambiguous name in the form of an action with a choice. The
@@ -92,8 +108,10 @@ impl Call<'_> {
         };
 
         for field in fields {
-            let candidates = match self.matches(field, operation == Operation::GrantRole).await {
-                // The field keeps its text, and the submission reports what is wrong with it.
+            let candidates = match self.find_matches(field, operation == Operation::GrantRole).await
+            {
+                // Leave an invalid field as it was typed. Submitting the form reports what is wrong
+                // with it.
                 Err(failure) if failure.invalid_field().is_some() => continue,
                 candidates => candidates?,
             };
@@ -104,9 +122,12 @@ impl Call<'_> {
             } else if !is_identity(self.form.get(field)) {
                 continue;
             } else if let (Operation::RevokeRole, Some(only)) = (operation, candidates.first()) {
-                let roles = self.own_grants(only).await?.into_iter().map(|grant| role(grant.role));
-                let roles: BTreeMap<_, _> =
-                    roles.map(|name| (name.to_owned(), sentence(name))).collect();
+                let grants = self.fetch_own_grants(only).await?;
+                let roles: BTreeMap<_, _> = grants
+                    .into_iter()
+                    .map(|grant| role(grant.role))
+                    .map(|name| (name.to_owned(), sentence(name)))
+                    .collect();
                 form.restrict("role", roles.into_iter().collect());
             }
 
@@ -119,7 +140,7 @@ impl Call<'_> {
         Ok(())
     }
 
-    async fn matches(
+    async fn find_matches(
         &self,
         field: &'static str,
         is_for_grant: bool,
@@ -127,22 +148,26 @@ impl Call<'_> {
         let kind = self.form.get(if field == "other" { "relation" } else { "kind" });
         let mut value = self.form.text(field);
 
-        // A person's certificate and login often have the same name.
-        let certificate = value.parse().map(|name| Actor::Operator(name).to_string());
-        if field == "other" && certificate.is_ok_and(|identity| identity == self.form.get("person"))
-        {
+        // A person's certificate and login often have the same name. If the other credential is
+        // given the name of the holder's certificate, look for a login with that name.
+        let is_holder = value
+            .parse()
+            .is_ok_and(|name| Actor::Operator(name).to_string() == self.form.get("person"));
+        if field == "other" && is_holder {
             value.insert_str(0, Grantee::LOGIN_PREFIX);
         }
 
-        self.portal.candidates(self.person, field, &value, kind, is_for_grant).await
+        self.portal.find_candidates(self.person, field, &value, kind, is_for_grant).await
     }
 
     /// Returns the one match of a field.
-    async fn chosen(&self, field: &'static str) -> Result<Candidate, Failure> {
-        self.only_match(field, self.matches(field, false).await?)
+    async fn find_one(&self, field: &'static str) -> Result<Candidate, Failure> {
+        let is_for_grant = false;
+        let matches = self.find_matches(field, is_for_grant).await?;
+        self.require_one_match(field, matches)
     }
 
-    fn only_match(
+    fn require_one_match(
         &self,
         field: &'static str,
         candidates: Vec<Candidate>,
@@ -156,14 +181,13 @@ impl Call<'_> {
             "device" => "no device has this computer name or serial number",
             _ => "is not known. Let the person log in once, even without a role",
         };
-        let chosen = candidates.into_iter().next();
-        Ok(chosen.ok_or_else(|| FieldError::new(field, problem))?)
+        candidates.into_iter().next().ok_or_else(|| FieldError::new(field, problem).into())
     }
 
-    /// Returns the grants of a group, or those that a person has apart from any group.
-    async fn own_grants(&self, chosen: &Candidate) -> Result<Vec<v1::Grant>, Failure> {
+    /// Returns the grants of a group, or a person's direct grants without those through groups.
+    async fn fetch_own_grants(&self, candidate: &Candidate) -> Result<Vec<v1::Grant>, Failure> {
         let grantees: Vec<Grantee> =
-            chosen.person.iter().filter_map(|identity| identity.parse().ok()).collect();
+            candidate.person.iter().filter_map(|identity| identity.parse().ok()).collect();
         let mut grants = self.portal.grants(self.person).await?;
         grants
             .retain(|grant| grant.grantee.parse().is_ok_and(|grantee| grantees.contains(&grantee)));
@@ -171,6 +195,6 @@ impl Call<'_> {
     }
 
     fn role(&self) -> Result<i32, FieldError> {
-        self.form.named("role", "ROLE", v1::Role::from_str_name)
+        self.form.parse_enum("role", "ROLE", v1::Role::from_str_name)
     }
 }

@@ -19,7 +19,8 @@ pub(super) struct Candidate {
     /// The identity for the API, which users neither read nor type.
     pub(super) identity: String,
     pub(super) label: String,
-    /// All identities of the same person; only `identity` for anything but a linked credential.
+    /// All identities of the same person. Unless the candidate is a linked credential, this holds
+    /// only `identity`.
     pub(super) person: Vec<String>,
     /// Whether the name does not prove that this identity is meant, so that the user must choose.
     pub(super) is_uncertain: bool,
@@ -33,8 +34,8 @@ impl Candidate {
 
 impl From<v1::Credential> for Candidate {
     fn from(credential: v1::Credential) -> Self {
-        // People may be able to choose the name of their login, but not its ID. The ID comes first,
-        // so that a long name can neither hide nor imitate it.
+        // People may be able to choose the name of their login, but not its ID. So the label shows
+        // the ID first, where a long name can neither hide nor imitate it.
         let label = match (person_name(&credential.identity), credential_name(&credential)) {
             (id, name) if id == name => credential_label(&credential),
             (id, name) => format!("Login with the ID {id}, named “{name}”"),
@@ -59,7 +60,7 @@ pub(super) fn group_label(grant: &v1::Grant) -> Option<String> {
 
 /// Turns the failure to resolve a name into an error of the form's field, so that the form stays
 /// open and a SID can be typed instead.
-pub(super) fn at_field(field: &'static str, failure: Failure) -> Failure {
+pub(super) fn attach_to_field(field: &'static str, failure: Failure) -> Failure {
     match failure.invalid_field() {
         Some(error) if error.field == "name" => {
             FieldError::new(field, error.problem.clone()).into()
@@ -85,7 +86,7 @@ pub(super) fn credential_label(credential: &v1::Credential) -> String {
     }
 }
 
-/// Returns whether a form's value is an identity from a link or a choice, and no typed name.
+/// Returns true if a form's value is an identity from a link or a choice, rather than a typed name.
 pub(super) fn is_identity(value: &str) -> bool {
     value.parse::<DenialSubject>().is_ok() || provider_group(value).is_some()
 }
@@ -127,7 +128,7 @@ impl Portal {
     }
 
     /// Returns everything of this kind that has the name or identity `value`. Errors name `field`.
-    pub(super) async fn candidates(
+    pub(super) async fn find_candidates(
         &self,
         person: &PortalUser,
         field: &'static str,
@@ -135,50 +136,66 @@ impl Portal {
         kind: &str,
         is_for_grant: bool,
     ) -> Result<Vec<Candidate>, Failure> {
-        let invalid = |error: FieldError| FieldError::new(field, error.problem);
+        if value.is_empty() {
+            return Err(FieldError::new(field, "must not be empty").into());
+        }
+
+        let invalid_field_error = |error: FieldError| FieldError::new(field, error.problem);
+        let is_name = !is_identity(value);
         let value = match kind {
-            _ if value.is_empty() => return Err(FieldError::new(field, "must not be empty").into()),
             "group" if provider_group(value).is_none() => {
-                Grantee::Group(value.parse().map_err(invalid)?).to_string()
+                Grantee::Group(value.parse().map_err(invalid_field_error)?).to_string()
             }
-            _ if is_identity(value) => value.to_owned(),
-            "certificate" => Actor::Operator(value.parse().map_err(invalid)?).to_string(),
-            "fingerprint" => {
+            "certificate" if is_name => {
+                Actor::Operator(value.parse().map_err(invalid_field_error)?).to_string()
+            }
+            "fingerprint" if is_name => {
                 let subject = format!("sha256:{}", value.replace(' ', ""));
                 if !is_identity(&subject) {
                     return Err(FieldError::new(field, "must be 64 hexadecimal digits").into());
                 }
                 subject
             }
-            "device" => return self.devices_named(person, &SearchTerm::new(field, value)?).await,
+            "device" if is_name => {
+                return self.find_devices_by_name(person, &SearchTerm::new(field, value)?).await;
+            }
             _ => value.to_owned(),
         };
 
         if let Some(group) = provider_group(&value) {
             let grants = self.grants(person).await?;
-            let granted = grants.iter().find(|grant| grant.grantee == value).and_then(group_label);
-            return Ok(vec![Candidate::new(value, format!("Group {}", granted.unwrap_or(group)))]);
+            let label = grants
+                .iter()
+                .find(|grant| grant.grantee == value)
+                .and_then(group_label)
+                .unwrap_or(group);
+            return Ok(vec![Candidate::new(value, format!("Group {label}"))]);
         }
 
         let subject = value.parse::<DenialSubject>().ok();
         let mut candidates = Vec::new();
-        // A login must not become a match for a fingerprint by choosing it as its name.
+        // Search credentials by name only if the value is not a fingerprint or a CA. Otherwise a
+        // login could become a match for a fingerprint by choosing it as its name.
         if matches!(subject, None | Some(DenialSubject::Identity(_))) {
-            let request = match is_for_grant {
-                true => PersonName(&value).request_for_grant(),
-                false => PersonName(&value).request(),
+            let request = if is_for_grant {
+                PersonName(&value).request_for_grant()
+            } else {
+                PersonName(&value).request()
             };
-            let named = self.call(person, request).await;
-            let named = named.map_err(|status| at_field(field, status.into()))?;
+            let response = self
+                .call(person, request)
+                .await
+                .map_err(|status| attach_to_field(field, status.into()))?;
 
-            let candidate = |credential| Candidate {
-                is_uncertain: !named.selected,
-                ..Candidate::from(credential)
-            };
-            candidates.extend(named.credentials.into_iter().map(candidate));
+            let is_uncertain = !response.selected;
+            for credential in response.credentials {
+                candidates.push(Candidate { is_uncertain, ..Candidate::from(credential) });
+            }
         }
 
-        if let Some(subject) = subject.filter(|_| candidates.is_empty()) {
+        if candidates.is_empty()
+            && let Some(subject) = subject
+        {
             let label = self.subject_label(person, &self.frame(person)?, subject).await?;
             candidates.push(Candidate::new(value, label));
         }
@@ -187,17 +204,17 @@ impl Portal {
     }
 
     /// Returns the device that a name selects, or else the matches from which the user chooses.
-    async fn devices_named(
+    async fn find_devices_by_name(
         &self,
         person: &PortalUser,
         name: &SearchTerm,
     ) -> Result<Vec<Candidate>, Failure> {
-        let resolved = self.resolve_device(person, name).await?;
-        let is_uncertain = resolved.device_id.is_empty();
+        let response = self.resolve_device(person, name).await?;
+        let is_uncertain = response.device_id.is_empty();
 
         let mut candidates = Vec::new();
-        for device in &resolved.matches {
-            if is_uncertain || device.device_id == resolved.device_id {
+        for device in &response.matches {
+            if is_uncertain || device.device_id == response.device_id {
                 let identity = Actor::Agent(device.device_id.parse()?).to_string();
                 let candidate = Candidate::new(identity, device_label(device));
                 candidates.push(Candidate { is_uncertain, ..candidate });
@@ -208,7 +225,7 @@ impl Portal {
     }
 }
 
-/// Describes a device. Its name is its own claim, so the start of its id is included.
+/// Describes a device. A device can report any name, so the label also shows the start of its id.
 fn device_label(device: &v1::Device) -> String {
     format!("Device {} ({})", device.host_name, device.device_id.get(..8).unwrap_or_default())
 }

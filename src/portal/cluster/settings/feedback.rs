@@ -45,7 +45,7 @@ pub(super) struct Feedback {
 }
 
 /// Returns a message of the API as a sentence in the words of the forms.
-fn worded(message: &str) -> String {
+fn reword(message: &str) -> String {
     format!("{}.", sentence(&with_labels(message.trim_end_matches('.'))))
 }
 
@@ -64,7 +64,7 @@ impl Feedback {
             None => (Vec::new(), failure.text().to_owned()),
         };
 
-        Self { notice: Some((Tone::Bad, worded(&message))), invalid, ..Self::default() }
+        Self { notice: Some((Tone::Bad, reword(&message))), invalid, ..Self::default() }
     }
 
     pub(super) fn conflict(conflicts: Table) -> Self {
@@ -75,12 +75,13 @@ impl Feedback {
         Self { notice, conflicts: Some(conflicts), ..Self::default() }
     }
 
-    /// Confirms a change that has moved the portal to `url`. Unless the user `can_log_in` there,
-    /// they need a login link.
+    /// Confirms a change that has moved the portal to `url`. If `can_log_in` is false, tells the
+    /// user to create a login link for the new address.
     pub(super) fn moved(url: &str, can_log_in: bool) -> Self {
-        let next_step = match can_log_in {
-            true => "Continue there.",
-            false => "To continue there, create a new login link in the same way as the last one.",
+        let next_step = if can_log_in {
+            "Continue there."
+        } else {
+            "To continue there, create a new login link in the same way as the last one."
         };
         let message =
             format!("The settings are saved. The portal now answers only at {url}. {next_step}");
@@ -94,16 +95,19 @@ impl Feedback {
     }
 
     pub(super) fn tested(test: v1::TestSettingsResponse) -> Self {
-        let passed = |step| (step, Cell::badge("Passed", Tone::Good));
-        let mut steps: Vec<_> = test.steps.into_iter().map(passed).collect();
+        let mut steps: Vec<_> =
+            test.steps.into_iter().map(|step| (step, Cell::badge("Passed", Tone::Good))).collect();
         let start = format!("The test from server {}", test.node_id);
-        let waiting = Some(WaitingLogin { url: test.login_url, secret: test.login_secret })
-            .filter(|login| !login.url.is_empty());
+        let waiting = if test.login_url.is_empty() {
+            None
+        } else {
+            Some(WaitingLogin { url: test.login_url, secret: test.login_secret })
+        };
 
         let notice = match steps.last_mut() {
             Some((step, result)) if !test.problem.is_empty() => {
                 *result = Cell::badge("Failed", Tone::Bad);
-                (Tone::Bad, worded(&format!("{start} failed at “{step}”: {}", test.problem)))
+                (Tone::Bad, reword(&format!("{start} failed at “{step}”: {}", test.problem)))
             }
             Some((_, result)) if waiting.is_some() => {
                 *result = Cell::badge("Waiting", Tone::Warning);
@@ -114,13 +118,13 @@ impl Feedback {
             _ => (Tone::Good, format!("{start} succeeded. A test saves nothing.")),
         };
 
-        let warnings = test.warnings.iter().map(|warning| worded(warning)).collect();
+        let warnings = test.warnings.iter().map(|warning| reword(warning)).collect();
         let login = test.login.map(Self::of_login).unwrap_or_default();
         Self { notice: Some(notice), steps, waiting, warnings, ..login }
     }
 
     fn of_login(login: v1::TestedLogin) -> Self {
-        let list = |lines: Vec<String>| {
+        let list_cell = |lines: Vec<String>| {
             if lines.is_empty() { Cell::text("None") } else { Cell::lines(lines) }
         };
 
@@ -129,20 +133,20 @@ impl Feedback {
             let id = format!("ID {}", person_name(&login.identity));
             person.extend([
                 ("Person", Cell::text(login.display_name).with_note(id)),
-                ("Roles", list(login.roles.iter().map(role_text).collect())),
-                ("Groups", list(login.groups)),
-                ("Self-service accounts", list(login.accounts)),
+                ("Roles", list_cell(login.roles.iter().map(role_text).collect())),
+                ("Groups", list_cell(login.groups)),
+                ("Self-service accounts", list_cell(login.accounts)),
             ]);
         }
         if !login.claims.is_empty() {
-            person.push(("Claims", list(login.claims)));
+            person.push(("Claims", list_cell(login.claims)));
         }
 
+        let lacks_role = !login.identity.is_empty() && login.roles.is_empty();
         Self {
             person,
-            without_role: Some(login.identity)
-                .filter(|id| !id.is_empty() && login.roles.is_empty()),
-            problems: login.problems.iter().map(|problem| worded(&problem.text)).collect(),
+            without_role: lacks_role.then_some(login.identity),
+            problems: login.problems.iter().map(|problem| reword(&problem.text)).collect(),
             invalid: login.problems.into_iter().map(|problem| problem.setting).collect(),
             ..Self::default()
         }

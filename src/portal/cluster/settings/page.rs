@@ -29,6 +29,21 @@ struct SettingInput {
     is_withheld: bool,
 }
 
+/// A button that tests a connection.
+#[derive(PartialEq, Eq)]
+struct ConnectionTest {
+    /// The group of settings that is tested.
+    group: &'static str,
+    label: &'static str,
+}
+
+impl ConnectionTest {
+    fn of(section: &Section) -> Option<Self> {
+        let switch = section.switch.as_ref()?;
+        Some(Self { group: SettingDefinition::of(switch.key)?.group.as_str(), label: switch.test? })
+    }
+}
+
 /// The state of a subject, and its form.
 #[derive(Template)]
 #[template(path = "settings_subject.html")]
@@ -55,30 +70,31 @@ impl SubjectPage<'_> {
 
     fn decisions(&self, change: &v1::PendingChange) -> Vec<Link> {
         let number = change.change_id.to_string();
-        let link = |action| self.frame.action(action, [("number", &number)]);
-        let may_approve = self.frame.decidable.changes.contains(&change.change_id);
-        let approve = link(Action::CHANGE_APPROVE).filter(|_| may_approve);
-        approve.into_iter().chain(link(Action::CHANGE_CANCEL)).collect()
+        let action_link = |action| self.frame.action(action, [("number", &number)]);
+
+        let mut links = Vec::new();
+        if self.frame.decidable.changes.contains(&change.change_id) {
+            links.extend(action_link(Action::CHANGE_APPROVE));
+        }
+        links.extend(action_link(Action::CHANGE_CANCEL));
+        links
     }
 
     fn input(&self, field: &Field) -> SettingInput {
         let key = field.name;
         let values = &self.state.values;
-        let with = |control| Field::new(control, key, field.label).hint(field.hint);
+        let field_with_control = |control| Field::new(control, key, field.label).hint(field.hint);
         let field = match kind(key) {
-            Some(SettingKind::Secret) if !is_file(key) => with(Control::Secret),
-            Some(SettingKind::File | SettingKind::Table) => with(Control::Lines),
-            Some(SettingKind::Days(..)) => with(Control::Number),
+            Some(SettingKind::Secret) if !is_file(key) => field_with_control(Control::Secret),
+            Some(SettingKind::File | SettingKind::Table) => field_with_control(Control::Lines),
+            Some(SettingKind::Days(..)) => field_with_control(Control::Number),
             _ => *field,
         };
 
-        let (value, stored) = match self.form.all(key).into_iter().next() {
-            _ if is_write_only(key) => (String::new(), values.text(key)),
-            Some(_) if field.names_groups() => (self.form.list(key).join(","), String::new()),
-            None if field.names_groups() => {
-                (Vec::from_iter(values.items(key)).join(","), String::new())
-            }
-            typed => (typed.unwrap_or_else(|| values.text(key)), String::new()),
+        let (value, stored) = if is_write_only(key) {
+            (String::new(), values.text(key))
+        } else {
+            (self.shown_value(&field), String::new())
         };
 
         let mut input = Input::new(field, value);
@@ -101,8 +117,20 @@ impl SubjectPage<'_> {
         }
     }
 
+    /// Returns the value that was typed into a field, or else the one in force.
+    fn shown_value(&self, field: &Field) -> String {
+        let key = field.name;
+        match self.form.all(key).into_iter().next() {
+            Some(_) if field.names_groups() => self.form.list(key).join(","),
+            Some(typed_value) => typed_value,
+            None if field.names_groups() => Vec::from_iter(self.state.values.items(key)).join(","),
+            None => self.state.values.text(key),
+        }
+    }
+
     fn account(&self, section: &Section) -> Option<SettingInput> {
-        section.fields().any(|field| field.name == "directory.user").then(|| self.input(&ACCOUNT))
+        let has_directory_user = section.fields().any(|field| field.name == "directory.user");
+        has_directory_user.then(|| self.input(&ACCOUNT))
     }
 
     /// Returns the link that grants a role to the person of a tested login, who has none.
@@ -120,7 +148,8 @@ impl SubjectPage<'_> {
         })
     }
 
-    /// Returns whether a section is unfolded. Of several alternatives, only those in use are.
+    /// Returns true if a section is unfolded. If the subject has several sections that can be
+    /// switched on, only the sections in use are unfolded.
     fn is_open(&self, section: &Section) -> bool {
         let alternatives =
             self.subject.sections.iter().filter(|other| other.switch.is_some()).count();
@@ -130,14 +159,10 @@ impl SubjectPage<'_> {
             || self.is_used(section.rare)
     }
 
-    /// Returns the group and the label of each test.
-    fn tests(&self) -> Vec<(&'static str, &'static str)> {
-        let test = |section: &Section| {
-            let switch = section.switch.as_ref()?;
-            Some((SettingDefinition::of(switch.key)?.group.as_str(), switch.test?))
-        };
-
-        let mut tests: Vec<_> = self.subject.sections.iter().filter_map(test).collect();
+    /// Returns the tests of the subject's connections.
+    fn tests(&self) -> Vec<ConnectionTest> {
+        let mut tests: Vec<_> =
+            self.subject.sections.iter().filter_map(ConnectionTest::of).collect();
         tests.dedup();
         tests
     }

@@ -6,7 +6,7 @@ use holdfast_core::wording;
 use holdfast_proto::v1;
 
 use super::subjects::{Subject, Switch};
-use super::values::{Values, is_write_only, label, readable, with_labels};
+use super::values::{Values, format_value, is_write_only, label, with_labels};
 use crate::Portal;
 use crate::access::person::PortalUser;
 use crate::layout::cell::{Cell, Tone, grouped, sentence};
@@ -33,7 +33,8 @@ impl SettingsState {
         subject: Option<&Subject>,
     ) -> Result<Self, Failure> {
         let frame = portal.frame(person)?;
-        // The version is read first, so it covers no pending change that the page does not show.
+        // Read the settings, with their version, before the pending changes. Otherwise the version
+        // could include a pending change that the page does not show.
         let values = Values(portal.call(person, v1::ListSettingsRequest {}).await?);
         let pending = portal.pending_changes(person).await?;
         let backups = portal.call(person, v1::ListBackupsRequest {}).await?;
@@ -51,8 +52,11 @@ impl SettingsState {
     }
 
     fn is_applied(&self) -> bool {
-        let mut reachable = self.status.members.iter().filter(|member| member.reachable);
-        reachable.all(|member| member.settings_revision >= self.values.0.revision)
+        self.status
+            .members
+            .iter()
+            .filter(|member| member.reachable)
+            .all(|member| member.settings_revision >= self.values.0.revision)
     }
 
     /// Returns whether the state is about to change without an action of the user.
@@ -62,15 +66,15 @@ impl SettingsState {
 
     /// Describes the settings that a server cannot apply, whatever their subject.
     pub(super) fn unapplied(&self) -> Vec<String> {
-        let failing = self.status.members.iter().filter(|member| !member.settings_error.is_empty());
-        let line = |member: &v1::MemberStatus| {
-            format!(
-                "Server {} cannot apply {}.",
-                server(member),
-                with_labels(&member.settings_error)
-            )
-        };
-        failing.map(line).collect()
+        self.status
+            .members
+            .iter()
+            .filter(|member| !member.settings_error.is_empty())
+            .map(|member| {
+                let error = with_labels(&member.settings_error);
+                format!("Server {} cannot apply {error}.", server(member))
+            })
+            .collect()
     }
 
     fn faults(&self, switch: &Switch) -> Vec<(String, Cell)> {
@@ -91,34 +95,60 @@ impl SettingsState {
         self.status.backups.as_ref().filter(|status| status.failure_ms > status.newest_ms)
     }
 
-    /// Returns the state of a section. Only a stored backup is evidence for a green one.
+    /// Returns the state of a section. Only backups can get a green badge, because a stored backup
+    /// is evidence that they work. Other sections are merely "On".
     fn badge(&self, switch: &Switch) -> Cell {
         let is_backup = switch.key == "backup.to";
-        let is_overdue = self.status.backups.as_ref().is_some_and(|status| status.overdue);
-        let (text, tone) = match () {
-            () if !self.is_on(switch) && is_backup => ("Off", Tone::Warning),
-            () if !self.is_on(switch) => return Cell::text("Off"),
-            () if !self.faults(switch).is_empty() => ("Failing", Tone::Bad),
-            () if !self.is_applied() => ("Being applied", Tone::Neutral),
-            () if !is_backup => ("On", Tone::Neutral),
-            () if is_overdue => ("Overdue", Tone::Bad),
-            () if self.backups.running => ("Writing a backup", Tone::Neutral),
-            () if self.failed_backup().is_some() => ("Failing", Tone::Bad),
-            () if self.backups.backups.is_empty() => ("No backup yet", Tone::Warning),
-            () => ("Up to date", Tone::Good),
-        };
+        if !self.is_on(switch) {
+            return if is_backup { Cell::badge("Off", Tone::Warning) } else { Cell::text("Off") };
+        }
 
-        Cell::badge(text, tone)
+        if !self.faults(switch).is_empty() {
+            Cell::badge("Failing", Tone::Bad)
+        } else if !self.is_applied() {
+            Cell::badge("Being applied", Tone::Neutral)
+        } else if is_backup {
+            self.backup_badge()
+        } else {
+            Cell::badge("On", Tone::Neutral)
+        }
+    }
+
+    /// Returns the state of backups whose settings are applied without a fault.
+    fn backup_badge(&self) -> Cell {
+        if self.status.backups.as_ref().is_some_and(|status| status.overdue) {
+            Cell::badge("Overdue", Tone::Bad)
+        } else if self.backups.running {
+            Cell::badge("Writing a backup", Tone::Neutral)
+        } else if self.failed_backup().is_some() {
+            Cell::badge("Failing", Tone::Bad)
+        } else if self.backups.backups.is_empty() {
+            Cell::badge("No backup yet", Tone::Warning)
+        } else {
+            Cell::badge("Up to date", Tone::Good)
+        }
     }
 
     fn fact(&self, key: &str) -> (String, Cell) {
-        let text = readable(key, &self.values.text(key).replace('\n', ", "));
+        let text = format_value(key, &self.values.text(key).replace('\n', ", "));
         (label(key).unwrap_or_default().to_owned(), Cell::prose(text))
+    }
+
+    /// Returns the facts for the overview: the state of each section, and the main values.
+    pub(super) fn overview_facts(&self, subject: &Subject) -> Vec<(String, Cell)> {
+        let is_overview = true;
+        self.facts(subject, is_overview)
+    }
+
+    /// Returns the facts for a subject's own page, whose form already shows the values.
+    pub(super) fn subject_facts(&self, subject: &Subject) -> Vec<(String, Cell)> {
+        let is_overview = false;
+        self.facts(subject, is_overview)
     }
 
     /// Returns the state of each section that can be on or off. For the overview, also returns the
     /// main values.
-    pub(super) fn facts(&self, subject: &Subject, is_overview: bool) -> Vec<(String, Cell)> {
+    fn facts(&self, subject: &Subject, is_overview: bool) -> Vec<(String, Cell)> {
         let mut facts = Vec::new();
         for section in subject.sections {
             let Some(switch) = &section.switch else { continue };
@@ -130,20 +160,24 @@ impl SettingsState {
         }
 
         if is_overview && facts.is_empty() {
-            let common = subject.sections.iter().flat_map(|section| section.common);
-            let texts = common.filter(|field| !is_write_only(field.name));
-            facts.extend(texts.map(|field| self.fact(field.name)));
+            facts = subject
+                .sections
+                .iter()
+                .flat_map(|section| section.common)
+                .filter(|field| !is_write_only(field.name))
+                .map(|field| self.fact(field.name))
+                .collect();
         }
 
         if self.has_backups(subject) {
-            let newest =
-                self.backups.backups.first().map(|backup| self.frame.ago(backup.taken_at_ms));
-            facts.extend(newest.map(|time| ("Last backup".to_owned(), time)));
-            if let Some(failed) = self.failed_backup() {
-                facts.push(("Last failure".to_owned(), self.frame.ago(failed.failure_ms)));
+            if let Some(newest) = self.backups.backups.first() {
+                facts.push(("Last backup".to_owned(), self.frame.ago(newest.taken_at_ms)));
+            }
+            if let Some(status) = self.failed_backup() {
+                facts.push(("Last failure".to_owned(), self.frame.ago(status.failure_ms)));
                 facts.push((
                     "Cause".to_owned(),
-                    Cell::prose(sentence(&with_labels(&failed.failure))),
+                    Cell::prose(sentence(&with_labels(&status.failure))),
                 ));
             }
         }
@@ -153,15 +187,20 @@ impl SettingsState {
 
     /// Returns all values of a subject, for a user who gets no form.
     pub(super) fn all_values(&self, subject: &Subject) -> Vec<(String, Cell)> {
-        let sections = subject.sections.iter();
-        let on = sections
-            .filter(|section| section.switch.as_ref().is_none_or(|switch| self.is_on(switch)));
-        on.flat_map(|section| section.fields()).map(|field| self.fact(field.name)).collect()
+        subject
+            .sections
+            .iter()
+            .filter(|section| section.switch.as_ref().is_none_or(|switch| self.is_on(switch)))
+            .flat_map(|section| section.fields())
+            .map(|field| self.fact(field.name))
+            .collect()
     }
 
     pub(super) fn pending(&self, subject: &Subject) -> Vec<&v1::PendingChange> {
-        let changes = self.pending.iter();
-        changes.filter(|change| proposed(change).any(|(key, _)| subject.has(key))).collect()
+        self.pending
+            .iter()
+            .filter(|change| proposed(change).any(|(key, _)| subject.has(key)))
+            .collect()
     }
 
     /// Returns the table of the values that a pending change replaces.
@@ -181,7 +220,8 @@ impl SettingsState {
             let entry = SettingDefinition::of(key).and_then(|definition| definition.entry(key));
             let name = entry.map_or_else(|| label.to_owned(), |entry| format!("{label}: {entry}"));
             Row::new(
-                [name, readable(key, self.values.get(key)), readable(key, other)].map(Cell::prose),
+                [name, format_value(key, self.values.get(key)), format_value(key, other)]
+                    .map(Cell::prose),
             )
         });
 

@@ -1,4 +1,5 @@
-//! The forms of the settings. A field has the name of its setting, whose kind selects the control.
+//! The forms of the settings. Each field is named after its setting, and the setting's kind selects
+//! the field's control.
 
 use holdfast_core::domain::SettingDefinition;
 use holdfast_core::faults::FaultKind;

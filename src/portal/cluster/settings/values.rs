@@ -21,19 +21,22 @@ pub(super) fn kind(key: &str) -> Option<SettingKind> {
     SettingDefinition::of(key).map(|definition| definition.kind)
 }
 
-/// Returns whether no page may contain the value. A file may be a private key by mistake.
+/// Returns true if no page may contain the value. That applies to secrets, and also to files,
+/// because a private key may have been chosen by mistake.
 pub(super) fn is_write_only(key: &str) -> bool {
     matches!(kind(key), Some(SettingKind::Secret | SettingKind::File))
 }
 
-/// Returns whether the value comes from a file. A secret does if its field has several lines.
+/// Returns true if the value comes from a file. That includes a secret whose field has several
+/// lines.
 pub(super) fn is_file(key: &str) -> bool {
     kind(key) == Some(SettingKind::File)
         || field(key).is_some_and(|field| field.control == Control::Lines)
 }
 
-/// Replaces a submitted secret or file with a marker. A form that is sent again then asks for the
-/// value, instead of keeping the stored one unnoticed.
+/// Replaces a submitted secret or file with a marker. If the form is sent again, the marker makes
+/// it ask for the value. An empty field alone would keep the stored value without the user
+/// noticing.
 pub(crate) fn withhold((name, value): (String, String)) -> (String, String) {
     if is_write_only(&name) && !value.is_empty() { (WITHHELD.into(), name) } else { (name, value) }
 }
@@ -62,21 +65,26 @@ pub(crate) fn with_labels(message: &str) -> String {
         }
     }
 
-    let labelled = |word: &str| {
-        let key = word.trim_matches(|c: char| !c.is_alphanumeric());
-        label(key).map_or_else(|| word.to_owned(), |label| word.replace(key, &format!("“{label}”")))
-    };
     message
         .split(' ')
-        .map(labelled)
+        .map(word_with_label)
         .collect::<Vec<_>>()
         .join(" ")
         .replace("`off`", "empty")
         .replace('`', "")
 }
 
+/// Replaces the name of a setting in one word with its label, and keeps the punctuation.
+fn word_with_label(word: &str) -> String {
+    let key = word.trim_matches(|c: char| !c.is_alphanumeric());
+    match label(key) {
+        Some(label) => word.replace(key, &format!("“{label}”")),
+        None => word.to_owned(),
+    }
+}
+
 /// Returns a value of the API as people read it.
-pub(super) fn readable(key: &str, value: &str) -> String {
+pub(super) fn format_value(key: &str, value: &str) -> String {
     let option =
         field(key).and_then(|field| field.options.iter().find(|(choice, _)| *choice == value));
     match (kind(key), value) {
@@ -87,7 +95,7 @@ pub(super) fn readable(key: &str, value: &str) -> String {
     .to_owned()
 }
 
-/// The settings in force. Of a secret or a file, there is only a description.
+/// The settings in force. For a secret or a file, the API returns only a description.
 pub(super) struct Values(pub(super) v1::ListSettingsResponse);
 
 impl Values {
@@ -102,13 +110,18 @@ impl Values {
 
     /// Returns the items of a list.
     pub(super) fn items(&self, key: &str) -> BTreeSet<String> {
-        let items = self.get(key).split(',').map(str::trim);
-        items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
+        self.get(key)
+            .split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
+            .map(str::to_owned)
+            .collect()
     }
 
     fn table(&self, definition: &SettingDefinition) -> BTreeMap<&str, &str> {
-        let settings = self.0.settings.iter();
-        settings
+        self.0
+            .settings
+            .iter()
             .filter_map(|setting| Some((definition.entry(&setting.key)?, setting.value.as_str())))
             .collect()
     }
@@ -116,11 +129,12 @@ impl Values {
     /// Returns the value of a setting as its field shows it.
     pub(super) fn text(&self, key: &str) -> String {
         match SettingDefinition::of(key).map(|definition| (definition, definition.kind)) {
-            Some((table, SettingKind::Table)) => {
-                let lines =
-                    self.table(table).into_iter().map(|(name, value)| format!("{name} = {value}"));
-                lines.collect::<Vec<_>>().join("\n")
-            }
+            Some((table, SettingKind::Table)) => self
+                .table(table)
+                .into_iter()
+                .map(|(name, value)| format!("{name} = {value}"))
+                .collect::<Vec<_>>()
+                .join("\n"),
             Some((_, SettingKind::Days(..))) if self.get(key) == OFF => String::new(),
             _ => self.get(key).to_owned(),
         }
@@ -128,36 +142,40 @@ impl Values {
 
     /// Returns the differences between a submitted form and these values. An unchanged setting is
     /// left out, because naming it would cancel its pending change.
-    pub(super) fn changes(
+    pub(super) fn compute_changes(
         &self,
         subject: &Subject,
         form: &Params,
     ) -> Result<Vec<v1::SettingChange>, FieldError> {
-        let mut removed = form.all("remove");
-        // A user who removes the old value and enters a new one means to replace it.
-        removed.retain(|key| form.get(key).is_empty() && !form.has(WITHHELD, key));
+        let mut removed_keys = form.all("remove");
+        // If the user has both ticked "remove" and entered a new value, replace the value instead
+        // of removing it.
+        removed_keys.retain(|key| form.get(key).is_empty() && !form.has(WITHHELD, key));
         for section in subject.sections {
             if section.switch.as_ref().is_some_and(|switch| form.has("off", switch.key)) {
                 let keys =
                     section.fields().map(|field| field.name).filter(|key| !outlasts_section(key));
-                // The claims are those of the login that ends.
-                let claims = (subject.name == "login").then_some("self_service.claims");
-                removed.extend(keys.chain(claims).map(str::to_owned));
+                removed_keys.extend(keys.map(str::to_owned));
+                if subject.name == "login" {
+                    // The self-service claims belong to the login that is being turned off, so
+                    // remove them too.
+                    removed_keys.push("self_service.claims".to_owned());
+                }
             }
         }
 
         let mut changes = Vec::new();
         for definition in subject.fields().filter_map(|field| SettingDefinition::of(field.name)) {
-            if !removed.iter().any(|key| key == definition.name) {
-                changes.extend(self.changes_of(definition, form)?);
+            if !removed_keys.iter().any(|key| key == definition.name) {
+                changes.extend(self.compute_setting_changes(definition, form)?);
             }
         }
-        changes.extend(removed.iter().map(|key| change(key, "")));
+        changes.extend(removed_keys.iter().map(|key| change(key, "")));
 
         Ok(changes)
     }
 
-    fn changes_of(
+    fn compute_setting_changes(
         &self,
         definition: &SettingDefinition,
         form: &Params,
@@ -169,41 +187,58 @@ impl Values {
             return Err(FieldError::new(key, problem));
         }
 
-        let Some(exact) = form.all(key).into_iter().next() else { return Ok(Vec::new()) };
+        let Some(untrimmed_text) = form.all(key).into_iter().next() else { return Ok(Vec::new()) };
         let value = match definition.kind {
             SettingKind::Secret | SettingKind::File if text.is_empty() => return Ok(Vec::new()),
             SettingKind::Secret if is_file(key) => decode(&file_content(key, text)?)
                 .map_err(|error| FieldError::new(key, error.to_string()))?
                 .as_str()
                 .to_owned(),
-            SettingKind::Secret => exact,
-            // The API cannot name the field of a file that exceeds the size of a message.
+            SettingKind::Secret => untrimmed_text,
+            // Validate the file here with `SettingEdit`. If it exceeded the size of a message, the
+            // API could not say which field is at fault.
             SettingKind::File => SettingEdit::new(key, &STANDARD.encode(file_content(key, text)?))?
                 .value()
                 .to_owned(),
             _ if field(key).is_some_and(Field::names_groups) => {
-                let ticked: BTreeSet<_> = form.list(key).into_iter().collect();
-                if ticked == self.items(key) {
+                let ticked_groups: BTreeSet<_> = form.list(key).into_iter().collect();
+                if ticked_groups == self.items(key) {
                     return Ok(Vec::new());
                 }
-                Vec::from_iter(ticked).join(",")
+                Vec::from_iter(ticked_groups).join(",")
             }
             _ if text.replace('\r', "") == self.text(key).trim() => return Ok(Vec::new()),
-            SettingKind::Table => {
-                let old = self.table(definition);
-                let new = parse_table(key, text)?;
-                let gone =
-                    old.keys().filter(|name| !new.contains_key(*name)).map(|name| (name, &""));
-                let set = new.iter().filter(|(name, value)| old.get(*name) != Some(value));
-                let changes =
-                    gone.chain(set).map(|(name, value)| change(&format!("{key}.{name}"), value));
-                return Ok(changes.collect());
-            }
+            SettingKind::Table => return self.table_changes(definition, text),
             SettingKind::Days(..) if text.is_empty() => OFF.to_owned(),
             _ => text.to_owned(),
         };
 
         Ok(vec![v1::SettingChange { key: key.to_owned(), value }])
+    }
+
+    /// Returns the changes that turn a table into the submitted `text`, with the removals first.
+    fn table_changes(
+        &self,
+        definition: &SettingDefinition,
+        text: &str,
+    ) -> Result<Vec<v1::SettingChange>, FieldError> {
+        let key = definition.name;
+        let old = self.table(definition);
+        let new = parse_table(key, text)?;
+
+        let mut changes = Vec::new();
+        for name in old.keys() {
+            if !new.contains_key(name) {
+                changes.push(change(&format!("{key}.{name}"), ""));
+            }
+        }
+        for (name, value) in &new {
+            if old.get(name) != Some(value) {
+                changes.push(change(&format!("{key}.{name}"), value));
+            }
+        }
+
+        Ok(changes)
     }
 }
 
@@ -213,9 +248,10 @@ fn file_content(key: &'static str, text: &str) -> Result<Vec<u8>, FieldError> {
         return Ok((text.replace('\r', "") + "\n").into_bytes());
     };
 
-    let content = url.split_once(',').and_then(|(_, content)| STANDARD.decode(content).ok());
-    let content = content.filter(|content| !content.is_empty());
-    content.ok_or(FieldError::new(key, "is an empty file: choose another"))
+    url.split_once(',')
+        .and_then(|(_, content)| STANDARD.decode(content).ok())
+        .filter(|content| !content.is_empty())
+        .ok_or(FieldError::new(key, "is an empty file: choose another"))
 }
 
 fn change(key: &str, value: &str) -> v1::SettingChange {
@@ -234,13 +270,15 @@ fn parse_table<'a>(
 ) -> Result<BTreeMap<&'a str, &'a str>, FieldError> {
     let mut table = BTreeMap::new();
     for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
-        let entry = line.split_once('=').map(|(name, value)| (name.trim(), value.trim()));
-        let entry = entry.filter(|(name, value)| !name.is_empty() && !value.is_empty());
-        let invalid = |problem| FieldError::new(key, format!("line {number} {problem}"));
+        let invalid_line_error = |problem| FieldError::new(key, format!("line {number} {problem}"));
 
-        let (name, value) = entry.ok_or_else(|| invalid("must have the form DOMAIN = VALUE"))?;
+        let (name, value) = line
+            .split_once('=')
+            .map(|(name, value)| (name.trim(), value.trim()))
+            .filter(|(name, value)| !name.is_empty() && !value.is_empty())
+            .ok_or_else(|| invalid_line_error("must have the form DOMAIN = VALUE"))?;
         if table.insert(name, value).is_some() {
-            return Err(invalid("repeats a domain: remove one of the lines"));
+            return Err(invalid_line_error("repeats a domain: remove one of the lines"));
         }
     }
 
@@ -261,7 +299,7 @@ mod tests {
                 .find(|subject| subject.has(definition.name))
                 .expect(definition.name);
             let form = Params::from([(definition.name, "a = b")]);
-            let changes = Values(Default::default()).changes(subject, &form).unwrap();
+            let changes = Values(Default::default()).compute_changes(subject, &form).unwrap();
 
             let changed: Vec<_> =
                 changes.iter().map(|change| SettingDefinition::of(&change.key)).collect();

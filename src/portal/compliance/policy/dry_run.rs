@@ -27,7 +27,8 @@ const STATUSES: [(Compliance, ComplianceStatus); 7] = [
 const MAX_LINK_BYTES: usize = 6000;
 
 impl Portal {
-    /// Adds the comparison of the policy file `draft` with `current`, which is in force.
+    /// Adds to the page a comparison of two policy files: `draft`, and `current`, which is in
+    /// force.
     pub(super) async fn add_dry_run(
         &self,
         person: &PortalUser,
@@ -47,11 +48,18 @@ impl Portal {
         }
         page.table(rules::differences(current, draft)?);
 
+        // The link to the affected devices contains the whole draft, so it is omitted if it is too
+        // long.
         let list = Params::default().with("draft", policy);
         let fits = list.url("/devices").len() <= MAX_LINK_BYTES;
-        let rows = STATUSES.into_iter().filter_map(|(status, counted)| {
-            let before = result.now.of(counted);
-            let after = result.then.of(counted);
+        let mut rows = Vec::new();
+        for (status, counted_status) in STATUSES {
+            let before = result.now.of(counted_status);
+            let after = result.then.of(counted_status);
+            if before == 0 && after == 0 {
+                continue;
+            }
+
             let change = match i128::from(after) - i128::from(before) {
                 0 => Cell::default(),
                 more @ 1.. if fits => {
@@ -59,16 +67,21 @@ impl Portal {
                 }
                 change => Cell::text(format!("{change:+}")),
             };
-            let cells = [Cell::status(status), Cell::number(before), Cell::number(after), change];
-            (before > 0 || after > 0).then(|| Row::new(cells))
-        });
+            rows.push(Row::new([
+                Cell::status(status),
+                Cell::number(before),
+                Cell::number(after),
+                change,
+            ]));
+        }
 
-        page.heading(
-            "Devices",
-            fits.then(|| Link::new("Show the affected devices", list.url("/devices"))),
+        let devices_link =
+            fits.then(|| Link::new("Show the affected devices", list.url("/devices")));
+        page.heading("Devices", devices_link);
+        page.table(
+            Table::new("Effect on devices", ["Status", "Before", "After", "Change"], rows)
+                .or_else("No device has reported yet."),
         );
-        let table = Table::new("Effect on devices", ["Status", "Before", "After", "Change"], rows);
-        page.table(table.or_else("No device has reported yet."));
         if !fits {
             page.text("This policy has too many rules for a link to the affected devices.");
         }

@@ -1,8 +1,8 @@
 //! The editor of the policy. A draft comes from the form of one section, from a pasted file or
 //! from an earlier version, and is applied only from the page of its dry run.
 //!
-//! The dry run of a form has the form's values in its URL, so that the browser can return to it
-//! from the list of affected devices. A file is too long for that.
+//! For a draft from a form, the URL of the dry run contains the form's values, so that the browser
+//! can return to the dry run from the list of affected devices. A whole file is too long for a URL.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use holdfast_proto::v1;
 use http::StatusCode;
 
 use super::rules;
-use super::versions::{newest, numbered};
+use super::versions::{find_version, newest};
 use crate::Portal;
 use crate::access::person::{PortalUser, Submitted};
 use crate::actions::{is_about_input, redirect};
@@ -54,18 +54,25 @@ impl<'a> Editor<'a> {
 
         let versions = portal.policy_versions(person).await?;
         let current = newest(&versions);
+
+        // If the request names a version to restore, that version's file becomes the draft.
         if let number @ 1.. = values.number::<u64>("version")? {
-            let earlier = numbered(&versions, number)?.policy;
-            values = values.with(FILE.name, earlier).with(REPLACES.name, current.version);
+            let earlier_policy = find_version(&versions, number)?.policy;
+            values = values.with(FILE.name, earlier_policy).with(REPLACES.name, current.version);
         }
 
         Ok(Self { portal, person, current, values })
     }
 
-    /// Returns the draft if it is a whole file. Browsers send the line ends of a form as CR LF.
+    /// Returns the draft if it is a whole file. Browsers submit line ends as CR LF, so they are
+    /// converted to LF.
     fn file(&self) -> Option<String> {
         let is_file = !self.values.all(FILE.name).is_empty();
-        is_file.then(|| format!("{}\n", self.values.get(FILE.name).replace("\r\n", "\n")))
+        if !is_file {
+            return None;
+        }
+
+        Some(format!("{}\n", self.values.get(FILE.name).replace("\r\n", "\n")))
     }
 
     /// Returns the group whose section is edited; `None` for the rules of all devices.
@@ -80,11 +87,14 @@ impl<'a> Editor<'a> {
     fn draft(&self) -> Result<String, FieldError> {
         match self.file() {
             Some(text) => Ok(text),
-            None => rules::edited(&self.current.policy, self.group()?.as_ref(), &self.values),
+            None => {
+                rules::replace_section(&self.current.policy, self.group()?.as_ref(), &self.values)
+            }
         }
     }
 
-    /// Returns a form with the draft's values. `field` converts each field, to hide it or not.
+    /// Returns a form with the draft's values. `field` is applied to the file's field or to each
+    /// rule's field, which lets the caller hide them.
     fn form(&self, page: &Page, button: &str, field: impl Fn(Field) -> Field) -> Form {
         let mut form =
             Form::post(EDITOR_PATH, &page.frame.token, button).with(&[REPLACES], &self.values);
@@ -161,7 +171,9 @@ impl<'a> Editor<'a> {
 
         self.portal.add_dry_run(self.person, page, &current.policy, &draft).await?;
 
-        // Only a comparison that was shown settles the conflict with another administrator.
+        // The user now sees the comparison with the current version, so the draft may replace that
+        // version. This is recorded only after the dry run has succeeded, so that an error does not
+        // hide a conflict with another administrator's change.
         self.values = self.values.with(REPLACES.name, current.version);
         let mut apply = self.form(page, "Apply the policy", |field| Field::hidden(field.name));
         apply.inputs.push(Input::new(Field::hidden("apply"), "yes"));
@@ -182,7 +194,8 @@ impl<'a> Editor<'a> {
         let status = match result {
             Ok(status) => status,
             Err(failure) if is_about_input(&failure) => {
-                page.notice(Tone::Bad, sentence(&form.blame(&failure)));
+                let message = form.mark_invalid_field(&failure);
+                page.notice(Tone::Bad, sentence(&message));
                 failure.status
             }
             Err(failure) => return Err(failure),
@@ -216,9 +229,12 @@ pub(crate) async fn open(
     Query(params): Query<Params>,
 ) -> HandlerResult {
     let editor = Editor::new(&portal, &person, params).await?;
-    match editor.values.get(REPLACES.name) {
-        "" => editor.start().await,
-        _ => editor.review(None).await,
+
+    // Only a submitted draft names the version that it replaces.
+    if editor.values.get(REPLACES.name).is_empty() {
+        editor.start().await
+    } else {
+        editor.review(None).await
     }
 }
 
@@ -242,9 +258,10 @@ pub(crate) async fn submit(
             Ok(redirect("/inbox", "pending"))
         }
         Err(failure) if failure.has_reason(ErrorReason::PolicyChanged) => {
+            // Another version was set after the dry run. Load that version and repeat the dry run.
             Editor::new(&portal, &person, editor.values).await?.review(None).await
         }
         Err(failure) => editor.review(Some(failure)).await,
-        done => done,
+        result => result,
     }
 }

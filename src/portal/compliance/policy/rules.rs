@@ -25,7 +25,7 @@ const CIPHERS: &[(&str, &str)] = &[
     ("xts-aes-256", "XTS-AES 256"),
 ];
 
-/// What the rules mean while they are not enforced on Windows.
+/// Explains what the Windows agent does while the policy is not enforced on Windows.
 pub(super) const WITHOUT_ENFORCEMENT: &str = "Without the rule “Enforce the policy on Windows”, \
     the Windows agent escrows keys and reports, but encrypts nothing, even where that is required.";
 
@@ -81,27 +81,41 @@ pub(super) fn section_title(group: Option<&GroupName>) -> String {
 /// Returns the values of the form that shows these rules.
 pub(super) fn form_values(rules: &Rules) -> Result<Params, FieldError> {
     let table = toml::Table::try_from(rules).map_err(invalid_policy)?;
-    Ok(table.iter().fold(Params::default(), |values, (key, value)| match value.as_str() {
-        Some(word) => values.with(key, word),
-        None if key == ACCEPTED => {
-            let names: Vec<_> = rules.accept_unexamined.iter().flatten().cloned().collect();
-            values.with(key, names.join(" "))
-        }
-        None => values.with(key, value),
-    }))
+
+    let mut values = Params::default();
+    for (key, value) in &table {
+        values = match value.as_str() {
+            Some(word) => values.with(key, word),
+            None if key == ACCEPTED => {
+                let names: Vec<_> = rules.accept_unexamined.iter().flatten().cloned().collect();
+                values.with(key, names.join(" "))
+            }
+            None => values.with(key, value),
+        };
+    }
+
+    Ok(values)
 }
 
 fn value_label(field: &Field, values: &Params) -> Cell {
     let value = values.get(field.name);
-    let option = field.options.iter().chain([&NOT_SET]).find(|(choice, _)| *choice == value);
-    Cell::text(option.map_or(value, |(_, label)| label))
+    let label = field
+        .options
+        .iter()
+        .chain([&NOT_SET])
+        .find(|(choice, _)| *choice == value)
+        .map_or(value, |(_, label)| label);
+    Cell::text(label)
 }
 
 /// Returns the label and the value of each rule that is set.
 pub(super) fn describe(rules: &Rules) -> Result<Vec<(&'static str, Cell)>, FieldError> {
     let values = form_values(rules)?;
-    let set = FIELDS.iter().filter(|field| !values.get(field.name).is_empty());
-    Ok(set.map(|field| (field.label, value_label(field, &values))).collect())
+    Ok(FIELDS
+        .iter()
+        .filter(|field| !values.get(field.name).is_empty())
+        .map(|field| (field.label, value_label(field, &values)))
+        .collect())
 }
 
 /// Returns true if the Windows agent carries out these rules.
@@ -115,9 +129,11 @@ pub(super) fn enforcement_notice(policy: &CompliancePolicy) -> Option<String> {
         return None;
     }
 
-    let enforcing =
-        policy.groups().filter(|group| is_enforced_on_windows(&policy.section(Some(group))));
-    let names: Vec<_> = enforcing.map(GroupName::as_str).collect();
+    let names: Vec<_> = policy
+        .groups()
+        .filter(|group| is_enforced_on_windows(&policy.section(Some(group))))
+        .map(GroupName::as_str)
+        .collect();
     let exception = match names.as_slice() {
         [] => String::new(),
         [name] => format!(", except in the group {name}"),
@@ -146,31 +162,38 @@ pub(super) fn differences(old: &str, new: &str) -> Result<Table, FieldError> {
         }
     }
 
-    let table = Table::new("Changed rules", ["Applies to", "Rule", "Before", "After"], rows);
-    Ok(table.or_else("No rule changes."))
+    Ok(Table::new("Changed rules", ["Applies to", "Rule", "Before", "After"], rows)
+        .or_else("No rule changes."))
 }
 
 /// Returns the value of a rule in a submitted form; `None` if the rule is not set.
-fn submitted_value(field: &Field, form: &Params) -> Result<Option<Value>, FieldError> {
-    Ok(match form.get(field.name) {
-        "" => None,
-        names if field.name == ACCEPTED => {
-            Some(names.replace(',', " ").split_whitespace().collect())
-        }
-        _ if field.options.is_empty() => {
-            // Every rule's range ends below the type's maximum, so the range is what gets reported.
-            let number = u16::try_from(form.number::<u64>(field.name)?).unwrap_or(u16::MAX);
-            Some(i64::from(number).into())
-        }
-        word if field.options.iter().all(|(choice, _)| *choice != word) => {
-            return Err(FieldError::new(field.name, "must be one of the listed values"));
-        }
-        word => Some(word.parse::<bool>().map_or_else(|_| word.into(), Value::from)),
-    })
+fn parse_submitted_value(field: &Field, form: &Params) -> Result<Option<Value>, FieldError> {
+    let text = form.get(field.name);
+    if text.is_empty() {
+        return Ok(None);
+    }
+
+    if field.name == ACCEPTED {
+        return Ok(Some(text.replace(',', " ").split_whitespace().collect()));
+    }
+    if field.options.is_empty() {
+        // A number that does not fit is clamped to `u16::MAX`. That exceeds the range of every
+        // rule, so the later check rejects it with a message that states the rule's range.
+        let number = u16::try_from(form.number::<u64>(field.name)?).unwrap_or(u16::MAX);
+        return Ok(Some(i64::from(number).into()));
+    }
+    if field.options.iter().all(|(choice, _)| *choice != text) {
+        return Err(FieldError::new(field.name, "must be one of the listed values"));
+    }
+
+    match text.parse::<bool>() {
+        Ok(flag) => Ok(Some(Value::from(flag))),
+        Err(_) => Ok(Some(Value::from(text))),
+    }
 }
 
 /// Returns the table under `key`, and creates it if it is missing.
-fn table_in<'a>(
+fn get_or_create_table<'a>(
     parent: &'a mut dyn TableLike,
     key: &str,
 ) -> Result<&'a mut dyn TableLike, FieldError> {
@@ -180,34 +203,41 @@ fn table_in<'a>(
         parent.insert(key, Item::Table(table));
     }
 
-    let table = parent.get_mut(key).and_then(Item::as_table_like_mut);
-    table.ok_or_else(|| invalid_policy(format!("{key} is not a table, so paste a corrected file")))
+    parent
+        .get_mut(key)
+        .and_then(Item::as_table_like_mut)
+        .ok_or_else(|| invalid_policy(format!("{key} is not a table, so paste a corrected file")))
 }
 
-/// Returns the policy file `text` with the rules of one section replaced by those of a form. A
-/// group without rules loses its section. Comments and order stay, because the file may be under
-/// version control.
-pub(super) fn edited(
+/// Returns the policy file `text` with the rules of one section replaced by the rules in `form`. If
+/// a group has no rules left, its section is removed. Comments and order are preserved, because the
+/// file may be under version control.
+pub(super) fn replace_section(
     text: &str,
     group: Option<&GroupName>,
     form: &Params,
 ) -> Result<String, FieldError> {
     let mut file: DocumentMut = text.parse().map_err(invalid_policy)?;
     let (parent, key): (&mut dyn TableLike, _) = match group {
-        Some(group) => (table_in(file.as_table_mut(), "groups")?, group.to_string()),
+        Some(group) => (get_or_create_table(file.as_table_mut(), "groups")?, group.to_string()),
         None => (file.as_table_mut(), "all".to_owned()),
     };
 
-    let section = table_in(parent, &key)?;
+    let section = get_or_create_table(parent, &key)?;
     for field in &FIELDS {
         let old = section.get_mut(field.name).and_then(Item::as_value_mut);
-        match (old, submitted_value(field, form)?) {
+        match (old, parse_submitted_value(field, form)?) {
             (Some(old), Some(mut new)) => {
+                // Keep the comments and the whitespace around the old value.
                 new.decor_mut().clone_from(old.decor());
                 *old = new;
             }
-            (None, Some(new)) => drop(section.insert(field.name, Item::Value(new))),
-            (_, None) => drop(section.remove(field.name)),
+            (None, Some(new)) => {
+                section.insert(field.name, Item::Value(new));
+            }
+            (_, None) => {
+                section.remove(field.name);
+            }
         }
     }
     if section.is_empty() && group.is_some() {
@@ -233,7 +263,7 @@ mod tests {
             let choices = field.options.iter().map(|(value, _)| *value);
             let typed = if field.name == ACCEPTED { "keyscript:/a token:b" } else { "7" };
             for value in choices.chain(field.options.is_empty().then_some(typed)) {
-                let text = edited("", None, &[(field.name, value)].into()).unwrap();
+                let text = replace_section("", None, &[(field.name, value)].into()).unwrap();
                 let rules = CompliancePolicy::parse(&text).unwrap().section(None);
                 assert_eq!(form_values(&rules).unwrap().get(field.name), value);
             }
@@ -245,19 +275,22 @@ mod tests {
         let text =
             "# Ours.\n[all]\n# Why.\ngrace_days = 3 # CHG-7\n\n[groups.lab]\ntpm = 'required'\n";
         let form = [("grace_days", "9")].into();
-        assert_eq!(edited(text, None, &form).unwrap(), text.replace('3', "9"));
+        assert_eq!(replace_section(text, None, &form).unwrap(), text.replace('3', "9"));
 
         let [lab, dotted] = ["lab", "de.berlin"].map(|name| name.parse::<GroupName>().unwrap());
         for text in [text, "groups = { lab = { tpm = 'required' } }", "groups.lab.tpm = 'required'"]
         {
-            let added = edited(text, Some(&dotted), &form).unwrap();
+            let added = replace_section(text, Some(&dotted), &form).unwrap();
             assert_eq!(differences(text, &added).unwrap().rows.len(), 1, "{added}");
-            let removed = edited(&added, Some(&lab), &Params::default()).unwrap();
+            let removed = replace_section(&added, Some(&lab), &Params::default()).unwrap();
             assert!(CompliancePolicy::parse(&removed).unwrap().groups().eq([&dotted]));
         }
 
         for (field, value) in [("grace_days", "366"), ("grace_days", "70000"), ("tpm", "true")] {
-            assert_eq!(edited(text, None, &[(field, value)].into()).unwrap_err().field, field);
+            assert_eq!(
+                replace_section(text, None, &[(field, value)].into()).unwrap_err().field,
+                field
+            );
         }
     }
 }

@@ -23,15 +23,19 @@ pub(crate) struct EffectivePolicy {
 }
 
 impl EffectivePolicy {
-    /// Returns the reason why nothing carries out these rules on the device, if that is so.
+    /// Returns a notice that explains why these rules are not enforced on the device, or `None` if
+    /// they are enforced.
     pub(crate) fn enforcement_notice(&self, device: &DeviceView) -> Option<String> {
         if device.state == DeviceState::Unmanaged {
             return Some("No agent reports from this computer, so no rule is enforced.".to_owned());
         }
 
         let is_windows = device.operating_system.to_lowercase().contains("windows");
-        (is_windows && !self.is_enforced_on_windows)
-            .then(|| format!("Enforcement on Windows is off. {}", rules::WITHOUT_ENFORCEMENT))
+        if !is_windows || self.is_enforced_on_windows {
+            return None;
+        }
+
+        Some(format!("Enforcement on Windows is off. {}", rules::WITHOUT_ENFORCEMENT))
     }
 }
 
@@ -46,13 +50,15 @@ pub(super) fn newest(versions: &[v1::CompliancePolicy]) -> v1::CompliancePolicy 
 }
 
 /// Returns the version with this number. Version 0 is the default policy.
-pub(super) fn numbered(
+pub(super) fn find_version(
     versions: &[v1::CompliancePolicy],
     number: u64,
 ) -> Result<v1::CompliancePolicy, FieldError> {
-    let version = versions.iter().find(|stored| stored.version == number).cloned();
-    let version = version.or_else(|| (number == 0).then(built_in));
-    version.ok_or_else(|| FieldError::new("version", "does not exist, or is no longer kept"))
+    match versions.iter().find(|version| version.version == number) {
+        Some(version) => Ok(version.clone()),
+        None if number == 0 => Ok(built_in()),
+        None => Err(FieldError::new("version", "does not exist, or is no longer kept")),
+    }
 }
 
 impl Portal {
@@ -63,15 +69,16 @@ impl Portal {
         groups: &[String],
     ) -> Result<EffectivePolicy, Failure> {
         let request = v1::ListCompliancePoliciesRequest { page_size: 1, page_token: String::new() };
-        let current = newest(&self.call(person, request).await?.policies);
+        let versions = self.call(person, request).await?.policies;
+        let current = newest(&versions);
 
         let groups = groups.iter().map(|group| group.parse()).collect::<Result<_, FieldError>>()?;
-        let effective = CompliancePolicy::parse(&current.policy)?.for_groups(&groups);
+        let device_policy = CompliancePolicy::parse(&current.policy)?.for_groups(&groups);
         Ok(EffectivePolicy {
-            rules: rules::describe(&effective.rules)?,
-            conflict: effective.conflict,
+            rules: rules::describe(&device_policy.rules)?,
+            conflict: device_policy.conflict,
             filtered: current.filtered,
-            is_enforced_on_windows: rules::is_enforced_on_windows(&effective.rules),
+            is_enforced_on_windows: rules::is_enforced_on_windows(&device_policy.rules),
         })
     }
 }

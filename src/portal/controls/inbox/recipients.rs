@@ -18,8 +18,8 @@ use crate::response::{Failure, HandlerResult};
 const NO_MAIL: &str = "Mail is not set up, so nobody is told about new requests.";
 
 impl Portal {
-    /// Returns a warning if the user, or a colleague whom they may list, decides requests and gets
-    /// no mail about them.
+    /// Returns a warning if someone who decides requests gets no mail about them. The check covers
+    /// the user, and also the other deciders if the user may list credentials.
     pub(super) async fn mail_notice(
         &self,
         person: &PortalUser,
@@ -37,17 +37,24 @@ impl Portal {
             people.extend(self.backend.deciders().await?);
         }
         let addresses = self.backend.mail_addresses(&people).await?;
+
+        // The first entry belongs to the user.
         if addresses.first().is_none_or(Vec::is_empty) {
             let notice =
                 frame.t("You get no mail about new requests, because your address is not known.");
             return Ok(Some(notice));
         }
 
-        let unknown = addresses.iter().filter(|known| known.is_empty()).count();
-        let people = if unknown == 1 { "person" } else { "people" };
-        Ok((unknown > 0).then(|| {
-            format!("No mail address is known for {unknown} {people} who can decide requests.")
-        }))
+        let unknown_count =
+            addresses.iter().filter(|own_addresses| own_addresses.is_empty()).count();
+        if unknown_count == 0 {
+            return Ok(None);
+        }
+
+        let people = if unknown_count == 1 { "person" } else { "people" };
+        Ok(Some(format!(
+            "No mail address is known for {unknown_count} {people} who can decide requests."
+        )))
     }
 
     /// Returns a row for each person who decides requests, those without an address first.
@@ -56,10 +63,10 @@ impl Portal {
         let addresses = self.backend.mail_addresses(&deciders).await?;
 
         let mut rows = Vec::new();
-        for (actor, known) in deciders.into_iter().zip(addresses) {
+        for (actor, own_addresses) in deciders.into_iter().zip(addresses) {
             let name = Cell::person(&self.backend.login_name(&actor)?, &actor.to_string());
-            if !known.is_empty() {
-                rows.push(Row::new([name, Cell::lines(known), Cell::default()]));
+            if !own_addresses.is_empty() {
+                rows.push(Row::new([name, Cell::lines(own_addresses), Cell::default()]));
                 continue;
             }
 
@@ -87,7 +94,8 @@ pub(crate) async fn show(
     Query(params): Query<Params>,
 ) -> HandlerResult {
     portal.require(&person, Operation::ListCredentials)?;
-    // The call makes the local reads below linearizable.
+    // The result is not needed. The call is a linearizable read, so the local reads below see
+    // current state.
     portal.disclosure_status(&person).await?;
 
     let intro = "Each person is told about the requests that they can decide. A person who has a \

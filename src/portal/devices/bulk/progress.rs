@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use uuid::Uuid;
 
-/// Maximum number of devices for which any change of the matches needs a new confirmation. A longer
-/// list may change all the time, so it needs one only if it has grown or is old.
+/// Up to this number of remaining devices, any change of the matches needs a new confirmation. A
+/// longer list may change all the time, so it needs a new confirmation only if it has grown, or if
+/// it has changed and is older than `MAX_INEXACT_AGE_MS`.
 const MAX_EXACT_DEVICES: usize = 1000;
 /// Age after which any change of a long list needs a new confirmation too, in milliseconds.
 const MAX_INEXACT_AGE_MS: u64 = 60_000;
@@ -30,6 +31,7 @@ pub(super) struct Progress {
     pub(super) refusals: Vec<(String, String)>,
     /// The number of the remaining devices.
     pub(super) remaining: usize,
+    /// A hash of the remaining devices' ids, to detect that the matches have changed.
     digest: u64,
     /// When the remaining devices were found, in milliseconds since the Unix epoch.
     found_at_ms: u64,
@@ -75,6 +77,7 @@ impl Progress {
     }
 }
 
+/// Returns the first 64 bits of the SHA-256 hash of the ids.
 fn digest(devices: &[Uuid]) -> u64 {
     let hash = devices.iter().fold(Sha256::new(), Sha256::chain_update).finalize();
     hash.iter().take(8).fold(0, |digest, byte| digest << 8 | u64::from(*byte))
